@@ -8,29 +8,38 @@ use std::{collections::BTreeMap, process::Command};
 
 use serde_json::Value;
 
-const FLOORS: [(&str, u8); 23] = [
+const FLOORS: [(&str, u8); 32] = [
     ("bbb-digest", 0),
+    ("bbb-html", 0),
     ("bbb-lifecycle", 0),
     ("bbb-platform", 0),
     ("bbb-sandbox", 0),
     ("bbb-sockaddr", 0),
+    ("bbb-sync", 0),
     ("bbb-textfile", 0),
     ("bbb-cluster", 1),
+    ("bbb-facts", 1),
     ("bbb-reapi", 1),
     ("bbb-scheduler", 1),
     ("bbb-cas", 2),
+    ("bbb-events", 2),
+    ("bbb-journal", 2),
     ("bbb-bucket", 3),
     ("bbb-disk", 3),
+    ("bbb-explain", 3),
+    ("bbb-index", 3),
     ("bbb-logs", 4),
+    ("bbb-trends", 4),
     ("bbb-storage", 5),
     ("bbb-asset", 6),
     ("bbb-peer", 6),
     ("bbb-worker", 6),
-    ("bbb-grpc", 7),
     ("bbb-bench", 7),
+    ("bbb-grpc", 7),
     ("bbb-trial", 7),
-    ("bbb-sim", 8),
+    ("bbb-web", 7),
     ("bbb-fuzz", 8),
+    ("bbb-sim", 8),
     ("buildbuildbuild", 8),
 ];
 

@@ -1,0 +1,1 @@
+//! Build events: parsing, redaction, storage, and the model of a build.

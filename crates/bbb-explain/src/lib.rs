@@ -1,0 +1,1 @@
+//! Reads an action from the CAS, compares two actions, and explains a cache miss.

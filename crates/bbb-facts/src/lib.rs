@@ -1,0 +1,1 @@
+//! The rows that record what builds and nodes did, and the recorder that collects them.

@@ -1,0 +1,1 @@
+//! The look of the pages: layout, components, charts, terminal output.

@@ -1,0 +1,1 @@
+//! The local, rebuildable index that answers questions about recorded rows.

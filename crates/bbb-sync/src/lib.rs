@@ -1,0 +1,1 @@
+//! Concurrency building blocks: budgets, single flight, backoff, circuit breakers, throttles.

@@ -1,0 +1,1 @@
+//! Questions about weeks of builds: trends, tests, cache, cost, capacity.
