@@ -1,0 +1,207 @@
+//! Rows about actions. Fingerprints have 53 bits, so that JSON readers keep them exact; 0 means not known.
+
+use crate::column::Timestamp;
+use crate::declare::{table, words};
+
+table! {
+    /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then runs has two rows:
+    /// `miss`, and `executed`, `merged` or `uploaded`.
+    ActionRow = "actions" {
+        /// When the request ended. It began `total_us` earlier.
+        ts,
+        /// The id of the invocation; empty if the client sent none.
+        invocation: String,
+        /// The id that the client gives to related invocations.
+        build_id: String,
+        /// The name of the client.
+        tool: String,
+        /// The version of the client.
+        tool_version: String,
+        /// The label of the target, if the client sent it.
+        target: String,
+        /// The kind of action, such as `CppCompile`, if the client sent it.
+        mnemonic: String,
+        /// The id of the target's configuration.
+        config: String,
+        /// The first output path. It names the action when there is no target.
+        output: String,
+        /// A fingerprint of instance, target, mnemonic and output paths without their configuration. 0 for `miss`.
+        shape: u64,
+        /// The digest function in lower case, such as `sha256`.
+        digest_function: String,
+        /// The digest of the action, as `hash/size`.
+        action: String,
+        /// How the request was answered.
+        outcome: Outcome,
+        /// Why an action that ran was not cached, judged by what the recording node had seen.
+        miss_reason: MissReason,
+        /// The digest of the earlier action that `miss_reason` refers to, if that is another one.
+        previous: String,
+        /// A fingerprint of the paths and digests of the outputs.
+        outputs_hash: u64,
+        /// The exit code; null without a result.
+        exit_code: Option<i64>,
+        /// The gRPC status code of the execution: 0 is OK, 1 cancelled, 4 timed out.
+        status: u64,
+        /// For a result that is not cached, the digest of its standard output.
+        stdout: String,
+        /// For a result that is not cached, the digest of its standard error.
+        stderr: String,
+        /// The worker that ran the action.
+        worker: String,
+        /// The pool that the action asked for; empty for the default pool.
+        pool: String,
+        /// How often a worker started the action.
+        attempts: u64,
+        /// What the action waited for.
+        queue_cause: QueueCause,
+        /// Time spent waiting for a worker and a slot.
+        queue_us: u64,
+        /// Time spent fetching and staging inputs.
+        fetch_us: u64,
+        /// Time that the command ran. For `executed`, this is the slot time.
+        exec_us: u64,
+        /// Time spent storing outputs.
+        upload_us: u64,
+        /// Time from the request to the answer.
+        total_us: u64,
+        /// For `hit` and `merged`, how long the command ran for the result that was reused.
+        saved_us: u64,
+        /// The timeout that the action asked for.
+        timeout_us: u64,
+        /// User and system CPU time of the command.
+        cpu_us: u64,
+        /// Peak memory of the command.
+        max_rss_bytes: u64,
+        /// The number of input files.
+        input_files: u64,
+        /// The size of all input files.
+        input_bytes: u64,
+        /// The number of output files and directories.
+        output_files: u64,
+        /// The size of the output files, without those inside output directories.
+        output_bytes: u64,
+        /// The size of the standard output.
+        stdout_bytes: u64,
+        /// The size of the standard error.
+        stderr_bytes: u64,
+    }
+}
+
+impl ActionRow {
+    /// When the request began.
+    pub fn started(&self) -> Timestamp {
+        Timestamp(self.ts.0.saturating_sub_unsigned(self.total_us))
+    }
+
+    /// Whether the execution or the command failed.
+    pub fn failed(&self) -> bool {
+        self.status != 0 || self.exit_code.is_some_and(|code| code != 0)
+    }
+}
+
+/// The number of cache misses among some rows, from the count of `miss` rows and the count of rows that [ran](Outcome::ran).
+///
+/// Most clients cause both rows for one miss. Some execute without a lookup, and some never upload.
+pub fn misses(miss_rows: u64, ran_rows: u64) -> u64 {
+    miss_rows.max(ran_rows)
+}
+
+words! {
+    /// How a request for an action was answered.
+    Outcome {
+        /// The action cache had the result.
+        Hit = "hit",
+        /// A lookup found no result.
+        Miss = "miss",
+        /// The action was queued for a worker of this cluster.
+        Executed = "executed",
+        /// The request joined an equal action that was already queued or running.
+        Merged = "merged",
+        /// The client ran the action and uploaded its result.
+        Uploaded = "uploaded",
+    }
+}
+
+impl Outcome {
+    /// Whether the client waited for the action to run, here or on its own machine. These rows have a miss reason.
+    pub fn ran(self) -> bool {
+        matches!(self, Self::Executed | Self::Merged | Self::Uploaded)
+    }
+}
+
+words! {
+    /// Why an action was not served from the cache.
+    MissReason {
+        /// No earlier action of this shape is known.
+        New = "new",
+        /// An input file changed.
+        Input = "input",
+        /// The arguments, working directory, timeout or salt changed.
+        Command = "command",
+        /// An environment variable changed.
+        Env = "env",
+        /// A platform property changed.
+        Platform = "platform",
+        /// The target was built in another configuration.
+        Config = "config",
+        /// The result was cached before, and was evicted, expired or distrusted.
+        Evicted = "evicted",
+        /// The result is cached, but one of its outputs is gone.
+        Incomplete = "incomplete",
+        /// The action is marked `do_not_cache`.
+        NotCacheable = "not_cacheable",
+        /// The client asked to skip the cache.
+        Skipped = "skipped",
+        /// The same action failed before, and failures are not cached.
+        FailedBefore = "failed_before",
+        /// The same action was still running for another request.
+        Concurrent = "concurrent",
+    }
+}
+
+words! {
+    /// What an action waited for in the queue. `Unknown` if it did not wait noticeably.
+    QueueCause {
+        /// No worker matched its pool and properties.
+        NoWorker = "no_worker",
+        /// The slots were busy, mostly with actions of the same invocation.
+        OwnActions = "own_actions",
+        /// The slots were busy, mostly with actions of other invocations.
+        OtherActions = "other_actions",
+        /// An earlier attempt was lost.
+        Retry = "retry",
+        /// The cluster had no scheduler for a while.
+        SchedulerMoved = "scheduler_moved",
+    }
+}
+
+table! {
+    /// Two successful runs of one action that gave different outputs.
+    ConflictRow = "conflicts" {
+        /// When the second result arrived.
+        ts,
+        /// The invocation of the second run.
+        invocation: String,
+        /// The label of the target.
+        target: String,
+        /// The kind of action.
+        mnemonic: String,
+        /// The digest function in lower case.
+        digest_function: String,
+        /// The digest of the action, as `hash/size`.
+        action: String,
+        /// The worker of the first run.
+        first_worker: String,
+        /// The worker of the second run.
+        second_worker: String,
+        /// The number of outputs that differ.
+        differing: u64,
+        /// The paths of the first 20 of them, one on each line.
+        paths: String,
+        /// Their digests in the first result, line by line; an empty line for an absent output or a symlink.
+        first_digests: String,
+        /// Their digests in the second result, likewise.
+        second_digests: String,
+    }
+}

@@ -1,0 +1,196 @@
+//! Rows that come from the build events of a client.
+
+use crate::column::Timestamp;
+use crate::declare::{table, words};
+
+table! {
+    /// One finished run of a build tool. Join `actions` and `transfers` on `invocation` for its work in the cluster.
+    InvocationRow = "invocations" {
+        /// When the invocation ended.
+        ts,
+        /// The id of the invocation.
+        invocation: String,
+        /// The id that the client gives to related invocations.
+        build_id: String,
+        /// The CI job that the invocation belongs to (`BUILD_URL`).
+        build_group: String,
+        /// Who ran it.
+        user_name: String,
+        /// The machine that it ran on.
+        host: String,
+        /// The repository.
+        repo: String,
+        /// The branch.
+        branch: String,
+        /// The commit.
+        commit_sha: String,
+        /// The role from the build metadata, such as `CI`.
+        role: String,
+        /// The name of the client.
+        tool: String,
+        /// The version of the client.
+        tool_version: String,
+        /// The command, such as `build` or `test`.
+        command: String,
+        /// The target patterns, separated by spaces.
+        pattern: String,
+        /// The options after redaction, one on each line.
+        flags: String,
+        /// How it ended.
+        status: BuildStatus,
+        /// The exit code of the client; null if it sent none.
+        exit_code: Option<i64>,
+        /// When it began.
+        started: Timestamp,
+        /// Time from start to end.
+        wall_us: u64,
+        /// CPU time of the client.
+        cpu_us: u64,
+        /// Time of the loading and analysis phases.
+        analysis_us: u64,
+        /// Time of the execution phase.
+        execution_us: u64,
+        /// The length of the critical path.
+        critical_path_us: u64,
+        /// The number of top-level targets.
+        targets: u64,
+        /// How many of them failed.
+        targets_failed: u64,
+        /// The number of test targets.
+        tests: u64,
+        /// How many of them failed.
+        tests_failed: u64,
+        /// How many of them passed only when repeated.
+        tests_flaky: u64,
+        /// The number of actions, as counted by the client.
+        actions: u64,
+        /// Hits in the remote action cache, as counted by the client.
+        remote_hits: u64,
+        /// Hits in the client's own caches.
+        local_hits: u64,
+        /// Actions that ran remotely, as counted by the client.
+        remote_runs: u64,
+        /// Actions that ran on the client's machine.
+        local_runs: u64,
+        /// Whether events were left out because of a limit.
+        truncated: bool,
+    }
+}
+
+words! {
+    /// The state of an invocation.
+    BuildStatus {
+        /// It has not ended.
+        Running = "running",
+        /// It succeeded.
+        Passed = "passed",
+        /// The build or a test failed.
+        Failed = "failed",
+        /// It was interrupted.
+        Cancelled = "cancelled",
+        /// The client stopped sending events before the end.
+        Disconnected = "disconnected",
+    }
+}
+
+table! {
+    /// One top-level target of an invocation.
+    TargetRow = "targets" {
+        /// When the invocation ended.
+        ts,
+        /// The id of the invocation.
+        invocation: String,
+        /// The label of the target.
+        target: String,
+        /// The kind of rule.
+        kind: String,
+        /// The id of the configuration.
+        config: String,
+        /// How it ended.
+        status: TargetStatus,
+        /// Its tags, separated by commas.
+        tags: String,
+        /// The number of output files.
+        output_files: u64,
+        /// Their size.
+        output_bytes: u64,
+    }
+}
+
+words! {
+    /// How the build of a target ended.
+    TargetStatus {
+        /// It was built.
+        Built = "built",
+        /// It failed to build.
+        Failed = "failed",
+        /// It was skipped, or the build ended first.
+        Skipped = "skipped",
+    }
+}
+
+table! {
+    /// One attempt of one shard of one run of a test.
+    TestRow = "tests" {
+        /// When the result was reported.
+        ts,
+        /// The id of the invocation.
+        invocation: String,
+        /// The label of the test.
+        target: String,
+        /// The id of the configuration.
+        config: String,
+        /// The number of the run, from 1.
+        run: u64,
+        /// The number of the shard, from 1.
+        shard: u64,
+        /// The number of the attempt, from 1.
+        attempt: u64,
+        /// How it ended.
+        status: TestStatus,
+        /// When it began.
+        started: Timestamp,
+        /// How long it ran.
+        duration_us: u64,
+        /// How long it was allowed to run.
+        timeout_us: u64,
+        /// Whether the result came from a local or remote cache.
+        cached: bool,
+        /// How the client ran it, such as `remote`.
+        strategy: String,
+        /// The repository.
+        repo: String,
+        /// The branch.
+        branch: String,
+        /// The commit.
+        commit_sha: String,
+        /// A fingerprint of the test's inputs; 0 if not known.
+        inputs_hash: u64,
+        /// The digest function of `log` and `xml`, in lower case.
+        digest_function: String,
+        /// The digest of `test.log`, as `hash/size`.
+        log: String,
+        /// The digest of `test.xml`, as `hash/size`.
+        xml: String,
+    }
+}
+
+words! {
+    /// How a test ended.
+    TestStatus {
+        /// It passed.
+        Passed = "passed",
+        /// It passed only when repeated.
+        Flaky = "flaky",
+        /// It ran out of time.
+        Timeout = "timeout",
+        /// It failed.
+        Failed = "failed",
+        /// It did not finish.
+        Incomplete = "incomplete",
+        /// Remote execution failed.
+        RemoteFailure = "remote_failure",
+        /// It could not be built.
+        FailedToBuild = "failed_to_build",
+    }
+}

@@ -1,0 +1,139 @@
+//! A bounded buffer of rows. Recording never waits for the receiver, and wakes it once per batch, not once per row.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::column::Timestamp;
+use crate::fact::{Fact, Table};
+
+/// The sending end. Clones share one buffer. The default records nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Recorder(Option<Arc<Shared>>);
+
+/// The receiving end of a [`Recorder`].
+#[derive(Debug)]
+pub struct Receiver(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    node: String,
+    max_bytes: usize,
+    /// A batch of this size is handed over at once.
+    batch_bytes: usize,
+    buffer: Mutex<Buffer>,
+    grown: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    rows: Vec<Fact>,
+    bytes: usize,
+    dropped: [u64; Table::ALL.len()],
+}
+
+impl Recorder {
+    /// A recorder for the node with this name, which buffers at most `max_bytes` of rows.
+    pub fn new(node: impl Into<String>, max_bytes: usize) -> (Self, Receiver) {
+        let shared = Arc::new(Shared {
+            node: node.into(),
+            max_bytes,
+            batch_bytes: max_bytes.div_ceil(4),
+            buffer: Mutex::default(),
+            grown: Notify::new(),
+        });
+        (Self(Some(Arc::clone(&shared))), Receiver(shared))
+    }
+
+    /// A recorder that discards all rows without counting them.
+    pub fn off() -> Self {
+        Self(None)
+    }
+
+    /// Whether rows are kept. Callers skip the work of making a row otherwise.
+    pub fn is_on(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether the buffer is at most half full. A background task with many rows pauses while it is not.
+    pub fn has_room(&self) -> bool {
+        self.0.as_ref().is_none_or(|shared| shared.lock().bytes <= shared.max_bytes / 2)
+    }
+
+    /// Adds a row, or counts it as dropped if the buffer is full. Fills in `ts` and `node` if they are empty.
+    pub fn record(&self, row: impl Into<Fact>) {
+        if let Some(shared) = &self.0 {
+            shared.push(row.into());
+        }
+    }
+
+    /// Counts rows that were lost before or after this buffer.
+    pub fn count_dropped(&self, table: Table, rows: u64) {
+        if let Some(shared) = &self.0 {
+            shared.lock().dropped[table as usize] += rows;
+        }
+    }
+
+    /// The rows of one table that were dropped since the start.
+    pub fn dropped(&self, table: Table) -> u64 {
+        self.0.as_ref().map_or(0, |shared| shared.lock().dropped[table as usize])
+    }
+
+    /// The rows of all tables that were dropped since the start.
+    pub fn dropped_total(&self) -> u64 {
+        self.0.as_ref().map_or(0, |shared| shared.lock().dropped.iter().sum())
+    }
+}
+
+impl Receiver {
+    /// Waits for a row, then for `linger` or until the buffer is a quarter full, and takes all rows.
+    /// Dropping the future loses none.
+    pub async fn next_batch(&self, linger: Duration) -> Vec<Fact> {
+        self.holds(1).await;
+        let _ = tokio::time::timeout(linger, self.holds(self.0.batch_bytes)).await;
+        self.take()
+    }
+
+    /// Takes all buffered rows, in the order in which they were recorded.
+    pub fn take(&self) -> Vec<Fact> {
+        let mut buffer = self.0.lock();
+        buffer.bytes = 0;
+        std::mem::take(&mut buffer.rows)
+    }
+
+    async fn holds(&self, bytes: usize) {
+        while self.0.lock().bytes < bytes {
+            self.0.grown.notified().await;
+        }
+    }
+}
+
+impl Shared {
+    fn push(&self, mut fact: Fact) {
+        let (ts, node) = fact.ts_and_node();
+        if *ts == Timestamp::default() {
+            *ts = Timestamp::now();
+        }
+        if node.is_empty() {
+            node.clone_from(&self.node);
+        }
+        let bytes = fact.memory_bytes();
+        let mut buffer = self.lock();
+        let before = buffer.bytes;
+        if before + bytes > self.max_bytes {
+            buffer.dropped[fact.table() as usize] += 1;
+            return;
+        }
+        buffer.bytes += bytes;
+        buffer.rows.push(fact);
+        drop(buffer);
+        if before == 0 || (before < self.batch_bytes && before + bytes >= self.batch_bytes) {
+            self.grown.notify_one();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
