@@ -1,1 +1,24 @@
 //! The look of the pages: layout, components, charts, terminal output.
+//!
+//! Text is escaped by construction (`maud`). No markup carries an inline style or script, because
+//! the content security policy forbids both. `assets/site.css` defines the scales and colours.
+//!
+//! This crate knows nothing of builds, storage or HTTP.
+
+mod asset;
+mod blocks;
+mod controls;
+mod page;
+mod status;
+mod table;
+mod url;
+
+pub mod format;
+
+pub use asset::{Asset, ICON, SITE_CSS, SITE_JS};
+pub use blocks::{Figures, KeyValues, banner, command, empty, section, section_with};
+pub use controls::{Filters, Tabs, copy_button, paging};
+pub use page::{Frame, Nav, Page, Reader, Theme};
+pub use status::{Tone, meter, stacked_bar, status, status_icon};
+pub use table::{Column, Table};
+pub use url::Url;

@@ -1,0 +1,144 @@
+// What every page gains from JavaScript: local times, copy buttons, the search key and live
+// refresh. Pages are complete without it.
+
+const REFRESH_MS = 1000;
+const MAX_REFRESH_MS = 15000;
+const FETCH_TIMEOUT_MS = 30000;
+
+const clock = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" };
+const thisYear = new Intl.DateTimeFormat(undefined, clock);
+const otherYear = new Intl.DateTimeFormat(undefined, { ...clock, year: "numeric" });
+const exact = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
+
+function timeText(date, relative) {
+  const now = new Date();
+  const minutes = Math.trunc((now - date) / 60000);
+  if (!relative || minutes < 0 || minutes >= 24 * 60) {
+    return (date.getFullYear() === now.getFullYear() ? thisYear : otherYear).format(date);
+  }
+  if (minutes === 0) return "just now";
+  return minutes < 60 ? `${minutes} min ago` : `${Math.floor(minutes / 60)} h ago`;
+}
+
+function localizeTimes(root) {
+  for (const time of root.querySelectorAll("time[datetime$=Z]")) {
+    const date = new Date(time.dateTime);
+    if (Number.isNaN(date.getTime())) continue;
+    time.textContent = timeText(date, "ago" in time.dataset);
+    time.title = exact.format(date);
+  }
+}
+
+async function writeClipboard(text) {
+  try {
+    await navigator.clipboard.writeText(text);
+    return true;
+  } catch {
+    // The Clipboard API needs HTTPS or localhost, and many clusters serve plain HTTP.
+    const fill = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
+    document.addEventListener("copy", fill);
+    const copied = document.execCommand("copy");
+    document.removeEventListener("copy", fill);
+    return copied;
+  }
+}
+
+async function copy(button) {
+  const copied = await writeClipboard(button.dataset.copy || button.previousElementSibling.textContent);
+  if ("static" in button.dataset) return;
+  const label = button.textContent;
+  button.dataset.static = "";
+  button.textContent = copied ? "Copied" : "Not copied";
+  setTimeout(() => {
+    button.textContent = label;
+    delete button.dataset.static;
+  }, 1500);
+}
+
+// Makes `shown` equal to `fresh` in place, which preserves focus, scrolling and open details.
+function patch(shown, fresh) {
+  if (shown.isEqualNode(fresh)) return;
+  if (shown.nodeName !== fresh.nodeName || shown.nodeType !== Node.ELEMENT_NODE || shown.id !== fresh.id) {
+    shown.replaceWith(fresh);
+    return;
+  }
+  if (shown.hasAttribute("data-static")) return;
+  for (const name of new Set([...shown.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    const value = fresh.getAttribute(name);
+    if (name === "open" || value === shown.getAttribute(name)) continue;
+    if (value === null) shown.removeAttribute(name);
+    else shown.setAttribute(name, value);
+  }
+  const before = [...shown.childNodes];
+  const after = [...fresh.childNodes];
+  after.forEach((child, index) => (before[index] ? patch(before[index], child) : shown.append(child)));
+  before.slice(after.length).forEach((child) => child.remove());
+}
+
+const followed = () => [...document.querySelectorAll("[data-follow]")];
+const isAtEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 8;
+const scrollToEnd = (box) => box.scrollTo(0, box.scrollHeight);
+const assetsOf = (page) => [...page.head.querySelectorAll("link, script")].length;
+
+async function refresh(main) {
+  const response = await fetch(location.href, { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
+  if (response.status >= 500) throw new Error(response.statusText);
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  if (assetsOf(page) > assetsOf(document)) location.reload();
+  localizeTimes(page);
+  const scrolledBack = followed().filter((box) => !isAtEnd(box));
+  patch(main, page.querySelector("main"));
+  followed().filter((box) => !scrolledBack.includes(box)).forEach(scrollToEnd);
+  document.title = page.title;
+  document.dispatchEvent(new Event("refreshed"));
+}
+
+async function refreshWhileLive(main) {
+  const notice = document.querySelector("#connection");
+  let pause = REFRESH_MS;
+  while ("live" in main.dataset) {
+    await new Promise((resolve) => setTimeout(resolve, Math.min(pause, MAX_REFRESH_MS)));
+    if (document.hidden || !getSelection().isCollapsed) continue;
+    const started = performance.now();
+    try {
+      await refresh(main);
+      notice.textContent = "";
+      // A busy node is asked less often.
+      pause = Math.max(REFRESH_MS, 4 * (performance.now() - started));
+    } catch {
+      notice.textContent = "The node does not answer. Retrying…";
+      pause *= 2;
+    }
+  }
+}
+
+document.addEventListener("click", ({ target }) => {
+  const button = target.closest("[data-copy]");
+  if (button) copy(button);
+});
+
+document.addEventListener("keydown", (event) => {
+  const search = document.querySelector("#search");
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || !search) return;
+  if (event.target.closest("input, textarea, select")) return;
+  event.preventDefault();
+  search.focus();
+  search.select();
+});
+
+// Blank filters stay out of the address.
+document.addEventListener("formdata", ({ target, formData }) => {
+  if (!target.matches(".filters")) return;
+  for (const [name, value] of [...formData]) if (value === "") formData.delete(name);
+});
+
+for (const current of document.querySelectorAll("nav > [aria-current]")) {
+  current.parentElement.scrollLeft = current.offsetLeft - (innerWidth - current.offsetWidth) / 2;
+}
+followed().forEach(scrollToEnd);
+localizeTimes(document);
+setInterval(() => localizeTimes(document), 30000);
+refreshWhileLive(document.querySelector("main"));

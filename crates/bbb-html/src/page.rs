@@ -1,0 +1,257 @@
+//! The document around a page's content: navigation, search box, heading and footer.
+
+use maud::{DOCTYPE, Markup, Render, html};
+
+use crate::asset::{Asset, ICON, SITE_CSS, SITE_JS};
+use crate::format::clip;
+use crate::url::Url;
+
+/// The longest heading. Titles come from clients, and a command line can name thousands of targets.
+const MAX_TITLE_CHARS: usize = 160;
+
+/// The entry of the main navigation that a page belongs to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Nav {
+    /// No entry.
+    #[default]
+    None,
+    /// The cluster now: overview, queue and nodes.
+    Cluster,
+    /// Builds, targets and actions.
+    Builds,
+    /// Build times over weeks.
+    Trends,
+    /// Tests over weeks.
+    Tests,
+    /// Hit rates and causes of misses.
+    Cache,
+    /// Usage and its price.
+    Cost,
+    /// Queue times and slots.
+    Capacity,
+    /// The tables.
+    Data,
+}
+
+const NAVIGATION: [(Nav, &str, &str); 8] = [
+    (Nav::Cluster, "Cluster", "/"),
+    (Nav::Builds, "Builds", "/i"),
+    (Nav::Trends, "Trends", "/trends"),
+    (Nav::Tests, "Tests", "/tests"),
+    (Nav::Cache, "Cache", "/cache"),
+    (Nav::Cost, "Cost", "/cost"),
+    (Nav::Capacity, "Capacity", "/capacity"),
+    (Nav::Data, "Data", "/data"),
+];
+
+/// The reader's choice of colours.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Theme {
+    /// Follows the operating system.
+    #[default]
+    Auto,
+    /// Dark text on white.
+    Light,
+    /// Light text on black.
+    Dark,
+}
+
+impl Theme {
+    const ALL: [Self; 3] = [Self::Auto, Self::Light, Self::Dark];
+
+    /// The theme of this [`name`](Self::name), or the default.
+    pub fn named(name: &str) -> Self {
+        Self::ALL.into_iter().find(|theme| theme.name() == name).unwrap_or_default()
+    }
+
+    /// The name in cookies, forms and CSS.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Light => "light",
+            Self::Dark => "dark",
+        }
+    }
+}
+
+/// How much of the site the reader may open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reader {
+    /// Everything, without a session.
+    Member,
+    /// Everything, until signing out.
+    SignedIn,
+    /// A shared build at most, so the navigation is left out.
+    Guest,
+}
+
+/// What the document shows apart from the page itself.
+#[derive(Debug)]
+pub struct Frame<'a> {
+    /// The page's address.
+    pub url: &'a Url,
+    /// The colours.
+    pub theme: Theme,
+    /// Who reads.
+    pub reader: Reader,
+    /// Banners that concern every page.
+    pub banners: Markup,
+    /// The answering node and its version.
+    pub served_by: &'a str,
+    /// Whether to link to the page's JSON form.
+    pub has_json: bool,
+}
+
+/// A page's heading and content.
+#[derive(Debug, Default)]
+pub struct Page {
+    nav: Nav,
+    title: String,
+    crumbs: Vec<Markup>,
+    meta: Vec<Markup>,
+    actions: Vec<Markup>,
+    tabs: Markup,
+    body: Markup,
+    assets: Vec<Asset>,
+    live: bool,
+}
+
+impl Page {
+    /// An empty page whose heading and window title are `title`.
+    pub fn new(nav: Nav, title: impl AsRef<str>) -> Self {
+        Self { nav, title: clip(title.as_ref(), MAX_TITLE_CHARS), ..Self::default() }
+    }
+
+    /// Adds a link to a parent page above the heading.
+    pub fn crumb(mut self, label: &str, url: &Url) -> Self {
+        self.crumbs.push(html! { a href=(url) { (label) } });
+        self
+    }
+
+    /// Adds an item to the line below the heading, unless it is empty. A status comes first.
+    pub fn meta(mut self, item: impl Render) -> Self {
+        self.meta.extend(Some(item.render()).filter(|item| !item.0.is_empty()));
+        self
+    }
+
+    /// Adds a button opposite the heading.
+    pub fn action(mut self, button: impl Render) -> Self {
+        self.actions.push(button.render());
+        self
+    }
+
+    /// Sets the tabs below the heading.
+    pub fn tabs(self, tabs: impl Render) -> Self {
+        Self { tabs: tabs.render(), ..self }
+    }
+
+    /// Appends content.
+    pub fn body(mut self, content: impl Render) -> Self {
+        content.render_to(&mut self.body.0);
+        self
+    }
+
+    /// Loads another style sheet or script module.
+    pub fn asset(mut self, asset: Asset) -> Self {
+        self.assets.push(asset);
+        self
+    }
+
+    /// While `live`, the browser fetches the page every second and patches what changed.
+    ///
+    /// It leaves elements marked `data-static` alone, keeps those marked `data-follow` scrolled to
+    /// their end, and then sends the event `refreshed` to the document.
+    pub fn live(self, live: bool) -> Self {
+        Self { live, ..self }
+    }
+
+    /// The whole HTML document.
+    pub fn document(&self, frame: &Frame<'_>) -> String {
+        let document = html! {
+            (DOCTYPE)
+            html lang="en" data-theme=(frame.theme.name()) {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.title) " · buildbuildbuild" }
+                    link rel="icon" href=(ICON.url());
+                    @for asset in [SITE_CSS, SITE_JS].iter().chain(&self.assets) {
+                        @if asset.name.ends_with(".css") {
+                            link rel="stylesheet" href=(asset.url());
+                        } @else {
+                            script type="module" src=(asset.url()) {}
+                        }
+                    }
+                }
+                body {
+                    (self.top_bar(frame))
+                    main #main data-live[self.live] {
+                        div.stack { (frame.banners) }
+                        (self.heading(frame))
+                        (self.body)
+                    }
+                    (footer(frame))
+                }
+            }
+        };
+        document.into_string()
+    }
+
+    fn top_bar(&self, frame: &Frame<'_>) -> Markup {
+        let query = frame.url.get("q").filter(|_| frame.url.path() == "/search");
+        html! {
+            header.top {
+                a.skip.button href="#main" { "Skip to content" }
+                a.brand href="/" { img src=(ICON.url()) alt="" width="18" height="18"; "buildbuildbuild" }
+                @if frame.reader != Reader::Guest {
+                    nav aria-label="Main" {
+                        @for (nav, label, path) in NAVIGATION {
+                            a href=(path) aria-current=[(nav == self.nav).then_some("true")] { (label) }
+                        }
+                    }
+                    form role="search" action="/search" {
+                        input #search name="q" value=[query] placeholder="Search" spellcheck="false"
+                            aria-label="Search for a build, digest, label, commit or URL";
+                        kbd.needs-script.wide aria-hidden="true" { "/" }
+                    }
+                }
+            }
+        }
+    }
+
+    fn heading(&self, frame: &Frame<'_>) -> Markup {
+        html! {
+            header.heading {
+                div.title {
+                    @if !self.crumbs.is_empty() && frame.reader != Reader::Guest {
+                        nav.crumbs aria-label="Parents" { @for crumb in &self.crumbs { (crumb) } }
+                    }
+                    h1 { (self.title) }
+                    ul.meta { @for item in &self.meta { li { (item) } } }
+                }
+                div.row { @for action in &self.actions { (action) } }
+                (self.tabs)
+            }
+        }
+    }
+}
+
+fn footer(frame: &Frame<'_>) -> Markup {
+    html! {
+        footer.bottom {
+            span { (frame.served_by) }
+            span #connection role="status" {}
+            @if frame.has_json { a href=(frame.url.json()) { "JSON" } }
+            @if frame.reader == Reader::SignedIn {
+                form method="post" action="/logout" { button.plain { "Sign out" } }
+            }
+            form.segmented method="post" action="/theme" aria-label="Theme" {
+                input type="hidden" name="next" value=(frame.url);
+                @for theme in Theme::ALL {
+                    button name="theme" value=(theme.name())
+                        aria-current=[(theme == frame.theme).then_some("true")] { (theme.name()) }
+                }
+            }
+        }
+    }
+}
