@@ -1,0 +1,1 @@
+int subtract(int a, int b) { return a - c; }
