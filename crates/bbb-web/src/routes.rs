@@ -1,0 +1,97 @@
+//! The table of routes, which says for each page who may open it.
+
+use bbb_html::Asset;
+use futures::future::BoxFuture;
+use http::Method;
+use percent_encoding::percent_decode_str;
+
+use crate::visit::{Answer, Visit};
+
+/// Who may use a route of a protected node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// Whoever may use the API.
+    Members,
+    /// Also whoever has a share link for the build `{id}`.
+    Guests,
+    Anyone,
+}
+
+/// An `async fn(Visit) -> Answer`.
+pub(crate) trait Handler: Send + Sync + 'static {
+    fn handle(&self, visit: Visit) -> BoxFuture<'static, Answer>;
+}
+
+impl<H, F> Handler for H
+where
+    H: Fn(Visit) -> F + Send + Sync + 'static,
+    F: Future<Output = Answer> + Send + 'static,
+{
+    fn handle(&self, visit: Visit) -> BoxFuture<'static, Answer> {
+        Box::pin(self(visit))
+    }
+}
+
+pub(crate) struct Route {
+    pub(crate) method: Method,
+    /// A path in which `{name}` stands for one segment.
+    pub(crate) pattern: &'static str,
+    pub(crate) audience: Audience,
+    pub(crate) handler: Box<dyn Handler>,
+}
+
+/// All routes and assets. Of two routes that match, the one with fewer placeholders wins.
+#[derive(Default)]
+pub(crate) struct Routes {
+    routes: Vec<Route>,
+    pub(crate) assets: Vec<Asset>,
+}
+
+type Params = Vec<(&'static str, String)>;
+
+impl Routes {
+    pub(crate) fn get(&mut self, pattern: &'static str, handler: impl Handler) {
+        self.add(Method::GET, pattern, Audience::Members, handler);
+    }
+
+    /// Adds a page that a share link opens. It must show nothing but the build `{id}`.
+    pub(crate) fn shared(&mut self, pattern: &'static str, handler: impl Handler) {
+        self.add(Method::GET, pattern, Audience::Guests, handler);
+    }
+
+    pub(crate) fn asset(&mut self, asset: Asset) {
+        self.assets.push(asset);
+    }
+
+    pub(crate) fn add(
+        &mut self,
+        method: Method,
+        pattern: &'static str,
+        audience: Audience,
+        handler: impl Handler,
+    ) {
+        self.routes.push(Route { method, pattern, audience, handler: Box::new(handler) });
+    }
+
+    pub(crate) fn find(&self, method: &Method, path: &str) -> Option<(&Route, Params)> {
+        let method = if method == Method::HEAD { &Method::GET } else { method };
+        let candidates = self.routes.iter().filter(|route| route.method == method);
+        let matches = candidates.filter_map(|route| Some((route, params(route.pattern, path)?)));
+        matches.min_by_key(|(_, params)| params.len())
+    }
+}
+
+/// The values of the placeholders, if `path` matches. Doubled and trailing slashes do not count.
+fn params(pattern: &'static str, path: &str) -> Option<Params> {
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+    let mut params = Vec::new();
+    for expected in pattern.split('/').filter(|segment| !segment.is_empty()) {
+        let segment = percent_decode_str(segments.next()?).decode_utf8_lossy();
+        match expected.strip_prefix('{') {
+            Some(name) => params.push((name.trim_end_matches('}'), segment.into_owned())),
+            None if segment == expected => {}
+            None => return None,
+        }
+    }
+    segments.next().is_none().then_some(params)
+}

@@ -1,0 +1,50 @@
+//! The addresses of pages that other pages link to.
+
+use bbb_digest::Digest;
+use bbb_html::Url;
+
+/// The list of builds. Filters: `user`, `repo`, `branch`, `commit`, `target`, `command`, `status`.
+pub(crate) fn history() -> Url {
+    Url::new("/i")
+}
+
+pub(crate) fn build(id: &str) -> Url {
+    history().join(id)
+}
+
+pub(crate) fn target(label: &str) -> Url {
+    Url::new("/t").with("label", label)
+}
+
+pub(crate) fn node(name: &str) -> Url {
+    Url::new("/nodes").join(name)
+}
+
+/// An action. The parameter `build` selects its run in that build.
+pub(crate) fn action(instance: &str, digest: &Digest) -> Url {
+    stored("/a", instance, digest)
+}
+
+pub(crate) fn why(instance: &str, digest: &Digest) -> Url {
+    action(instance, digest).join("why")
+}
+
+/// A `Directory` message.
+pub(crate) fn tree(instance: &str, digest: &Digest) -> Url {
+    stored("/tree", instance, digest)
+}
+
+/// A page that shows a file. `name` may be empty.
+pub(crate) fn blob(instance: &str, digest: &Digest, name: &str) -> Url {
+    stored("/blob", instance, digest).with("name", name)
+}
+
+/// The bytes of a file. `name` may be empty.
+pub(crate) fn raw(instance: &str, digest: &Digest, name: &str) -> Url {
+    stored("/raw", instance, digest).with("name", name)
+}
+
+fn stored(root: &str, instance: &str, digest: &Digest) -> Url {
+    let url = Url::new(root).join(digest.function()).join(digest.hex());
+    url.join(digest.size_bytes()).with("instance", instance)
+}
