@@ -1,1 +1,27 @@
-//! Concurrency building blocks: budgets, single flight, backoff, circuit breakers, throttles.
+//! Building blocks for code that shares resources between tasks and outlives failures.
+//!
+//! | to | use |
+//! |---|---|
+//! | bound the memory of concurrent work | [`Budget`] |
+//! | run equal concurrent requests once | [`SingleFlight`] |
+//! | space out retries | [`Backoff`] |
+//! | stop calling what does not answer | [`Breaker`] |
+//! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
+//!
+//! Nothing here spawns a task or does I/O. Time is tokio's, so tests can pause it.
+
+mod backoff;
+mod breaker;
+mod budget;
+mod mutex;
+mod report;
+mod single_flight;
+mod throttle;
+
+pub use backoff::Backoff;
+pub use breaker::{Breaker, Permit};
+pub use budget::{Budget, Reservation};
+pub use mutex::lock;
+pub use report::{OrBug, with_causes};
+pub use single_flight::{SharedCall, SingleFlight};
+pub use throttle::Throttle;
