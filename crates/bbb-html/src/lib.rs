@@ -13,6 +13,7 @@ mod status;
 mod table;
 mod url;
 
+pub mod ansi;
 pub mod format;
 
 pub use asset::{Asset, ICON, SITE_CSS, SITE_JS};
