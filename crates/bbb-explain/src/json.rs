@@ -1,0 +1,9 @@
+//! The JSON form of digests.
+
+use bbb_digest::Digest;
+use serde::Serializer;
+
+/// Writes `hash/size`.
+pub(crate) fn digest<S: Serializer>(digest: &Digest, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{}/{}", digest.hex(), digest.size_bytes()))
+}
