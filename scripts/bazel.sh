@@ -1,13 +1,13 @@
 # shellcheck shell=bash
-# How the demo and the end-to-end suites run Bazel, and how they read what it says. Sourced after lib.sh.
+# Runs Bazel and parses its output, for the demo and the end-to-end suites. Sourced after lib.sh.
 
-# Which Bazel: 4 (Debian's 4.2.3) or 2 (2.1.0 from npm). Output bases are apart.
+# The Bazel version: 4 (Debian's 4.2.3) or 2 (2.1.0 from npm). Each has its own output bases.
 bazel_version=${bazel_version:-4}
 # Where the output of the last Bazel command went.
 bazel_log=${bazel_log:-$clients/bazel.log}
-# Output bases; one that was used has a Bazel server behind it, which bazel_shutdown ends.
+# Output bases. Each used one has a Bazel server, which bazel_shutdown stops.
 bazel_bases=${bazel_bases:-$clients/bases}
-# Their names are written down: subshells use some, too.
+# The used bases are listed in a file, because subshells add to them.
 bazel_used=$bazel_bases/used.$$
 
 bazel_program() {
@@ -18,8 +18,7 @@ bazel_program() {
   esac
 }
 
-# bazel_raw BASE ARGUMENT...: Bazel with an output base of that name, in the current folder. Settings are ours and, for
-# Debian's Bazel, Debian's; never the user's.
+# bazel_raw BASE ARGUMENT...: runs Bazel in the current folder with the named output base. Ignores the user's bazelrc.
 bazel_raw() {
   local base=$bazel_bases/$bazel_version-$1 rc=(--nohome_rc)
   shift
@@ -28,7 +27,7 @@ bazel_raw() {
     --bazelrc="$clients/bazelrc" --max_idle_secs=600 "$@" </dev/null
 }
 
-# bz BASE COMMAND ARGUMENT...: the same for people and greps: plain output, into $bazel_log. Returns Bazel's code.
+# bz BASE COMMAND ARGUMENT...: like bazel_raw, with plain output written to $bazel_log. Returns Bazel's exit code.
 bz() {
   local base=$1 command=$2
   shift 2
@@ -39,7 +38,7 @@ bz() {
 
 bazel_info() { bazel_raw "$1" info "$2" 2>/dev/null; }
 
-# Ends the servers behind the output bases that bz used, by their process ids.
+# Stops the Bazel servers that bz started.
 bazel_shutdown() {
   local base pid
   [ -e "$bazel_used" ] || return 0
@@ -50,17 +49,15 @@ bazel_shutdown() {
   rm "$bazel_used"
 }
 
-# What Bazel says of its processes at the end of a build, as in
-# 'INFO: 375 processes: 129 internal, 246 remote.'
+# Prints Bazel's process summary, such as 'INFO: 375 processes: 129 internal, 246 remote.'
 bazel_line() { grep -E '^INFO: [0-9]+ process(es)?[:.]' "$bazel_log" | tail -n 1; }
 count_of() { bazel_line | grep -oE "[0-9]+ ($1)([,.]|\$)" | grep -oE '^[0-9]+' || echo 0; }
 remote_count() { count_of remote; }
 hit_count() { count_of 'remote cache hit'; }
 local_count() { count_of 'local|linux-sandbox|processwrapper-sandbox|worker'; }
 
-# ran_where GRPC_LOG: how many results in a log of --experimental_remote_grpc_log each worker made, as the results themselves say: NUMBER
-# NAME a line. It looks for the field of an ActionResult that holds its metadata, which begins with the worker's name and goes on
-# with a time.
+# ran_where GRPC_LOG: prints 'COUNT WORKER' lines for the results in an --experimental_remote_grpc_log file. It searches
+# for encoded execution metadata: a worker name followed by a timestamp.
 ran_where() {
   python3 - "$1" <<'EOF'
 import collections, re, sys
@@ -78,8 +75,8 @@ for name, count in sorted(workers.items()):
 EOF
 }
 
-# manifest FOLDER: kind, mode's executable bit and digest of every file, link and empty folder below it. Only what
-# an action made: not what Bazel itself writes (runfiles trees and their manifests).
+# manifest FOLDER: prints the type, executable bit and digest of every file, link and empty folder. Skips the runfiles
+# trees and manifests that Bazel writes itself.
 manifest() {
   (
     cd "$1" || exit 1

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# What every script of this folder and of tests/e2e shares: where things lie, how a script speaks, how it becomes
-# root to install a Debian package, and how it starts and stops nodes. Sourced, never run. Knows no client.
+# Shared by scripts/ and tests/e2e: paths, messages, Debian packages, and starting and stopping nodes. Sourced, never
+# run.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Real clients and the projects they build; kept between runs.
@@ -38,7 +38,7 @@ as_root() {
   fi
 }
 
-# debian_packages NAME...: installs those that are not there. Asks the archive only when one is missing.
+# debian_packages NAME...: installs the missing packages. Uses the network only if one is missing.
 debian_packages() {
   local package missing=()
   command -v apt-get >/dev/null || die "needs Debian 12 (there is no apt-get here) for: $*"
@@ -48,7 +48,7 @@ debian_packages() {
   [ ${#missing[@]} = 0 ] && return
   say "installing from Debian: ${missing[*]}"
   mkdir -p "$clients"
-  # The archive's tool ends where it runs already.
+  # apt-get fails if another instance is running.
   local lock
   exec {lock}>"$clients/apt.lock"
   flock "$lock"
@@ -75,7 +75,7 @@ build_binary() {
 
 accepts() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
-# free_port: prints a port of loopback on which nothing listens, below the range that the kernel gives to clients.
+# free_port: prints an unused loopback port below the ephemeral range.
 free_port() {
   local port tries
   for tries in {1..100}; do
@@ -87,18 +87,19 @@ free_port() {
 
 # shellcheck disable=SC2034 # read by those who start nodes
 declare -A node_pid=() node_port=() node_gossip=()
-# Where a node's log is, and how many bytes of it are from before.
+# Each node's log file, and its size before the latest start.
 declare -A node_log_of=() node_said=()
 
-# start_node NAME FOLDER [FLAG...]: starts a node on loopback, alone, with its cache and log in FOLDER, and waits
-# until it answers. NODE_PORT asks for a port, NODE_GOSSIP for one of gossip. Sets node_pid[NAME], node_port[NAME] and
-# node_gossip[NAME]. Nodes become a cluster by --join=127.0.0.1:PORT with the latter. NODE_BY is a command that becomes the node.
-# With NODE_LATER=yes it does not wait; await_node NAME does.
+# start_node NAME FOLDER [FLAG...]: starts a node on loopback with its cache and log in FOLDER, and waits until it
+# answers. Sets node_pid[NAME], node_port[NAME] and node_gossip[NAME]; other nodes can --join the gossip port.
+#   NODE_PORT, NODE_GOSSIP  fixed ports
+#   NODE_BY                 a wrapper command that execs the node
+#   NODE_LATER=yes          do not wait; call await_node NAME later
 start_node() {
   local name=$1 folder=$2 port=${NODE_PORT:-$(free_port)} gossip=${NODE_GOSSIP:-$(free_port)}
   shift 2
   mkdir -p "$folder"
-  # A node that was here before has left its words.
+  # Skip the log lines of earlier runs.
   node_said[$name]=$(stat -c %s "$folder/node.log" 2>/dev/null || echo 0)
   node_log_of[$name]=$folder/node.log
   # shellcheck disable=SC2086 # words of a command
@@ -106,7 +107,7 @@ start_node() {
     --advertise_host=127.0.0.1 --autojoin_udp=false --cache_dir="$folder/cache" --sandbox="${BBB_SANDBOX:-auto}" "$@" \
     >>"$folder/node.log" 2>&1 </dev/null &
   node_pid[$name]=$!
-  # Otherwise the shell reports its end, when it was killed, in the middle of something else.
+  # Suppresses the shell's "Killed" message.
   disown
   # shellcheck disable=SC2034
   node_port[$name]=$port node_gossip[$name]=$gossip
@@ -114,18 +115,18 @@ start_node() {
 }
 await_node() {
   local name=$1 port=${node_port[$1]} said=${node_log_of[$1]} deadline=$((SECONDS + 60))
-  # It takes connections a moment before it serves them, and says when it does.
+  # The port opens shortly before the node serves it, so wait for the log line too.
   until tail -c +$((node_said[$name] + 1)) "$said" 2>/dev/null | grep -aqF "listens on 127.0.0.1:$port" && accepts "$port"; do
     if ! kill -0 "${node_pid[$name]}" 2>/dev/null; then
       tail -n 20 "$said" >&2
-      die "node $name ended at start; its log is $said"
+      die "node $name exited at startup; its log is $said"
     fi
     [ $SECONDS -lt $deadline ] || die "node $name does not answer on port $port; its log is $said"
     sleep 0.1
   done
 }
 
-# stop_node NAME [SIGNAL]: ends a node and waits for it; one that has not gone after 30 s is killed.
+# stop_node NAME [SIGNAL]: stops a node and waits for it. Kills it after 30 s.
 stop_node() {
   local name=$1 pid=${node_pid[$1]:-} deadline=$((SECONDS + 30))
   [ -n "$pid" ] || return 0
@@ -138,10 +139,10 @@ stop_node() {
   fi
 }
 
-# All of them, at once.
+# Stops all nodes in parallel.
 stop_nodes() {
   local name
   for name in "${!node_pid[@]}"; do kill "${node_pid[$name]}" 2>/dev/null || true; done
-  # A second signal would hurry them.
+  # A second signal would skip the drain.
   for name in "${!node_pid[@]}"; do stop_node "$name" 0; done
 }

@@ -1,14 +1,14 @@
 # shellcheck shell=bash
-# S3 servers on loopback for scripts, and the proxy that makes them fail. Sourced after lib.sh. Knows no client.
+# S3 servers on loopback, and the proxy that injects faults. Sourced after lib.sh.
 
-# The servers' only bucket, and the credentials of it. Nothing is taken from the user's settings.
+# The test bucket and its credentials. The user's AWS settings are ignored.
 bucket=bbb
 export AWS_ACCESS_KEY_ID=GK0123456789abcdef01234567
 export AWS_SECRET_ACCESS_KEY=0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
 export AWS_CONFIG_FILE=/dev/null AWS_SHARED_CREDENTIALS_FILE=/dev/null AWS_EC2_METADATA_DISABLED=true
 unset AWS_PROFILE AWS_SESSION_TOKEN AWS_REGION AWS_DEFAULT_REGION AWS_ENDPOINT_URL AWS_ENDPOINT_URL_S3
 
-# Process ids of what was started here.
+# Process ids of the servers and proxies.
 declare -A s3_pid=()
 
 # s3_start KIND FOLDER: starts garage or moto with an empty bucket, its data (garage's) and log in FOLDER, and waits until it
@@ -23,7 +23,7 @@ s3_start() {
   s3_pid[s3]=$!
   disown
   until s3_ready; do
-    kill -0 "${s3_pid[s3]}" 2>/dev/null || die "$s3_kind ended at start; its log is $folder/s3.log"
+    kill -0 "${s3_pid[s3]}" 2>/dev/null || die "$s3_kind exited at startup; its log is $folder/s3.log"
     [ $SECONDS -lt $deadline ] || die "$s3_kind does not answer on port $s3_port; its log is $folder/s3.log"
     sleep 0.1
   done
@@ -49,7 +49,7 @@ replication_factor = 1
 db_engine = "sqlite"
 metadata_dir = "$1/meta"
 data_dir = "$1/data"
-# It keeps what it stores as it is: its time is not to be measured.
+# Store data unprocessed, to keep Garage's CPU time out of measurements.
 compression_level = "none"
 rpc_secret = "$AWS_SECRET_ACCESS_KEY"
 rpc_bind_addr = "$rpc"
@@ -64,9 +64,10 @@ EOF
 
 start_moto() { exec "$clients/moto/bin/moto_server" -H 127.0.0.1 -p "$s3_port"; }
 
-# s3 METHOD PATH [CURL'S ARGUMENT...]: one signed request to the server itself; prints the answer's body, fails where S3 does.
+# s3 METHOD PATH [CURL'S ARGUMENT...]: sends one signed request, bypassing the proxy. Prints the body; fails on an S3
+# error.
 s3() {
-  # Signatures are over the path as it is escaped.
+  # The signature covers the escaped path.
   local method=$1 path=${2//!/%21}
   shift 2
   curl --silent --show-error --fail --max-time 30 --request "$method" --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
@@ -81,12 +82,12 @@ s3_keys() {
     answer=$(s3 GET "$bucket?${token:+continuation-token=$token&}list-type=2") || die "cannot list the bucket"
     grep -oE '<Key>[^<]*</Key>' <<<"$answer" | sed -E 's%</?Key>%%g' || true
     token=$(grep -oE '<NextContinuationToken>[^<]*' <<<"$answer" | sed 's/.*>//') || return 0
-    # Signatures want it as it goes over the wire.
+    # The signature covers the escaped token.
     token=${token//=/%3D} token=${token//+/%2B} token=${token//\//%2F} token=${token//[/%5B} token=${token//]/%5D}
   done
 }
 
-# Stops what was started here, by its process ids.
+# Stops the servers and proxies.
 s3_stop() {
   local name
   for name in "${!s3_pid[@]}"; do
@@ -100,15 +101,16 @@ s3_stop() {
 # The programs of bbb-trial. BBB_TRIAL names a folder that has them.
 trial=${BBB_TRIAL:-$root/target/debug}
 
-# Builds them unless BBB_TRIAL says where they are. With an example among what is built, cargo counts in what tests need of libraries:
-# without one, half of these would be compiled once more, for a feature less.
+# Builds them unless BBB_TRIAL is set. Including an example makes cargo enable the features of dev-dependencies, so
+# libraries from the test build are reused.
 build_trial() {
   [ -z "${BBB_TRIAL:-}" ] || return 0
   (cd "$root" && cargo build --locked --workspace --bin=s3-proxy --bin=ledger --bin=front --bin=stopwatch --example=latency) ||
     die "the build of bbb-trial failed"
 }
 
-# proxy_start FOLDER [SEED]: starts the proxy before the server and points s3_flags to it. Its log is FOLDER/proxy.log.
+# proxy_start FOLDER [SEED]: starts the proxy in front of the server and points s3_flags to it. Logs to
+# FOLDER/proxy.log.
 proxy_start() {
   local folder=$1 deadline=$((SECONDS + 30))
   mkdir -p "$folder"
@@ -116,8 +118,8 @@ proxy_start() {
   s3_pid[proxy]=$!
   disown
   until grep -qs '^s3-proxy listens' "$folder/proxy.log"; do
-    kill -0 "${s3_pid[proxy]}" 2>/dev/null || die "the proxy ended at start; its log is $folder/proxy.log"
-    [ $SECONDS -lt $deadline ] || die "the proxy says nothing; its log is $folder/proxy.log"
+    kill -0 "${s3_pid[proxy]}" 2>/dev/null || die "the proxy exited at startup; its log is $folder/proxy.log"
+    [ $SECONDS -lt $deadline ] || die "the proxy did not start listening; its log is $folder/proxy.log"
     sleep 0.1
   done
   cat "$folder/proxy.log"
@@ -125,9 +127,9 @@ proxy_start() {
   proxy_control=http://127.0.0.1:$(sed -nE 's/.* told on 127.0.0.1:([0-9]+),.*/\1/p' "$folder/proxy.log")
 }
 
-# proxy_faults [QUERY]: these faults are in force from now on, as in 'latency_ms=100&error=5'; without any, none.
+# proxy_faults [QUERY]: sets the active faults, such as 'latency_ms=100&error=5'. No query clears them.
 proxy_faults() { curl --silent --show-error --fail -X POST "$proxy_control/faults?${1:-}"; }
 # proxy_count NAME: prints a count, as in 'get', 'fault_error', 'bytes_down'.
 proxy_count() { curl --silent --show-error --fail "$proxy_control/counts" | awk -v name="$1" '$1 == name { n = $2 } END { print n + 0 }'; }
-# proxy_counts_again: prints all counts, and begins again at 0.
-proxy_counts_again() { curl --silent --show-error --fail -X DELETE "$proxy_control/counts"; }
+# proxy_reset_counts: prints all counts and resets them.
+proxy_reset_counts() { curl --silent --show-error --fail -X DELETE "$proxy_control/counts"; }

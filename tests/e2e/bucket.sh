@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# What the suites of the bucket share: nodes on a bucket, builds of abseil on them, ledgers. Sourced after lib.sh.
+# Shared by the bucket suites: nodes on a bucket, abseil builds and ledgers. Sourced after lib.sh.
 
 slots=${BBB_SLOTS:-$(nproc)}
 
-# below_prefix PREFIX: nodes that start from now on keep what is theirs below it.
-below_prefix() { s3_flags[0]=--bucket=s3://$bucket/$1; }
+# use_prefix PREFIX: sets the bucket prefix for nodes started later.
+use_prefix() { s3_flags[0]=--bucket=s3://$bucket/$1; }
 # bucket_node NAME FOLDER [FLAG...]: a node with worker slots on the bucket of s3_flags, with its cache in FOLDER.
 bucket_node() {
   local name=$1 folder=$2
@@ -35,23 +35,23 @@ all_libraries() {
   (cd "$clients/abseil" && bazel_raw "$1" query 'kind("cc_library", //absl/...) except attr(testonly, 1, //absl/...)' 2>"$log")
 }
 
-# ledger COMMAND NODE LEDGER [ARGUMENT...]: the client that writes down what was acknowledged, or holds a node to it. Its sums
-# go to $work/sums.
+# ledger COMMAND NODE LEDGER [ARGUMENT...]: runs the client that records acknowledged writes, or verifies them against a
+# node. Its totals go to $work/sums.
 ledger() {
   local command=$1 node=$2 file=$3
   shift 3
   "$trial/ledger" "$command" --server="$(address_of "$node")" --ledger="$file" "$@" >"$work/sums" 2>"$log"
 }
-# ledger_sum NAME: a number of the last ledger's sums: blobs, results, failures.
+# ledger_sum NAME: one total of the last ledger run: blobs, results or failures.
 ledger_sum() { sed -nE "s/.*$1=([0-9]+).*/\1/p" "$work/sums"; }
-# noted KIND LEDGER...: how many different blobs or results stand in these ledgers.
+# noted KIND LEDGER...: counts the distinct blobs or results in these ledgers.
 noted() {
   local kind=$1
   shift
   cat "$@" | grep "^$kind " | sort -u | wc -l
 }
-# all_held WHAT NODE LEDGER [ARGUMENT...]: checks that the node has all that stands in the ledger, byte for byte.
-all_held() {
+# check_ledger WHAT NODE LEDGER [ARGUMENT...]: checks that the node serves every ledger entry, byte for byte.
+check_ledger() {
   local what=$1
   shift
   check "$what" ledger verify "$@"

@@ -1,7 +1,6 @@
 # shellcheck shell=bash
-# What every suite shares: checks that count, a folder of its own, an end that tells. A suite is a script
-# tests/e2e/NAME/suite, run as 'suite grpc://HOST:PORT'; tests/e2e/run starts the node for it.
-# Each check asserts something that was seen; a suite that ends early has failed.
+# Shared by all suites: counted checks, a work folder and the final summary. A suite is a script tests/e2e/NAME/suite,
+# run as 'suite grpc://HOST:PORT'; tests/e2e/run starts its node. A suite that exits early fails.
 set -uo pipefail
 
 . "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
@@ -13,7 +12,7 @@ here=$root/tests/e2e/$suite
 server=${1:?server address, as in grpc://127.0.0.1:1234, or none for a suite that starts its own}
 work=$clients/runs/$suite
 passed=0 failed=0 finished=no
-# What the last command said; shown when its check fails.
+# The last command's output, shown when a check fails.
 log=$work/log
 
 # shellcheck disable=SC2034 # read by scripts/bazel.sh
@@ -31,7 +30,7 @@ ended() {
   s3_stop
   bazel_shutdown
   if [ $finished = no ]; then
-    echo "NOT OK: the suite ended before its end"
+    echo "NOT OK: the suite exited early"
     failed=$((failed + 1))
     echo "$suite: $passed passed, $failed failed"
     exit 1
@@ -53,7 +52,7 @@ check() {
   fi
 }
 
-# Predicates for check, which say what they got.
+# Predicates for check. They print the actual value on failure.
 equal() { [ "$1" = "$2" ] || { printf "    got '%s', want '%s'\n" "$1" "$2" && false; }; }
 at_least() { [ "$1" -ge "$2" ] || { echo "    got $1, want at least $2" && false; }; }
 below() { [ "$1" -lt "$2" ] || { echo "    got $1, want less than $2" && false; }; }
@@ -62,7 +61,7 @@ silent_on() { ! says "$@" >/dev/null || { echo "    '$2' is in $1" && false; }; 
 same_files() { cmp -s "$1" "$2" || { diff "$1" "$2" | head -n 20 | sed 's/^/    /' && false; }; }
 not() { ! "$@"; }
 
-# wait_until SECONDS COMMAND...: until it succeeds, at most that long.
+# wait_until SECONDS COMMAND...: retries the command until it succeeds or the time is up.
 wait_until() {
   local deadline=$((SECONDS + $1))
   shift
@@ -72,7 +71,7 @@ wait_until() {
   done
 }
 
-# gone PATTERN: no process has this in its command line, at most 10 s from now.
+# gone PATTERN: waits up to 10 s until no process's command line matches.
 gone() {
   local deadline=$((SECONDS + 10))
   while pgrep -f -- "$1" >/dev/null; do
@@ -81,7 +80,7 @@ gone() {
   done
 }
 
-# Ends the suite with the line that its caller reads.
+# Prints the summary line that tests/e2e/run parses, and exits.
 finish() {
   finished=yes
   echo "$suite: $passed passed, $failed failed"

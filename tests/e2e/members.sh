@@ -1,17 +1,16 @@
 # shellcheck shell=bash
-# A cluster of nodes on one bucket, which come, go and die. Sourced after bucket.sh.
+# Starts and stops the members of a cluster on one bucket. Sourced after bucket.sh.
 
-# Where each node of the cluster listens, in this life and the next.
+# Each node's ports, which stay the same across restarts.
 declare -A member_port=() member_gossip=()
-# Who is there.
+# The running nodes.
 alive=()
 # Flags of nodes that start from now on.
 member_flags=()
-# What makes them one cluster.
+# The secret key that all members share.
 cluster_key=$(head -c 32 /dev/urandom | base64)
 
-# member NAME [FLAG...]: starts a node of the cluster, which knows where all others may be, and waits until it is a member.
-# Its disk is as it left it.
+# member NAME [FLAG...]: starts a node on its previous disk and waits until it has joined.
 member() {
   local name=$1 join
   shift
@@ -35,17 +34,17 @@ leaves() {
   for name in "${alive[@]}"; do [ "$name" = "$1" ] || kept+=("$name"); done
   alive=("${kept[@]}")
 }
-# agreed [SECONDS]: all that are there see each other and nobody else.
+# agreed [SECONDS]: waits until the running nodes see exactly each other.
 agreed() {
   local name pages=()
   for name in "${alive[@]}"; do pages+=(",http://127.0.0.1:${member_port[$name]}/cluster"); done
   python3 "$root/tests/e2e/net/views.py" agree "${1:-20}" "${pages[@]}" -- "${alive[@]}"
 }
-# three PREFIX: a cluster of three with empty disks, on an own prefix of the bucket.
+# three PREFIX: starts three nodes with empty disks under this bucket prefix.
 three() {
   local name
   for name in "${alive[@]}"; do leaves "$name" KILL; done
-  below_prefix "$1"
+  use_prefix "$1"
   rm -rf "$work"/faulty/*/cache
   members one two three
   check "$1: three nodes are a cluster" agreed

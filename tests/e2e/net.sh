@@ -1,14 +1,14 @@
 # shellcheck shell=bash
-# Several hosts on one machine: network namespaces, joined by a switch of ours (net/switch.py), each with addresses of its own,
-# IPv4 and IPv6. Sourced after lib.sh. Everything is in namespaces that end with the suite: processes, networks, mounts; nothing is
-# left of them, however it ends. Needs no netem and no firewall, but the right to make namespaces and TAP devices.
+# Simulated hosts: network namespaces with IPv4 and IPv6 addresses, connected by net/switch.py. All processes, networks
+# and mounts end with the suite's namespaces. Needs permission to create namespaces and TAP devices, but no netem or
+# firewall. Sourced after lib.sh.
 
-# net_enter ARGUMENT...: the suite goes on in namespaces of its own.
+# net_enter ARGUMENT...: re-executes the suite in new namespaces.
 net_enter() {
   [ "${BBB_INSIDE:-}" = "$suite" ] && return
   local as=()
   [ "$(id -u)" = 0 ] || as=(--user --map-root-user)
-  [ -w /dev/net/tun ] || die "hosts of a network need TAP devices: /dev/net/tun is not there or not ours"
+  [ -w /dev/net/tun ] || die "simulated hosts need TAP devices: /dev/net/tun is missing or not accessible"
   exec env BBB_INSIDE="$suite" unshare "${as[@]}" --net --mount --pid --fork --kill-child --mount-proc "$0" "$@"
 }
 
@@ -16,7 +16,7 @@ net_enter() {
 net_start() {
   local deadline=$((SECONDS + 10))
   switch=$work/switch
-  # What is on the PATH may be a script that looks for it each time.
+  # python3 on the PATH may be a slow shim.
   python=$(python3 -c 'import sys; print(sys.executable)') || die "there is no python3"
   ip link set lo up
   "$python" "$root/tests/e2e/net/switch.py" run "$switch" >"$work/switch.log" 2>&1 </dev/null &
@@ -26,17 +26,17 @@ net_start() {
     sleep 0.05
   done
 }
-# net WORD...: tells the switch; the networks and hosts in its words are named as it knows them.
+# net WORD...: sends a command to the switch, with full network and host names.
 net() { "$python" "$root/tests/e2e/net/switch.py" tell "$switch" "$@"; }
 
 # --- parts that run at once ------------------------------------------------------------------------------------
 
-# Parts whose nodes have reason to complain; they have their folders under one named 'faulty'.
+# Parts whose nodes are expected to log warnings. Their folders are under 'faulty'.
 complaining=''
-# part_folder NAME: where it has its files.
+# part_folder NAME: prints the part's folder.
 part_folder() { if [[ " $complaining " == *" $1 "* ]]; then echo "$work/faulty/$1"; else echo "$work/$1"; fi; }
-# at_once PART...: runs these functions at once, each in a shell of its own with its own counts, log, folder and network, both of
-# which are named after it. Then prints what each of them said, and adds their counts.
+# at_once PART...: runs these functions concurrently, each with its own shell, counts, log, folder and network. Then
+# prints their output and adds up their counts.
 at_once() {
   local name folder began=$SECONDS sums
   local -A running=()
@@ -53,7 +53,7 @@ at_once() {
     cat "$folder/output"
     sums=$(cat "$folder/sums" 2>/dev/null)
     [ -n "$sums" ] || {
-      echo "NOT OK: $name did not run to its end"
+      echo "NOT OK: $name exited early"
       sums='0 1'
     }
     passed=$((passed + ${sums% *})) failed=$((failed + ${sums#* }))
@@ -72,7 +72,7 @@ in_part() {
 
 # --- hosts and nodes -------------------------------------------------------------------------------------------
 
-# The path of each host's network namespace, its addresses, and how a node of that name is asked.
+# Each host's network namespace, addresses and node URL.
 declare -A host_namespace=() host_address=() host_address6=() node_page=()
 
 # net_hosts PREFIX COUNT [FIRST]: hosts PREFIX1, PREFIX2... of this part's network with the addresses 10.0.0.1, fd00::1 and so on.
@@ -90,7 +90,7 @@ net_hosts() {
     host_address6[$1$number]=fd00::$((number + ${3:-1} - 1))
   done
 }
-# on HOST COMMAND...: runs it there.
+# on HOST COMMAND...: runs the command on the host.
 on() {
   local host=$1
   shift
@@ -100,8 +100,8 @@ on() {
 # Flags of every node of this part, and whether its addresses are IPv6.
 part_flags=() ipv6=no
 
-# net_node NAME [FLAG...]: starts a node on the host of that name, with a cache and a log in the part's folder; does not wait for
-# it. A flag that is given here or in part_flags stands for the one that it would have had.
+# net_node NAME [FLAG...]: starts a node on the host of that name without waiting for it. Its cache and log are in the
+# part's folder. FLAG and part_flags override the defaults.
 net_node() {
   local name=$1 address=${host_address[$1]} default flags=()
   shift
@@ -126,7 +126,7 @@ plain_node() {
   node_pid[$name]=$!
   disown
 }
-# A host has another address from now on.
+# Changes a host's address.
 net_readdress() {
   net readdress "$part.$1" "$2/24" "$3/64"
   host_address[$1]=$2 host_address6[$1]=$3
@@ -143,15 +143,15 @@ end_nodes() {
 # --- views -----------------------------------------------------------------------------------------------------
 
 views() { "$python" "$root/tests/e2e/net/views.py" "$@"; }
-# pages NODE...: sets asked to how these nodes are asked.
+# pages NODE...: sets asked to the views.py arguments for these nodes.
 pages() {
   local name
   asked=()
   for name in "$@"; do asked+=("${node_page[$name]}"); done
 }
-# see SECONDS NODE... -- MEMBER...: each of these nodes sees exactly these members, at most that long from now.
+# see SECONDS NODE... -- MEMBER...: waits until each node sees exactly these members.
 see() { view_command agree "$@"; }
-# keep_seeing SECONDS NODE... -- MEMBER...: for so long, none of these nodes ever misses one of these members.
+# keep_seeing SECONDS NODE... -- MEMBER...: each node sees all these members for the whole time.
 keep_seeing() { view_command hold "$@"; }
 view_command() {
   local command=$1 seconds=$2 name nodes=()
@@ -163,13 +163,13 @@ view_command() {
   pages "${nodes[@]}"
   views "$command" "$seconds" "${asked[@]}" "$@"
 }
-# together SECONDS NODE...: each of them sees all of them and no other, at most that long from now.
+# together SECONDS NODE...: waits until the nodes see exactly each other.
 together() {
   local seconds=$1
   shift
   see "$seconds" "$@" -- "$@"
 }
-# page NODE: prints what it says of its cluster.
+# page NODE: prints the node's /cluster page.
 page() {
   pages "$1"
   views page "${asked[0]}"

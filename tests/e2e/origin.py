@@ -2,9 +2,9 @@
 """An origin on loopback: a server of files and repositories that does what its paths say, however bad.
 
   origin.py PORT FOLDER   serves what is in FOLDER
-  origin.py PORT          is dead: hangs up on whoever connects
+  origin.py PORT          is dead: closes every connection
 
-It prints 'listens', then a line for each thing that it was asked for: 'GET /PATH', or 'connection' where it is dead.
+It prints 'listens', then a line for each request: 'GET /PATH', or 'connection' where it is dead.
 
   /files/NAME     a file
   /NAME.git/...   a repository, by git's own program for that
@@ -14,9 +14,9 @@ It prints 'listens', then a line for each thing that it was asked for: 'GET /PAT
   /header/NAME    what that header of the request says
   /hashed/NAME    the SHA-256 of that, in hex
   /count/NAME     how often it was asked for
-  /tagged/NAME    the name, with an ETag that is to be asked about each time
-  /cut/NAME       a file that can be gone on with, of which one answer gives half
-  /short/NAME     half of a file, always, of which the whole was announced
+  /tagged/NAME    the name, with an ETag that must be revalidated each time
+  /cut/NAME       a resumable file; each response is cut after half of it
+  /short/NAME     half of a file, with the Content-Length of the whole
   /slow/NAME      a byte each tenth of a second, without end
 """
 
@@ -31,12 +31,12 @@ import threading
 import time
 import urllib.parse
 
-# Longer than anything waits for it.
+# Longer than any client's timeout.
 SLOW_BYTES = 1 << 30
 
 
 def say(line):
-    # At once, and whole.
+    # Write each line at once, unbuffered.
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 
@@ -166,7 +166,7 @@ class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 128
 
     def handle_error(self, *_):
-        """Whoever has hung up does not read it."""
+        """Ignores clients that have disconnected."""
 
 
 if __name__ == "__main__":

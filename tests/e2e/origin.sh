@@ -1,10 +1,10 @@
 # shellcheck shell=bash
 # Origins on loopback (origin.py). Sourced after lib.sh.
 
-# What was started, to be ended however the suite ends.
+# Process ids of the origins, stopped when the suite exits.
 origin_pids=()
 trap 'kill "${origin_pids[@]}" 2>/dev/null; ended' EXIT
-# origin_starts PORT LOG [FOLDER]: starts one, or a dead one where there is no folder.
+# origin_starts PORT LOG [FOLDER]: starts an origin. Without FOLDER it closes every connection.
 origin_starts() {
   local port=$1 said=$2
   shift 2
@@ -13,7 +13,7 @@ origin_starts() {
   disown
   wait_until 20 grep -qsx listens "$said" || die "no origin on port $port: $(cat "$said")"
 }
-# Ends all of them.
+# Stops all origins.
 origins_end() {
   local pid
   kill "${origin_pids[@]}"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A client of the Remote Asset API, of the kind that none of the others is.
+"""A client of the Remote Asset API for the cases that real clients do not cover.
 
     client.py ask FOLDER ORIGIN HIDDEN ONE TWO CLOSED
         Asks two nodes of a cluster for what the origin has, and pushes. In FOLDER are its files, and 'origin.log', what it was
@@ -8,7 +8,7 @@
     client.py again FOLDER ORIGIN NODE
         Asks for the same when there is no origin any more.
 
-Nodes, ORIGIN and HIDDEN are HOST:PORT. It prints a line for each thing that it saw; whoever calls it judges them.
+Nodes, ORIGIN and HIDDEN are HOST:PORT. It prints one line per observation, which the suite checks.
 """
 
 import base64
@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 import packed
 from node import Node, digest_of, directory_of, tree_of
 
-# It is in headers, URLs and queries, and must be nowhere else.
+# Sent in headers, URLs and queries. It must not appear in logs or stores.
 SECRET = "e2e-secret-word"
 MISSING = "PreconditionFailure names it"
 
@@ -42,7 +42,7 @@ class World:
         return [self.url(path) for path in paths]
 
     def shown(self, answer):
-        """A line of what was answered. Of a failure of the call itself, with what its details say."""
+        """Formats an answer as one line, with the error details if the RPC itself failed."""
         uri = answer.uri.removeprefix(self.origin)
         return " ".join([answer.code, *([uri] if uri else []), *answer.violations])
 
@@ -51,7 +51,7 @@ class World:
             return file.read()
 
     def asked(self, path):
-        """How often the origin was asked for it."""
+        """The number of requests that the origin received for the path."""
         with open(os.path.join(self.folder, "origin.log"), encoding="utf-8") as log:
             return log.read().splitlines().count(f"GET /{path}")
 
@@ -73,17 +73,17 @@ def mirrors(w):
     uris = [*gone, "urn:nobody:pushed:it", *there]
     first = w.one.blob(*uris)
     yield "of five mirrors the fourth has it", w.shown(first)
-    yield "it is what it is", first.digest == digest_of(w.file("mirrored.bin"))
+    yield "the digest is right", first.digest == digest_of(w.file("mirrored.bin"))
     yield "another node has its bytes", w.two.read(first.digest) == w.file("mirrored.bin")
-    yield "and knows from where they came", w.shown(w.two.blob(*uris))
+    yield "and knows their URI", w.shown(w.two.blob(*uris))
     yield "the origin was asked for it", f"{w.asked('files/mirrored.bin')} times"
-    yield "and for the one behind it", f"{w.asked('files/other.bin')} times"
+    yield "and for the next mirror", f"{w.asked('files/other.bin')} times"
     other = w.one.blob(w.url("files/mirrored.bin"), function="SHA512")
     yield "by another digest function", other.digest == digest_of(w.file("mirrored.bin"), "sha512")
     paths = ["status/404/a", "status/403/b", "loop", "status/410/c"]
     none = w.one.blob(*w.urls(*paths))
-    yield "of mirrors that all fail, the most telling", w.shown(none)
-    yield "the story of each is told", all(f"{w.url(path)}: " in none.message for path in paths)
+    yield "of mirrors that all fail, the most specific error", w.shown(none)
+    yield "the message names each mirror", all(f"{w.url(path)}: " in none.message for path in paths)
 
 
 def checksums(w):
@@ -100,8 +100,8 @@ def checksums(w):
     yield "a wrong checksum", w.shown(answer)
     yield "nothing of that is kept", [node.has(digest_of(w.file("wrong.bin"))) for node in w.nodes[:2]]
     answer = w.one.blob(w.url("files/data.bin"), by={"checksum.sri": "md5-AAAA"})
-    yield "a checksum that is none", f"{answer.code} in the call: {answer.is_call}, {len(answer.violations)} violation"
-    yield "of a mirror with other bytes the next is asked", w.shown(
+    yield "a malformed checksum", f"{answer.code} in the call: {answer.is_call}, {len(answer.violations)} violation"
+    yield "a mirror with wrong content is skipped", w.shown(
         w.one.blob(*w.urls("files/wrong.bin", "files/data.bin"), by={"checksum.sri": f"{sri('sha384', data)}"})
     )
 
@@ -127,9 +127,9 @@ def headers(w):
     yield "user and password of a URL", w.one.read(login.digest).decode() == hashed(basic)
     elsewhere = f"to/http://localhost:{w.port}/header/authorization/3"
     yield "after a redirect to another host", sees(elsewhere, by=secret)
-    yield "what headers got is not remembered", [sees("count/headers", by=secret) for _ in range(2)]
+    yield "content fetched with headers is not cached", [sees("count/headers", by=secret) for _ in range(2)]
     failed = w.one.blob(f"http://user:{SECRET}@127.0.0.1:{w.port}/status/403/?signature={SECRET}", by=secret)
-    yield "a story tells no secret", f"{failed.code}, {SECRET in failed.message}"
+    yield "the error leaks no secret", f"{failed.code}, {SECRET in failed.message}"
     checked = {"checksum.sri": sri("sha256", w.file("data.bin"))}
     uri = w.url("files/data.bin?checked")
     yield "with a checksum it is remembered", [
@@ -148,10 +148,10 @@ def identity(w):
     answer = w.one.blob(w.url("files/data.bin"), by={"vcs.commit": "1", "my.own": "2", "resource_type": "x"})
     yield "qualifiers that are not supported", w.shown(answer)
     yield "also for a directory", w.shown(w.one.directory(w.url("files/gnu.tar.gz"), by={"my.own": "2"}))
-    yield "one that is there twice", w.one.blob(w.url("files/data.bin"), by=[("a", "1"), ("a", "2")]).code
+    yield "a duplicate qualifier", w.one.blob(w.url("files/data.bin"), by=[("a", "1"), ("a", "2")]).code
     yield "one without a name", w.one.blob(w.url("files/data.bin"), by={"": "1"}).code
     yield "no URI", f"{w.one.blob().code} {w.one.directory().code}"
-    yield "a URI that is none", w.one.blob("no scheme").code
+    yield "a malformed URI", w.one.blob("no scheme").code
 
 
 def refusals(w):
@@ -175,16 +175,16 @@ def troubles(w):
     for name, answer in zip(names, at_once(lambda name: w.one.blob(w.url(name)), *names)):
         yield name, f"{answer.code}, asked {w.asked(name)} times"
     page = digest_of(b"<html>This is a page and no asset.</html>")
-    yield "a page of an error is no asset", w.one.has(page)
+    yield "an error page is not stored", w.one.has(page)
     whole = w.one.blob(w.url("cut/data.bin"))
-    yield "what was cut is gone on with", whole.digest == digest_of(w.file("data.bin"))
+    yield "an interrupted download is resumed", whole.digest == digest_of(w.file("data.bin"))
     yield "by a second request", f"{w.asked('cut/data.bin')} times"
     hung_up = w.one.blob(w.url("slow/x"), patience=0.5)
-    yield "whoever hangs up", f"{hung_up.code} in the call: {hung_up.is_call}"
+    yield "a client that disconnects", f"{hung_up.code} in the call: {hung_up.is_call}"
     for name, node in {"one": w.one, "two": w.two}.items():
         began = time.monotonic()
         answer = node.blob(w.url("slow/x"), timeout=1)
-        yield f"whoever has less time, on node {name}", f"{answer.code}, in time: {time.monotonic() - began < 5}"
+        yield f"a shorter timeout, on node {name}", f"{answer.code}, in time: {time.monotonic() - began < 5}"
     yield "all that was one request", f"{w.asked('slow/x')} times"
 
 
@@ -199,8 +199,8 @@ def age(w):
     yield "no older than then", count(oldest=between)
     yield "not even from now on", [count(oldest=time.time() + 3600) for _ in range(2)]
     tagged = [w.one.blob(w.url("tagged/same")).digest.hash for _ in range(2)]
-    yield "what is asked about each time is the same", len(set(tagged))
-    yield "and was asked about", f"{w.asked('tagged/same')} times"
+    yield "revalidated content is unchanged", len(set(tagged))
+    yield "and was revalidated", f"{w.asked('tagged/same')} times"
 
 
 def together(w):
@@ -253,7 +253,7 @@ def repositories(w):
         "a branch": ({"vcs.branch": "main"}, files),
         "another one": ({"vcs.branch": "older"}, older),
         "a commit": ({"vcs.commit": commit}, older),
-        "what it is at": ({"resource_type": "application/x-git"}, files),
+        "the default branch": ({"resource_type": "application/x-git"}, files),
         "a directory of it": ({"vcs.branch": "main", "directory": "deep"}, deep),
     }
     for what, (qualifiers, wanted) in asked.items():
@@ -261,10 +261,10 @@ def repositories(w):
         yield what, f"{answer.code}, {answer.code == 'OK' and w.two.tree(answer.digest) == wanted}"
     none = {"vcs.branch": "main", "directory": "none"}
     yield "a directory that is not there", w.one.directory(uri, by=none).code
-    yield "what is no commit", w.one.directory(uri, by={"vcs.commit": "main"}).code
+    yield "a malformed commit", w.one.directory(uri, by={"vcs.commit": "main"}).code
     yield "a commit that is not there", w.one.directory(uri, by={"vcs.commit": "1" * 40}).code
     yield "a branch that is not there", w.one.directory(uri, by={"vcs.branch": "none"}).code
-    yield "what is no repository", w.one.directory(w.url("none.git"), by={"vcs.branch": "main"}).code
+    yield "not a repository", w.one.directory(w.url("none.git"), by={"vcs.branch": "main"}).code
     asked_before = w.asked("it.git/info/refs?service=git-upload-pack")
     yield "another node knows the commit", w.two.directory(uri, by={"vcs.commit": commit}).code
     yield "without asking", w.asked("it.git/info/refs?service=git-upload-pack") - asked_before
@@ -294,7 +294,7 @@ def pushes(w):
     yield "and found", w.two.tree(found.digest) == {"leaf": ("file", leaf.hash)}
     yield "as no blob", w.two.blob("urn:e2e:tree").code
     yield from not_there(w, first)
-    yield "who may not push", w.closed.push_blob(w.closed.put(b"closed")[0], "urn:e2e:closed").code
+    yield "when pushes are disabled", w.closed.push_blob(w.closed.put(b"closed")[0], "urn:e2e:closed").code
     yield "and probes", w.closed.push_blob(None).code
 
 
@@ -303,10 +303,10 @@ def not_there(w, there):
     subject = f"MISSING blobs/{nowhere.hash}/{nowhere.size_bytes}"
     pushes = {
         "what is not there": w.one.push_blob(nowhere, "urn:e2e:nowhere"),
-        "what is to keep what is not there": w.one.push_blob(there, "urn:e2e:nowhere", blobs=[nowhere]),
-        "or a tree that is not": w.one.push_blob(there, "urn:e2e:nowhere", directories=[nowhere]),
+        "a reference to a missing blob": w.one.push_blob(there, "urn:e2e:nowhere", blobs=[nowhere]),
+        "a reference to a missing tree": w.one.push_blob(there, "urn:e2e:nowhere", directories=[nowhere]),
         "a tree that is not there": w.one.push_directory(nowhere, "urn:e2e:nowhere"),
-        "a tree of what is not there": w.one.push_directory(w.one.put(directory_of(nowhere))[0], "urn:e2e:nowhere"),
+        "a tree with missing files": w.one.push_directory(w.one.put(directory_of(nowhere))[0], "urn:e2e:nowhere"),
     }
     for what, answer in pushes.items():
         yield f"{what} is not pushed", f"{answer.code}, {MISSING}: {subject in answer.violations}"
@@ -347,7 +347,7 @@ def remembered(w):
     own = {"my.own": "qualifier", "checksum.sri": sri("sha256", b"pushed first")}
     answer = node.blob("https://mirror.invalid/pushed", by=own)
     yield "what was pushed", node.read(answer.digest)
-    yield "with what is kept with it", [node.has(digest_of(data)) for data in (b"kept with it", b"in the tree")]
+    yield "with its references", [node.has(digest_of(data)) for data in (b"kept with it", b"in the tree")]
     answer = node.directory("urn:e2e:tree", by={"directory": "x"})
     yield "a tree that was pushed", sorted(node.tree(answer.digest))
     yield "what was never there", node.blob("urn:e2e:nowhere").code
@@ -365,7 +365,7 @@ PARTS = {
 if __name__ == "__main__":
     command, *places = sys.argv[1:]
     world = World(*places) if command == "ask" else World(places[0], places[1], "", places[2])
-    # They disturb each other as little as any clients.
+    # The parts are independent, so they run concurrently.
     for part, seen in zip(PARTS[command], at_once(lambda part: list(part(world)), *PARTS[command])):
         for what, value in seen:
             print(f"{part.__name__}: {what}: {value}", flush=True)

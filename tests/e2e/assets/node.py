@@ -1,4 +1,4 @@
-"""A node as a client sees it, by the messages that BuildStream brings: assets, and what is in the CAS."""
+"""A Remote Asset and CAS client built on BuildStream's protobuf modules."""
 
 import hashlib
 import os
@@ -12,12 +12,12 @@ from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution
 from buildstream._protos.google.rpc import code_pb2, status_pb2
 from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, message_factory, timestamp_pb2
 
-# Longer than any of these takes, on a busy machine too.
+# A deadline that is generous even on a busy machine.
 PATIENCE_S = 60
 
 
 def details_message(name, entries, *fields):
-    """A message of google.rpc's error details, which BuildStream does not bring: a list of messages of text."""
+    """Builds a google.rpc error details type, which BuildStream lacks: a list of messages with string fields."""
     file = descriptor_pb2.FileDescriptorProto(name=f"{name}.proto", package="google.rpc", syntax="proto3")
     entry = file.message_type.add(name="Entry")
     for number, field_name in enumerate(fields, 1):
@@ -50,10 +50,10 @@ def stamp(seconds):
 
 @dataclass
 class Answer:
-    """What became of a call, or of the fetch that it asked for."""
+    """The outcome of an RPC, or of the fetch that it requested."""
 
     code: str
-    # From where it came, or what did not come.
+    # The URI that succeeded or failed.
     uri: str = ""
     digest: re.Digest = None
     expires: timestamp_pb2.Timestamp = None
@@ -140,7 +140,7 @@ class Node:
         return Answer("OK")
 
     def put(self, *blobs):
-        """Stores blobs, and gives their digests."""
+        """Uploads blobs and returns their digests."""
         requests = [re.BatchUpdateBlobsRequest.Request(digest=digest_of(data), data=data) for data in blobs]
         response = self.cas.BatchUpdateBlobs(re.BatchUpdateBlobsRequest(requests=requests), timeout=PATIENCE_S)
         assert all(each.status.code == 0 for each in response.responses), response
@@ -151,12 +151,12 @@ class Node:
         return not missing.missing_blob_digests
 
     def read(self, digest):
-        """A blob, or nothing if it is not there."""
+        """Reads a blob; None if it is missing."""
         (response,) = self.cas.BatchReadBlobs(re.BatchReadBlobsRequest(digests=[digest]), timeout=PATIENCE_S).responses
         return response.data if response.status.code == 0 else None
 
     def tree(self, root):
-        """What is below a directory, by path, from one GetTree and the files' own bytes."""
+        """Reads a directory tree from the CAS, as contents by path."""
         pages = self.cas.GetTree(re.GetTreeRequest(root_digest=root), timeout=PATIENCE_S)
         directories = [directory for page in pages for directory in page.directories]
         known = {digest_of(found.SerializeToString(deterministic=True)).hash: found for found in directories}
@@ -179,7 +179,7 @@ def pairs(qualifiers):
 
 
 def tree_of(folder):
-    """The same of a folder on this machine."""
+    """Reads a local folder, as contents by path."""
     found = {}
     for path, folders, files in os.walk(folder):
         for name in folders + files:

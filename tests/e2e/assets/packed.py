@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What the origin has.
+"""Creates the origin's content.
 
   packed.py FOLDER   makes there files; 'tree', a folder of every kind of thing; archives of it, by several programs; 'evil',
-                     archives that are none; 'it.git', a repository of the tree
+                     invalid archives; 'it.git', a repository of the tree
 """
 
 import gzip
@@ -14,7 +14,7 @@ import sys
 import tarfile
 import zipfile
 
-# How far unpacked an archive may be, at the least: 64 MiB.
+# Every archive may unpack to at least 64 MiB.
 BOMB_BYTES = 80 << 20
 
 
@@ -44,7 +44,7 @@ def make_folder(folder):
 
 
 def make_archives(folder, to):
-    """The folder, packed by every program that there is."""
+    """Packs the folder with each archiver."""
     with tarfile.open(f"{to}/python.tar", "w", format=tarfile.PAX_FORMAT) as archive:
         archive.add(folder, ".")
     with tarfile.open(f"{to}/python.tar.xz", "w:xz", format=tarfile.GNU_FORMAT, preset=0) as archive:
@@ -78,7 +78,7 @@ def entry(name, kind=tarfile.REGTYPE, target="", content=b""):
 
 
 def make_evil(to):
-    """Archives of every evil kind."""
+    """Writes malformed and malicious archives."""
     file, directory = entry("a", content=b"a"), entry("d", tarfile.DIRTYPE)
     tars = {
         "goes-up": [entry("../a", content=b"a")],
@@ -118,7 +118,7 @@ def make_evil(to):
 
 
 def make_repository(folder, to):
-    """A repository TO of what is in the folder, with an older commit and a branch."""
+    """Creates the repository TO from the folder, with an older commit and a branch."""
 
     def git(*words):
         settings = ["-c", "user.name=e2e", "-c", "user.email=e2e@localhost", "-c", "init.defaultBranch=main"]

@@ -9,11 +9,11 @@
     cluster_logs.py read NODE NAME...
         reads logs once more
     cluster_logs.py begin NODE
-        tells the name of one that still grows
+        prints the name of a live log
     cluster_logs.py open NODE
         reads one that nobody writes
 
-It prints a line for each thing that it saw; whoever calls it judges them.
+It prints one line per observation, which the suite checks.
 """
 
 import os
@@ -31,15 +31,15 @@ from buildgrid._protos.google.bytestream import bytestream_pb2 as bs
 from buildgrid._protos.google.bytestream import bytestream_pb2_grpc as bs_grpc
 from logs import PATIENCE_S, follow, say, upload
 
-# Longer than it is read before its node is killed.
+# The action must still be running when its node is killed.
 LINES = 200
-# More than all that a node may have in memory for it.
+# Larger than a node's memory allowance.
 BIG = 100 << 20
 SCRIPT = f"i=0; while [ $i -lt {LINES} ]; do i=$((i+1)); echo line $i; sleep 0.1; done"
 
 
 def start(channel, script):
-    """Runs a command; the names of its logs, and what ends when it has ended."""
+    """Starts a command. Returns the names of its logs and a handle to wait for its end."""
     command = re.Command(arguments=["/bin/sh", "-c", f"{script} # {time.time_ns()}"]).SerializeToString()
     command_digest, root_digest = upload(channel, command, re.Directory().SerializeToString())
     action = re.Action(command_digest=command_digest, input_root_digest=root_digest, do_not_cache=True)
@@ -54,7 +54,7 @@ def start(channel, script):
 
 
 def read_left(channel, name):
-    """What there is of a log whose node is gone, once nobody waits for that node any more; and how it ended."""
+    """Reads what remains of a lost node's log. Returns the content and the final status."""
     data, deadline = b"", time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
         try:
@@ -85,13 +85,13 @@ def written_log(reader, other, worker):
 
 
 def peak_mb(pid):
-    """The most memory that a process ever had."""
+    """The peak memory of a process."""
     with open(f"/proc/{pid}/status", encoding="ascii") as status:
         return next(int(line.split()[1]) // 1024 for line in status if line.startswith("VmHWM"))
 
 
 def big_log(pids, reader, other):
-    """A log that is larger than its readers may make the nodes: one who reads quickly, one who stops until all is over."""
+    """A large log with one fast and one stalled reader must not grow the nodes' memory."""
     before = [peak_mb(pid) for pid in pids]
     name, operations = start(reader, f"head -c {BIG} /dev/zero | tr '\\0' x; sleep 1")
     slow = follow(other, name)
@@ -158,7 +158,7 @@ def read_again(node, *names):
 
 
 def begin(node):
-    """Leaves when an action has printed for two seconds at least."""
+    """Returns once an action has printed for at least two seconds."""
     name, _ = start(node, SCRIPT)
     pieces = follow(node, name)
     first, _ = next(pieces)

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Reads logs while they grow: 'logs.py HOST:PORT', by the messages that BuildGrid brings.
+"""Reads logs while they grow: 'logs.py HOST:PORT', using BuildGrid's protobuf modules.
 
 It runs a command that prints, waits, and prints again, and follows what it prints; then it appends to a log of its own while two
-readers follow that. It prints a line for each thing that it saw; whoever calls it judges them.
+readers follow that. It prints one line per observation, which the suite checks.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ from buildgrid._protos.build.bazel.remote.logstream.v1 import remote_logstream_p
 from buildgrid._protos.google.bytestream import bytestream_pb2 as bs
 from buildgrid._protos.google.bytestream import bytestream_pb2_grpc as bs_grpc
 
-# Longer than any of these takes, on a busy machine too.
+# A deadline that is generous even on a busy machine.
 PATIENCE_S = 60
 
 
@@ -38,7 +38,7 @@ def upload(channel, *blobs):
 
 
 def follow(channel, name, offset=0):
-    """Pieces of a log with the moments at which they came."""
+    """The pieces of a log with their arrival times."""
     request = bs.ReadRequest(resource_name=name, read_offset=offset)
     for piece in bs_grpc.ByteStreamStub(channel).Read(request, timeout=PATIENCE_S):
         if piece.data:
@@ -102,7 +102,7 @@ def written_log(channel):
         reader.join(PATIENCE_S)
     say("readers", " | ".join(b"".join(pieces).decode() for pieces in read))
     try:
-        # The same but for the last digit of its number.
+        # The same name with a different last digit.
         digit = "1" if made.name[-3] == "0" else "0"
         list(follow(channel, f"{made.name[:-3]}{digit}-w"))
         say("a name that nobody gave", "was found")

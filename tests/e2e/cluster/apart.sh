@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # names are shared between these files
-# Who must not join, and how a cluster gets another key. Parts of suite.
+# Parts of the suite: nodes that must not join, and key rotation.
 
-# Two clusters in one network, each meeting its own by every way that both share.
+# Two clusters share one network and the same discovery methods.
 names_apart() {
   local name
   net_hosts a 2 1
@@ -36,15 +36,15 @@ keys_apart() {
   for name in a1 a2; do net_node "$name" --secret_key="$key_a"; done
   for name in b1 b2; do net_node "$name" --secret_key="$key_b"; done
   for name in o1 o2; do net_node "$name"; done
-  check "keys apart: those of one key" together 20 a1 a2
-  check "keys apart: those of the other" together 20 b1 b2
-  check "keys apart: those of none" together 20 o1 o2
+  check "keys apart: nodes with the first key form a cluster" together 20 a1 a2
+  check "keys apart: nodes with the second key form a cluster" together 20 b1 b2
+  check "keys apart: nodes without a key form a cluster" together 20 o1 o2
   check "keys apart: they stay apart" stay_apart 4 a1 a2 / b1 b2
-  check "keys apart: also those of none" together 1 o1 o2
+  check "keys apart: nodes without a key stay apart too" together 1 o1 o2
   for name in a1 b1 o1; do
     check "keys apart: $name says what to do" wait_until 10 has_line "$(node_log "$name")" 'WARN.*--secret_key'
   done
-  check "keys apart: it does not say so without end" below "$(grep -acE 'WARN.*--secret_key' "$(node_log a1)")" 30
+  check "keys apart: the warning is throttled" below "$(grep -acE 'WARN.*--secret_key' "$(node_log a1)")" 30
 }
 
 # A cluster shares one bucket.
@@ -55,7 +55,7 @@ buckets_apart() {
   part_flags+=(--autojoin_udp=10.0.0.255:9876)
   net_node n1 --bucket="file://$work/bucket"
   net_node n2 --bucket="file://$work/bucket"
-  # However it is written.
+  # Different spellings name the same bucket.
   ln -s "$work/bucket" "$work/same"
   net_node n3 --bucket="file://$work/same"
   check "buckets apart: those of one bucket are a cluster" together 20 n1 n2 n3
@@ -66,7 +66,7 @@ buckets_apart() {
   timeout 20 "$binary" --node_name=without --listen=127.0.0.1 --port="$(free_port)" --cache_dir="$work/without" --join=10.0.0.1:7946 \
     >"$log" 2>&1 </dev/null
   check "buckets apart: a node without one is refused" equal $? 2
-  check "buckets apart: and told why" says "$log" --bucket
+  check "buckets apart: the error names --bucket" says "$log" --bucket
 }
 
 weak_key() {
@@ -75,12 +75,12 @@ weak_key() {
     timeout 20 "$binary" --node_name=weak --listen=127.0.0.1 --port="$(free_port)" --cache_dir="$work/weak" \
       --bucket="file://$work/bucket" --secret_key="$key" >"$log" 2>&1 </dev/null
     check "weak key $key: refused" not equal $? 0
-    check "weak key $key: with a command that makes a good one" says_like "$log" 'openssl rand|/dev/urandom'
-    check "weak key $key: which is not shown" silent_on "$log" "$key"
+    check "weak key $key: the error shows how to generate a key" says_like "$log" 'openssl rand|/dev/urandom'
+    check "weak key $key: the key is not printed" silent_on "$log" "$key"
   done
 }
 
-# Another key, node by node: added as second, made the first, the old one dropped. Nobody else leaves meanwhile.
+# Rotates the key node by node: add the new key, make it the first, drop the old one. The other nodes stay members.
 rotation() {
   local keys number rest
   net_hosts n 3
@@ -95,11 +95,11 @@ rotation() {
       restart "n$number" --secret_key="$keys"
       check "rotation: n$number is back with other keys" together 10 n1 n2 n3
       wait $!
-      check "rotation: and the others did not part" equal $? 0
+      check "rotation: the other nodes stayed members" equal $? 0
     done
   done
   net_hosts late 1 9
   net_node late1 --secret_key="$key_a"
-  check "rotation: the old key opens no more, and the log says so" wait_until 10 has_line "$(node_log n1)" 'WARN.*--secret_key'
-  check "rotation: nobody with it joins" together 1 n1 n2 n3
+  check "rotation: the old key is refused with a warning" wait_until 10 has_line "$(node_log n1)" 'WARN.*--secret_key'
+  check "rotation: a node with the old key does not join" together 1 n1 n2 n3
 }

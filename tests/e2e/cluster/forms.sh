@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2034,SC2154 # names are shared between these files
-# How clusters form: by each way to meet alone, by all of them, with other addresses than those that are bound. Parts of suite.
+# Parts of the suite: clusters form by each discovery method, by all together, and with advertised addresses.
 
-# Good keys, of no use elsewhere.
+# Strong keys, for tests only.
 key_a=qUx0cYt2bS1kq1ZkY3m0u8d7Xw9Rr5nJ6vPz4LtHfEo=
 key_b=9fK2mWc7QeZr3TzN8yBv1HsDj5LxGp6UaMoRiVtE0kQ=
 
@@ -42,7 +42,7 @@ multicast6_open() { ipv6=yes && grow "--autojoin_udp=[ff02::7:7]:9876"; }
 list_sealed() { sealed && grow --autojoin_s3=members; }
 list_open() { ipv6=yes && grow --autojoin_s3=members; }
 
-# Every way at once is no harm.
+# All discovery methods can be combined.
 all_ways() {
   local names
   mapfile -t names < <(numbered n 1 5)
@@ -52,8 +52,8 @@ all_ways() {
   for name in "${names[@]}"; do
     net_node "$name" "--join=10.0.0.1:7946,10.0.0.2:7946" --autojoin_udp=10.0.0.255:9876 --autojoin_s3=members
   done
-  check "all ways at once: one cluster" together 20 "${names[@]}"
-  check "all ways at once: none leaves again" keep_seeing 10 "${names[@]}" -- "${names[@]}"
+  check "all discovery methods: one cluster" together 20 "${names[@]}"
+  check "all discovery methods: none leaves again" keep_seeing 10 "${names[@]}" -- "${names[@]}"
 }
 
 # The same command on three machines, without a flag for their network.
@@ -63,12 +63,12 @@ defaults() {
   for name in d1 d2 d3; do plain_node "$name" "${part_flags[@]}"; done
   check "defaults: the same command on three machines is a cluster" together 20 d1 d2 d3
   check "defaults: of the default name" equal "$(page d1 | json cluster)" default_cluster
-  check "defaults: open, which the page says" equal "$(page d1 | json sealed)" False
-  check "defaults: and the log" says_like "$(node_log d1)" 'no --secret_key'
+  check "defaults: the page shows that the cluster is open" equal "$(page d1 | json sealed)" False
+  check "defaults: the log warns of the missing key" says_like "$(node_log d1)" 'no --secret_key'
 }
-# json KEY: prints a value of the object that comes in.
+# json KEY: prints a field of the JSON object on stdin.
 json() { "$python" -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$1"; }
-# gossip_of NODE MEMBER: where the node says that the member is.
+# gossip_of NODE MEMBER: the member's gossip address as the node sees it.
 gossip_of() {
   page "$1" | "$python" -c 'import json, sys
 for member in json.load(sys.stdin)["members"]:
@@ -77,7 +77,7 @@ for member in json.load(sys.stdin)["members"]:
 has_line() { grep -aqE -- "$2" "$1" 2>/dev/null; }
 says_like() { grep -aqE -- "$2" "$1" || { echo "    nothing like '$2' is in $1" && false; }; }
 
-# Nodes listen everywhere, and tell others another address and port than the first.
+# Nodes bind the wildcard address and advertise a different address and port.
 any_address() {
   local number
   net_hosts n 3
@@ -92,7 +92,7 @@ any_address() {
     '10.0.0.102:7950 10.0.0.101:7950'
 }
 
-# One node is in a network of its own, behind a machine that translates addresses and forwards two ports.
+# One node is behind NAT with two forwarded ports.
 behind_nat() {
   local lines
   net_hosts n 2

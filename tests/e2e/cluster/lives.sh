@@ -1,20 +1,19 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # names are shared between these files
-# What happens to the members of a cluster: they die, come back, move, are stopped, leave, are cut off, and hear each other badly.
-# Parts of suite.
+# Parts of the suite: members die, restart, change address, pause, leave, are partitioned and lose packets.
 
-# What is promised, in seconds.
+# Time limits in seconds.
 noticed_s=5 back_s=5 told_s=2 healed_s=10
 
-# ended NAME SECONDS: the node's process is gone, at most that long from now.
+# ended_within NAME SECONDS: waits for the node's process to exit.
 ended_within() { wait_until "$2" not alive "$1"; }
-# restart NAME FLAG...: ends a node in good order, and starts it again.
+# restart NAME FLAG...: stops a node gracefully and starts it again.
 restart() {
   node_signal "$1" TERM
   ended_within "$1" 20 || { echo "    $1 does not end" && node_signal "$1" KILL; }
   net_node "$@"
 }
-# form COUNT FLAG...: a cluster of nodes n1, n2... which know the first two of them.
+# form COUNT FLAG...: starts a cluster of n1, n2... that join the first two.
 form() {
   mapfile -t members < <(numbered n 1 "$1")
   local name
@@ -44,32 +43,32 @@ deaths() {
   check "with that address" equal "$(gossip_of n1 n4)" 10.0.0.44:7946
   node_signal n1 KILL
   node_signal n2 KILL
-  check "two killed at once are noticed, also those that all others joined by" see $((noticed_s + 3)) n3 n4 n5 -- n3 n4 n5
+  check "the death of both --join hosts is noticed" see $((noticed_s + 3)) n3 n4 n5 -- n3 n4 n5
   net_node n1
   net_node n2
   check "and are back" together "$back_s" "${members[@]}"
   node_signal n3 STOP
   check "a stopped node is noticed" see "$noticed_s" n1 n2 n4 n5 -- n1 n2 n4 n5
   node_signal n3 CONT
-  check "when it goes on, it is back" together "$healed_s" "${members[@]}"
+  check "the resumed node rejoins" together "$healed_s" "${members[@]}"
 }
 
-# A node that is told to end tells the others, finishes what is open, and goes; told twice, it goes at once.
+# On the first signal a node announces its departure and finishes open calls. On the second it exits at once.
 leaving() {
   local client
   form 3 --join=10.0.0.1:7946 --drain_timeout=5m
   node_signal n3 TERM
-  check "leaving: the others are told" see "$told_s" n1 n2 -- n1 n2
+  check "leaving: the others are notified" see "$told_s" n1 n2 -- n1 n2
   check "leaving: an idle node ends soon" ended_within n3 5
   net_node n3
   check "leaving: it comes back" together "$back_s" n1 n2 n3
   : >"$work/ledger"
-  # From far away an upload takes its time.
+  # Latency keeps the upload open.
   net air "$part" 0 30
   begin_upload n3 $((40 << 20))
   client=$!
   node_signal n3 TERM
-  check "leaving: the others are told while an upload is open" see "$told_s" n1 n2 -- n1 n2
+  check "leaving: the others are notified while an upload is open" see "$told_s" n1 n2 -- n1 n2
   wait $client
   echo "    $(cat "$work/written")"
   check "leaving: the upload is acknowledged" equal "$(wc -l <"$work/ledger")" 1
@@ -82,8 +81,8 @@ leaving() {
   begin_upload n3 $((400 << 20))
   client=$!
   node_signal n3 TERM
-  check "leaving: told again" see "$told_s" n1 n2 -- n1 n2
-  check "leaving: it is still there for the upload" alive n3
+  check "leaving: the others are notified again" see "$told_s" n1 n2 -- n1 n2
+  check "leaving: the node stays up for the upload" alive n3
   node_signal n3 TERM
   check "leaving: a second signal ends it at once" ended_within n3 2
   wait $client
@@ -105,12 +104,12 @@ cut_off() {
   net move "$part.n5" "$part.away"
   check "$part: one side" see 10 n1 n2 n3 -- n1 n2 n3
   check "$part: the other side" see 10 n4 n5 -- n4 n5
-  check "$part: both last" keep_seeing 50 n1 n2 n3 -- n1 n2 n3
+  check "$part: the partition persists" keep_seeing 50 n1 n2 n3 -- n1 n2 n3
   check "$part: for a minute" together 1 n4 n5
   net move "$part.n4" "$part"
   net move "$part.n5" "$part"
   check "$part: one cluster again" together "$healed_s" "${members[@]}"
-  check "$part: which lasts" keep_seeing 3 "${members[@]}" -- "${members[@]}"
+  check "$part: the healed cluster is stable" keep_seeing 3 "${members[@]}" -- "${members[@]}"
 }
 partition_join() { cut_off --join=10.0.0.1:7946; }
 partition_broadcast() { cut_off --autojoin_udp=10.0.0.255:9876; }

@@ -1,14 +1,12 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # names are shared between these files
-# What is broken while builds run, and what that costs. Parts of suite.
+# Parts of the suite: faults during builds, and the delays that they cause.
 
 # Actions of the load that is measured.
 length_ms=1500
-# What a fault may cost beyond the work that it lost, and beyond what an action takes on this machine when nothing is broken: the aim,
-# which the median keeps on busy cores too.
+# The limit for the median delay of a fault, beyond the lost work and an action's normal overhead.
 delay_aim_ms=${BBB_DELAY_MS:-5000}
-# What the worst may cost. Faults that meet a cluster that is just getting over another one cost both; nothing else does, but what hangs or is lost
-# once more.
+# The limit for the worst delay. A fault during the recovery from another one costs both delays.
 delay_bound_ms=$((3 * delay_aim_ms))
 
 # Undisturbed: all three nodes work.
@@ -28,7 +26,7 @@ shared() {
 }
 # ran_on NOTES: how many of these actions each worker ran.
 ran_on() { sed -nE 's/.* worker=([^ ]+) .*/\1/p' "$1" | sort | uniq -c | sed -E 's/^ +//'; }
-# break_node NODE HOW ROLE: the node, which has this role, is broken for a while. Notes the moment.
+# break_node NODE HOW ROLE: injects a temporary fault into the node and records the time.
 break_node() {
   local name=$1
   echo "$(now_ms) $2 of $3 $1" >>"$work/faults"
@@ -38,10 +36,11 @@ break_node() {
     cut) net move "$lan.$name" away && sleep 6 && net move "$lan.$name" "$lan" ;;
   esac
   see 30 n1 n2 n3 -- n1 n2 n3 >>"$work/seen" || echo "NOT WHOLE after $2 of $3 $1" | tee -a "$work/seen"
-  # What this one delayed ends before the next one.
+  # Let the delayed actions finish before the next fault.
   sleep 2
 }
-# in_role ROLE: prints the node that has it now. Three nodes, three roles: of those that took calls of late, one that does not schedule.
+# in_role ROLE: prints the node that has the role. The accepting node is one that took recent calls and is not the
+# scheduler.
 in_role() {
   local name scheduler accepting
   scheduler=$(scheduler_of n1)
@@ -52,7 +51,7 @@ in_role() {
     worker) for name in n1 n2 n3; do [ "$name" = "$scheduler" ] || [ "$name" = "$accepting" ] || echo "$name"; done ;;
   esac
 }
-# builds_until FILE: builds one after the other until the file is there; a line of each, and those whose outputs differ.
+# builds_until FILE: builds repeatedly until the file exists. Prints a line per build and reports differing outputs.
 builds_until() {
   local number=0
   until [ -e "$1" ]; do
@@ -69,7 +68,7 @@ builds_until() {
   done
 }
 
-# Each role meets each fault, then anything at any moment, while builds and a load of known length run.
+# Injects each fault into each role, then random faults, during builds and a load of known duration.
 faults() {
   local how role random number builds loads
   rm -f "$work/enough"
@@ -78,7 +77,7 @@ faults() {
   builds=$!
   stopwatch load --server="$front" --seed=2 --length_ms=$length_ms --concurrency=3 --until="$work/enough" >"$work/faults.notes" &
   loads=$!
-  # What comes before the first fault is what a busy machine takes by itself.
+  # The time before the first fault gives the baseline.
   echo "$(now_ms) nothing" >"$work/faults"
   sleep 4
   for how in kill pause cut; do
@@ -98,29 +97,29 @@ faults() {
   sed 's/^/    /' "$work/builds"
   check "faults: no build failed" silent_on "$work/builds" 'FAILED BUILD'
   check "faults: at least one was disturbed" says "$work/builds" 'build 1: '
-  check "faults: all outputs are those of the undisturbed build" silent_on "$work/builds" 'DIFFERENT'
+  check "faults: all outputs match the undisturbed build" silent_on "$work/builds" 'DIFFERENT'
   check "faults: nothing ran locally" not grep -q 'local: [1-9]' "$work/builds"
   check "faults: the cluster was whole again each time" silent_on "$work/seen" 'NOT WHOLE'
-  what_they_cost
+  check_delays
 }
-what_they_cost() {
+check_delays() {
   local line undisturbed
   tail -n 1 "$work/faults.notes" | sed 's/^/    /'
   grep ' failure=' "$work/faults.notes" | head -n 5 | sed 's/^/    /'
   check "faults: no action of the load failed" says "$work/faults.notes" ' failures=0'
   stopwatch cost --notes="$work/faults.notes" --faults="$work/faults" --length_ms=$length_ms >"$work/costs"
   sed 's/^/    /' "$work/costs"
-  check "faults: that were eleven" equal "$(wc -l <"$work/costs")" 12
+  check "faults: all eleven were measured" equal "$(wc -l <"$work/costs")" 12
   undisturbed=$(delays ' fault=nothing$')
-  check "faults: half of them cost little" below "$(delays -v ' fault=nothing$' | sort -n | sed -n 6p)" $((delay_aim_ms + undisturbed))
+  check "faults: the median delay is within its limit" below "$(delays -v ' fault=nothing$' | sort -n | sed -n 6p)" $((delay_aim_ms + undisturbed))
   while read -r line; do
-    check "faults: ${line#*fault=} is got over" below "$(sed -E 's/delay_ms=([0-9]+) .*/\1/' <<<"$line")" $((delay_bound_ms + undisturbed))
+    check "faults: recovers in time from ${line#*fault=}" below "$(sed -E 's/delay_ms=([0-9]+) .*/\1/' <<<"$line")" $((delay_bound_ms + undisturbed))
   done < <(grep -v ' fault=nothing$' "$work/costs")
 }
-# delays GREP...: the delays of those costs that grep finds.
+# delays GREP...: prints the delays of the matching lines.
 delays() { grep "$@" "$work/costs" | sed -E 's/delay_ms=([0-9]+) .*/\1/'; }
 
-# Each node is told to end in turn, while a build and a load run: no action runs twice, none is lost.
+# Each node drains in turn during a build and a load. No action runs twice or is lost.
 drains() {
   local name load build since
   rm -f "$work/enough"
@@ -132,7 +131,7 @@ drains() {
   for name in n1 n2 n3; do
     sleep 1.5
     node_signal "$name" TERM
-    check "drains: $name ends" gone_node "$name" 20
+    check "drains: $name ends" wait_for_exit "$name" 20
     node "$name"
     check "drains: $name is back" together 20 n1 n2 n3
   done
@@ -143,6 +142,6 @@ drains() {
   wait $load
   tail -n 1 "$work/drains.notes" | sed 's/^/    /'
   check "drains: nothing failed" says "$work/drains.notes" ' failures=0'
-  check "drains: no action was handed in twice" not grep -q ' executed=[^1]' "$work/drains.notes"
+  check "drains: no action was submitted twice" not grep -q ' executed=[^1]' "$work/drains.notes"
   check "drains: none ran twice" equal "$(run_twice "$since")" ''
 }

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # names are shared between these files
-# The hosts, nodes and clients of the suite, and how they are broken.
+# The hosts, nodes and clients of the suite.
 
 # The network's name.
 lan=work
@@ -11,7 +11,7 @@ key=$(head -c 32 /dev/urandom | base64)
 # How often Bazel tries again.
 retries=(--remote_retries=10)
 
-# The suite is on the network too. Large frames keep the switch from being what is measured.
+# The suite joins the network too. Large frames keep the switch from being the bottleneck.
 hosts_and_bucket() {
   local name
   part=$lan net_hosts n 4
@@ -24,15 +24,15 @@ hosts_and_bucket() {
   disown
 }
 
-# node NAME [FLAG...]: starts a node of the cluster, for the first time or with what it had.
+# node NAME [FLAG...]: starts or restarts a node of the cluster.
 node() {
   local name=$1
   shift
-  # It may have a reason to complain.
+  # Warnings are expected in its log.
   part=$lan work=$work/faulty net_node "$name" --worker_slots=$node_slots --sandbox="$BBB_SANDBOX" --secret_key="$key" \
     --join=10.0.0.1:7946,10.0.0.2:7946,10.0.0.3:7946 "${s3_flags[@]}" "$@"
 }
-# whole: n1, n2 and n3 are a cluster, whatever was before, and the front stands before them.
+# whole: restores the cluster of n1, n2 and n3 behind the load balancer.
 whole() {
   local name
   for name in n1 n2 n3; do
@@ -40,11 +40,11 @@ whole() {
   done
   check "$part: three nodes are a cluster" together 30 n1 n2 n3
   [ -n "${front:-}" ] || front_start
-  check "$part: the front sees them" wait_until 10 front_sees n1 n2 n3
+  check "$part: the load balancer sees them" wait_until 10 front_sees n1 n2 n3
 }
 alive_node() { [ -n "${node_pid[$1]:-}" ] && alive "$1"; }
-# gone_node NAME SECONDS: its process is gone, at most that long from now.
-gone_node() { wait_until "$2" not alive "$1"; }
+# wait_for_exit NAME SECONDS: waits for the node's process to exit.
+wait_for_exit() { wait_until "$2" not alive "$1"; }
 url() { echo "grpc://${host_address[$1]}:1234"; }
 
 # --- the front -------------------------------------------------------------------------------------------------
@@ -64,17 +64,17 @@ front_sees() {
     [ "$(grep -E " $name is (up|down)" "$work/front.log" | tail -n 1 | grep -c ' up$')" = 1 ] || return 1
   done
 }
-# front_chose OTHER: the node that got the last connection, and is not that one.
+# front_chose OTHER: the last node other than OTHER that got a connection.
 front_chose() { sed -nE 's/.* goes to (.*)/\1/p' "$work/front.log" | grep -vxF "$1" | tail -n 1; }
 
 # --- who is what -----------------------------------------------------------------------------------------------
 
-# scheduler_of NODE: the member that schedules, as that one sees it.
+# scheduler_of NODE: the scheduler as this node sees it.
 scheduler_of() { page "$1" | "$python" -c 'import json, sys; print(json.load(sys.stdin)["work"]["scheduler"])'; }
 # --- clients ---------------------------------------------------------------------------------------------------
 
 now_ms() { date +%s%3N; }
-# runs_of SECONDS: how many processes slept exactly so long, or for what begins so.
+# runs_of SECONDS: counts the processes whose sleep duration starts with SECONDS.
 runs_of() { grep -c "^$1" "$work/runs"; }
 # run_twice SINCE: prints which of the load's actions ran more than once since that moment.
 run_twice() { awk -v since="$1" '$3 >= since && $1 ~ /[.][0-9]{13}$/ { seen[$1]++ } END { for (name in seen) if (seen[name] > 1) print name, seen[name] }' "$work/runs"; }
@@ -82,8 +82,7 @@ stopwatch() { RUST_BACKTRACE=0 "$trial/stopwatch" "$@" 2>>"$log"; }
 
 # Targets of a build that is not too long.
 targets=(//absl/strings:strings //absl/status:status)
-# build_through SERVER WHAT: a clean build there with nothing that an earlier one left; WHAT makes its actions others. What was said is
-# in $work/grpc.
+# build_through SERVER WHAT: a clean build without cache hits; WHAT salts the actions. The gRPC log goes to $work/grpc.
 build_through() {
   (
     cd "$clients/abseil" || exit

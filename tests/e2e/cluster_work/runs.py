@@ -2,8 +2,8 @@
 """How often each action ran: 'runs.py FILE' looks at the processes of this machine until it is ended.
 
 It appends a line 'SECONDS PID MILLISECONDS' to the file for each process '/bin/sleep SECONDS' that it sees for the first time, with the
-moment at which it saw it. The actions of the suite sleep a time that no other action sleeps; who sees the same twice has seen
-two runs. It promises to see all that sleep for longer than a few tenths of a second.
+moment at which it saw it. Each action sleeps for a unique duration, so a repeated duration means a second run.
+Sleeps shorter than a few tenths of a second may be missed.
 """
 
 import os
@@ -11,7 +11,7 @@ import sys
 import time
 
 PAUSE_S = 0.05
-# A process is looked at so often: before it sleeps it was a shell.
+# How often to inspect a process, which is a shell before it execs sleep.
 LOOKS = 40
 
 

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # names are shared between these files
-# What is shown once, without a build. Parts of suite.
+# Parts of the suite: single scenarios.
 
-# A new node takes of what waits.
+# A new node takes queued actions.
 joins() {
   local load began listening first
   stopwatch load --server="$front" --seed=4 --length_ms=3000 --concurrency=30 --count=30 >"$work/joins.notes" &
@@ -20,11 +20,11 @@ joins() {
   echo "    its first action began $((first - began)) ms after its process, $((first - listening)) ms after it said that it listens"
   check "joins: it had work within seconds" below "$((first - listening))" 5000
   node_signal n4 TERM
-  check "joins: it leaves" gone_node n4 20
+  check "joins: it leaves" wait_for_exit n4 20
 }
 runs_at_least() { [ "$(runs_of "$1")" -ge "$2" ]; }
 
-# Two Bazels want the same through two nodes at once.
+# Two Bazels submit the same actions through two nodes at once.
 equals() {
   local base other code=0
   cp -r "$here/project" "$work/project"
@@ -56,9 +56,9 @@ orphans() {
   node_signal n2 KILL
   check "orphans: another node knows it at once" wait_until 5 stopwatch stage --server="$(url n3)" --name="$name"
   stopwatch wait --server="$(url n3)" --name="$name" >"$work/waited"
-  check "orphans: and its end" equal $? 0
+  check "orphans: the other node reports its completion" equal $? 0
   sed 's/^/    /' "$work/waited"
-  check "orphans: which is good" silent_on "$work/waited" failure
+  check "orphans: it succeeded" silent_on "$work/waited" failure
   check "orphans: it ran once" equal "$(runs_of "$seconds")" 1
   node n2
   check "orphans: n2 is back" together 20 n1 n2 n3
@@ -69,8 +69,8 @@ orphans() {
   check "orphans: its process is killed" gone "sleep $seconds"
   node n2
 }
-# begin_elsewhere SEED SECONDS: starts an action through n2 that runs on another node; prints its name, and what its process sleeps.
-# Those that n2 got meanwhile keep it busy, then end.
+# begin_elsewhere SEED SECONDS: submits actions through n2 until one runs on another node. Prints its operation name and
+# sleep duration.
 begin_elsewhere() {
   local other name kept=() number
   for ((number = $1; number < $1 + 12; number++)); do
@@ -85,7 +85,7 @@ begin_elsewhere() {
   for other in "${kept[@]}"; do stopwatch cancel --server="$(url n2)" --name="$other"; done
 }
 
-# A worker whose disk is full gives back what it cannot do.
+# A worker with a full disk returns its tasks.
 disk_full() {
   local name
   mkdir -p "$work/faulty/n4"
@@ -93,7 +93,7 @@ disk_full() {
   mkdir "$work/faulty/n4/cache"
   mount -t tmpfs -o size=24m tmpfs "$work/faulty/n4/cache"
   node_signal n3 TERM
-  gone_node n3 20
+  wait_for_exit n3 20
   node n3 --platform=tier=spare
   node n4 --platform=tier=spare
   check "disk full: four nodes are a cluster" together 30 n1 n2 n3 n4
@@ -103,15 +103,15 @@ disk_full() {
   sed -n '/actions=/p' "$work/disk.notes" | sed 's/^/    /'
   ran_on "$work/disk.notes" | sed 's/^/    /'
   check "disk full: nothing failed" says "$work/disk.notes" 'actions=12 failures=0'
-  check "disk full: the other one did it" at_least "$(grep -c ' worker=n3 ' "$work/disk.notes")" 6
+  check "disk full: the other worker ran the actions" at_least "$(grep -c ' worker=n3 ' "$work/disk.notes")" 6
   for name in n3 n4; do
     node_signal "$name" TERM
-    gone_node "$name" 20 || node_signal "$name" KILL
+    wait_for_exit "$name" 20 || node_signal "$name" KILL
   done
   umount -l "$work/faulty/n4/cache"
 }
 
-# What no worker could ever run is told so.
+# An action that no worker matches fails with an explanation.
 no_worker() {
   local began
   began=$(now_ms)
@@ -119,6 +119,6 @@ no_worker() {
   sed 's/^/    /' "$work/no_worker.notes"
   check "no worker: it fails" says "$work/no_worker.notes" 'failure=FailedPrecondition'
   check "no worker: within seconds" below $(($(now_ms) - began)) 10000
-  check "no worker: and names the nearest" grep -qE 'failure=.*n[123]' "$work/no_worker.notes"
-  check "no worker: and what differs" says "$work/no_worker.notes" OSFamily
+  check "no worker: the error names the closest worker" grep -qE 'failure=.*n[123]' "$work/no_worker.notes"
+  check "no worker: the error names the differing property" says "$work/no_worker.notes" OSFamily
 }

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""A stranger: throws everything at the gossip and announcement ports of nodes.
+"""A non-member that floods the gossip and announcement ports of nodes.
 
   hostile.py [--replay] OVERHEARD SECONDS ADDRESS...
 
 OVERHEARD is a file that the switch captured. What is sent: noise of all lengths; the largest datagrams there are; what was overheard,
-as it was, with its sender's address as well as with ours; cut short, made longer, and with bits turned. With --replay,
+as it was, with its sender's address as well as with ours; cut short, made longer, and with bits flipped. With --replay,
 only what was overheard as it was. Ends with a line of how much was sent.
 """
 
@@ -21,7 +21,7 @@ PACKETS_PER_S = 3000
 def overheard(path):
     for line in open(path):
         words = line.split()
-        # Packets without content are no news.
+        # Skip empty packets.
         if len(words) == 3:
             source, port = words[0].rsplit(":", 1)
             yield source, int(port), int(words[1].rsplit(":", 1)[1]), bytes.fromhex(words[2])
@@ -35,14 +35,14 @@ def spoofed(source, source_port, destination, port, payload):
 
 
 def turned(payload):
-    """One bit of it."""
+    """Flips one bit."""
     changed = bytearray(payload)
     changed[random.randrange(len(changed))] ^= 1 << random.randrange(8)
     return bytes(changed)
 
 
 def forged(payload):
-    """In the clear part of its front all is as it should be; the rest is made up."""
+    """A valid cleartext header followed by random bytes."""
     front = random.choice((4, 5, 8, 9, 12, 13, 16, 20))
     return payload[:front] + random.randbytes(max(0, len(payload) - front))
 
@@ -78,7 +78,7 @@ def main(path, seconds, *addresses, only_replay=False):
                 plain.sendto(payload, (address, port))
             sent[kind] += 1
         except OSError:
-            # The queue of our own interface is full, or it is too large for a packet of its own.
+            # The interface's queue is full, or the packet is too large.
             pass
         count += 1
         time.sleep(max(0, began + count / PACKETS_PER_S - time.monotonic()))

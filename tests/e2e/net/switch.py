@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """A switch of Ethernet networks between hosts that are network namespaces: 'switch.py run SOCKET'.
 
-It promises that each frame reaches the hosts of its sender's network that it is for, unless that network's air loses it, and
-as late as the air is slow; so it needs neither netem nor a firewall in the kernel. It knows nothing of what is in a frame
-but the two addresses in front. A host lives as long as the switch does, and ends with it.
+It forwards frames by their MAC addresses, with a configurable loss and delay per network, so it needs neither netem
+nor a firewall. The hosts end with the switch.
 
 It is told what to do by lines on a socket, which 'switch.py tell SOCKET WORD...' sends, or 'switch.py tell SOCKET' from its
 input; each is answered by a line:
@@ -36,7 +35,7 @@ TUNSETIFF = 0x400454CA
 IFF_TAP_NO_PI = 0x0002 | 0x1000
 FRAME_BYTES = 65536
 COMMANDS = ("host", "here", "also", "move", "readdress", "air", "capture", "count")
-# Frames that are under way at once; further ones are lost, as by any switch.
+# The limit of frames in flight; further frames are dropped.
 FRAMES_IN_FLIGHT = 50_000
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -48,7 +47,7 @@ def system(call, *arguments):
 
 
 class Port:
-    """One interface of a host: the frames that it sends are read from its file, those written there it receives."""
+    """A host's TAP interface. Reading yields the frames that the host sends; writing delivers frames to it."""
 
     def __init__(self, lan, file):
         self.lan = lan
@@ -108,7 +107,7 @@ class Switch:
     def move(self, name, lan):
         port = self.first_port[name]
         port.lan = self.lan(lan)
-        # What the tables say of it is old.
+        # The learned addresses are stale.
         for known in self.lans.values():
             known.learnt = {source: at for source, at in known.learnt.items() if at is not port}
 
@@ -161,7 +160,7 @@ class Switch:
         lan.learnt[source] = port
         if lan.captured:
             note_datagram(lan.captured, frame)
-        # The lowest bit of the first byte marks what is for many.
+        # The lowest bit of the first byte marks multicast.
         known = None if destination[0] & 1 else lan.learnt.get(destination)
         for to in [known] if known else [other for other in self.ports if other.lan is lan]:
             if to is port or (lan.loss and random.random() < lan.loss):
@@ -174,18 +173,18 @@ class Switch:
                 deliver(to, frame)
 
     def land(self):
-        """Delivers what has been under way long enough; returns the seconds until the next of it is due."""
+        """Delivers the frames that are due. Returns the seconds until the next one."""
         while self.in_flight:
             wait = self.in_flight[0][0] - time.monotonic()
             if wait > 0:
                 return wait
             _, _, to, lan, frame = heapq.heappop(self.in_flight)
-            # It was pulled out meanwhile.
+            # The interface was unplugged meanwhile.
             if to.lan is lan:
                 deliver(to, frame)
         return None
 
-    # --- what it is told
+    # --- commands
 
     def accept(self, listener):
         connection, _ = listener.accept()
@@ -216,7 +215,7 @@ def deliver(port, frame):
     try:
         os.write(port.file, frame)
     except OSError:
-        # Its host does not take frames as fast, or its interface is down.
+        # The host's queue is full, or its interface is down.
         pass
 
 
@@ -225,7 +224,7 @@ def ip(*lines):
 
 
 def address_lines(interface, addresses):
-    """With routes to everywhere, as a machine has them; nobody is there."""
+    """Also adds default routes, as a real machine has. They lead nowhere."""
     lines = []
     for address in addresses:
         everywhere, more = ("::/0", "nodad") if ":" in address else ("0.0.0.0/0", "brd +")

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""What nodes say of their cluster: asks the pages of nodes on many hosts, again and again, without a process for each.
+"""Polls the /cluster pages of nodes on many hosts from one process.
 
   views.py agree SECONDS NODE... -- MEMBER...   until each of these nodes sees exactly these members; prints how long it took
   views.py hold SECONDS NODE... -- MEMBER...    for so long, each of them sees all of these members each time that it is asked
   views.py page NODE                            prints the page
 
 A NODE is NAMESPACE,URL with the path of the network namespace to ask from, or nothing for the one that this runs in.
-BBB_HEADER=name=value goes with each question. Ends with 1 when it is not so, and says what was seen instead.
+BBB_HEADER=name=value is sent with each request. On failure, prints the actual members and exits with 1.
 """
 
 import ctypes
@@ -24,7 +24,7 @@ ANSWER_S = 2
 
 libc = ctypes.CDLL(None, use_errno=True)
 home = os.open("/proc/self/ns/net", os.O_RDONLY)
-# Never by a proxy.
+# Bypass proxies.
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -58,7 +58,7 @@ class Node:
             return json.load(answer)
 
     def members(self):
-        """The names of those that it sees and that are not about to leave, or why it does not say."""
+        """The names of the members that are not leaving, or the error."""
         try:
             return sorted(member["name"] for member in self.page()["members"] if not member["leaving"])
         except (OSError, ValueError, KeyError) as error:

@@ -1,4 +1,4 @@
-# Actions that take a known time. What they sleep tells one from another where processes are counted.
+# Actions of known duration. The duration identifies each action in the process list.
 [genrule(
     name = "slow_%d" % number,
     outs = ["slow_%d.txt" % number],

@@ -1,4 +1,4 @@
-"""Rules for what genrule cannot say: whole folders as outputs, exact environments."""
+"""Rules for what genrule lacks: directory outputs and exact environments."""
 
 def _folder_impl(ctx):
     out = ctx.actions.declare_directory(ctx.label.name)

@@ -15,5 +15,5 @@ config:
   - ln -s built.txt "%{install-root}/usr/share/made/link.txt"
   - printf '#!/bin/sh\necho a tool\n' >"%{install-root}/usr/bin/tool"
   - chmod 755 "%{install-root}/usr/bin/tool"
-  # Where the action believes to be: the input root is its root.
+  # The action sees its input root as /.
   - pwd >"%{install-root}/usr/share/made/where.txt"

@@ -1,4 +1,4 @@
-# Tests of every ending.
+# Tests with every kind of outcome.
 [sh_test(
     name = name,
     size = "small",

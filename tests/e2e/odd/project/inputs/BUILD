@@ -14,7 +14,7 @@ folder(
         ":made",
     ],
     outs = [name + ".txt"],
-    # What is refused is as good as what harms only the action itself.
+    # A write may be refused, or affect only this action.
     cmd = """
         for victim in $(location victim.txt) $(location :made)/sub/file.txt $(location :made)/top.txt; do
             chmod u+w $$victim $$(dirname $$victim) 2>/dev/null || true

@@ -1,4 +1,4 @@
-# What tags forbid: the suite looks for what ran where, and what a second build finds in the cache.
+# Tags that forbid remote execution or caching. The suite checks where each action ran and what was cached.
 [genrule(
     name = name,
     outs = [name + ".txt"],
