@@ -1,4 +1,4 @@
-//! Any bytes are an archive or are refused, and what an archive has in it is a tree: of plain names, parents first, each once.
+//! Unpacking either fails or yields a tree: valid names, parents first, no duplicates.
 #![no_main]
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 use bbb_asset::{EntryPath, Sink, UnpackLimits, unpack, unpack_tar};
 use libfuzzer_sys::fuzz_target;
 
-/// Little, so that a trap is noticed and does not take the time of many others.
+/// Low limits, so that decompression bombs fail quickly.
 const LIMITS: UnpackLimits = UnpackLimits {
     entries: 100,
     bytes: 1 << 20,
@@ -27,7 +27,7 @@ struct Tree {
 }
 
 impl Tree {
-    /// Holds the name of a new entry against what came before.
+    /// Checks a new entry's path against the earlier entries.
     fn check(&self, path: &EntryPath) -> String {
         let names = path.names();
         assert!(!names.is_empty() && names.len() <= LIMITS.depth);

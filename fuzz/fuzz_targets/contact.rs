@@ -1,4 +1,4 @@
-//! Any bytes are what a node announces of itself, or nothing; any key in the bucket is that of an entry, or none.
+//! Parses arbitrary node announcements and member list keys.
 #![no_main]
 
 use bbb_cluster::hostile::{check_contact, check_entry_name};

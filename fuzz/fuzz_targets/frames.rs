@@ -1,5 +1,4 @@
-//! Any body is cut into the same messages however it comes, or is refused; and fields of any message are
-//! read or refused.
+//! gRPC framing does not depend on how a body is chunked, and reading fields never panics.
 #![no_main]
 
 use bbb_grpc::wire::{Fields, Frames};

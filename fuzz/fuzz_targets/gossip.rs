@@ -1,4 +1,4 @@
-//! Any bytes that a node of the cluster sends as gossip are taken within bounds.
+//! Arbitrary gossip from an authenticated node is handled within bounds.
 #![no_main]
 
 use bbb_cluster::hostile::check_gossip;

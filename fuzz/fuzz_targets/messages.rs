@@ -1,4 +1,4 @@
-//! Any bytes are a directory, a tree, a command or an action, or are refused.
+//! Parses arbitrary bytes as a directory, tree, command and action.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

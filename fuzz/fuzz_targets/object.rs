@@ -1,4 +1,4 @@
-//! Any bytes are the object of a blob in a bucket, or are refused; they never give other bytes.
+//! Reading an arbitrary bucket object either fails or returns the right blob.
 #![no_main]
 
 use bbb_storage::conformance::hostile;

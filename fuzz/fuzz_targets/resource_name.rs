@@ -1,4 +1,4 @@
-//! Any text is a resource name that can be printed and read again, or is refused.
+//! Every resource name that parses survives printing and parsing again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Any bytes are refused as a packet of the cluster, and so is any packet that was damaged on its way.
+//! Forged and corrupted cluster packets are rejected.
 #![no_main]
 
 use bbb_cluster::hostile::{Damage, check_damage, check_packet};

@@ -1,4 +1,4 @@
-//! Any text is a template that ends, and gives the same again, or is refused.
+//! Every template is rejected, or terminates with a deterministic result.
 #![no_main]
 
 use std::net::Ipv6Addr;

@@ -1,4 +1,4 @@
-//! Any bytes are zstd frames or are refused, and the same however they are cut.
+//! Decoding zstd does not depend on how the input is chunked.
 #![no_main]
 
 use std::io;
@@ -8,10 +8,10 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, executor::block_on, stream};
 use libfuzzer_sys::fuzz_target;
 
-/// Enough to see a difference, not so much that a frame of zeros fills the memory.
+/// Bounds the memory for highly compressible frames.
 const MAX_DECODED_BYTES: usize = 1 << 20;
 
-/// What the bytes decode to when they come in pieces of `cut`, its first [`MAX_DECODED_BYTES`] only.
+/// Decodes the input in pieces of `cut` bytes, up to [`MAX_DECODED_BYTES`].
 fn decode(bytes: &[u8], cut: usize) -> Option<Vec<u8>> {
     let pieces: Vec<io::Result<Bytes>> =
         bytes.chunks(cut).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
@@ -30,11 +30,11 @@ fn decode(bytes: &[u8], cut: usize) -> Option<Vec<u8>> {
 fuzz_target!(|input: (u8, &[u8])| {
     let (cut, bytes) = input;
     let all = decode(bytes, bytes.len().max(1));
-    // Past the limit one of them may not have come to the damage that the other has seen.
+    // At the limit, one decoder may have stopped before the damage that the other found.
     if let (Some(all), Some(cut)) = (&all, decode(bytes, usize::from(cut) + 1)) {
         assert_eq!(*all, cut);
     }
-    // At once, a frame needs no window, so that some are read which a stream refuses.
+    // One-shot decoding needs no window, so it accepts some frames that streaming rejects.
     if let (Some(all), Ok(at_once)) = (&all, zstd::decode_bytes(bytes, 1000)) {
         assert_eq!(*all, at_once);
     }
