@@ -19,7 +19,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use bbb_asset::{AssetUri, Assets, Fetch, Kind, Origins, Qualifiers, Reach};
+use bbb_asset::{AssetUri, Assets, Fetch, FetchPolicy, Kind, Origins, Qualifiers};
 use bbb_cas::{Instances, Stores, TreeCache, Trees};
 use bbb_digest::{Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
@@ -225,7 +225,7 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         Stores { cas, action_cache: near.action_cache(name), trees }
     }));
     let near = Arc::clone(&disk);
-    let reach = Reach::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
+    let reach = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
     let records = Box::new(move |name: &InstanceName| near.assets(name));
     let assets =
         Assets::new(instances, records, disk, Origins::from_env(reach), LIMIT_BYTES, &tasks);

@@ -15,8 +15,8 @@ use url::{Position, Url};
 use crate::{
     Integrity, Origins, Validators,
     failure::{Failed, Failure},
-    follow::{Tries, Trouble, follow, refusal},
     origin::Answer,
+    redirects::{Tries, Trouble, follow, refusal},
     spool::{Spool, SpoolError, Spooled},
 };
 

@@ -130,7 +130,7 @@ pub(crate) struct UriFailures {
 }
 
 impl UriFailures {
-    pub(crate) fn add(&mut self, uri: usize, failed: Failed, story: String) {
+    pub(crate) fn add(&mut self, uri: usize, failed: Failed, error_chain: String) {
         self.count += 1;
         if self.worst.is_none_or(|(worst, _)| failed > worst) {
             self.worst = Some((failed, uri));
@@ -138,7 +138,7 @@ impl UriFailures {
         if !self.text.is_empty() {
             self.text.push_str("; ");
         }
-        self.text.push_str(&story);
+        self.text.push_str(&error_chain);
         self.text.truncate(self.text.floor_char_boundary(MAX_ERROR_BYTES));
     }
 
@@ -163,7 +163,7 @@ pub(crate) fn scratch_error(what: &str, size_bytes: u64, error: io::Error) -> Er
 }
 
 /// Formats an error with its chain of causes.
-pub(crate) fn story(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

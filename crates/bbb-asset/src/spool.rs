@@ -139,7 +139,7 @@ impl Spool {
                 return Err(error);
             }
             evictions += 1;
-            self.disk.lodging().evict(RESERVATION_STEP_BYTES).await?;
+            self.disk.external_entries().evict(RESERVATION_STEP_BYTES).await?;
         }
         self.written_bytes = after;
         self.batch.clear();

@@ -19,7 +19,6 @@ use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use object_store::{ObjectStore, path::Path};
 
-mod anchor;
 mod aws;
 mod budget;
 mod cas;
@@ -34,6 +33,7 @@ mod folder;
 #[cfg(any(test, feature = "conformance"))]
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
+mod identity_check;
 mod journal;
 mod keys;
 mod lifetime;
@@ -62,9 +62,9 @@ pub use probe::BucketError;
 pub use stats::BucketStats;
 pub use store::Objects;
 
-use anchor::IdentityCheck;
 use budget::Budget;
 use existence::Existence;
+use identity_check::IdentityCheck;
 use keys::Keys;
 use lifetime::{Lifetime, Policy, Registry};
 use retry::Failure;

@@ -4,10 +4,10 @@
 //! existence checks only for its differences. One memory budget covers trees that are cached, in
 //! use or being read. A tree that is too large for the budget is rejected.
 
-mod alive;
 mod memory;
 mod presence;
 mod reading;
+mod shared;
 mod subtree;
 #[cfg(test)]
 mod tests;
@@ -21,12 +21,12 @@ use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
 
 use crate::{Cas, CasExt as _, Error, Result, blocking::blocking};
-use alive::SubtreeIndex;
 use memory::{Reservation, TreeMemory, WaitLock};
 pub use presence::Found;
 use presence::PresenceClock;
 pub use presence::SEEN_FOR;
 use reading::MAX_INLINE_PARSE_BYTES;
+use shared::SubtreeIndex;
 pub use subtree::{Subtree, Totals};
 pub use walk::Walk;
 

@@ -25,7 +25,7 @@ use crate::{
 mod admission;
 mod driver;
 mod members;
-mod rivals;
+mod name_conflicts;
 
 #[cfg(test)]
 mod tests;

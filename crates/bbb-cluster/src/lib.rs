@@ -29,7 +29,7 @@ pub use discovery::{
     UdpTarget, UdpTargetError,
 };
 pub use introduce::{Introduce, IntroduceError};
-pub use keys::{ClusterTag, KeyError, KeyRing, MAX_KEYS, Place, SecretKey};
+pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};
 pub use member::{Load, Member, MemberId, Properties};
 pub use ring::OWNERS;
 pub use seal::{Opened, Purpose, Refusal, Sealer};

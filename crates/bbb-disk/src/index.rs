@@ -10,7 +10,7 @@
 
 mod ceiling;
 mod entry;
-mod lodgers;
+mod external;
 
 use std::{
     cmp::Reverse,
@@ -24,8 +24,8 @@ use hashbrown::HashTable;
 use super::layout::Kind;
 use entry::Entry;
 pub(super) use entry::{BLOCK_BYTES, InstanceId, Key, charge};
-use lodgers::ExternalEntries;
-pub(super) use lodgers::{ExternalId, RemoveCallback};
+use external::ExternalEntries;
+pub(super) use external::{ExternalId, RemoveCallback};
 
 /// The position of an entry in the index. Stays valid while the entry is pinned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub(super) struct Index {
     counts: [u64; Kind::ALL.len()],
     /// How many entries each instance has, by its number.
     instance_counts: Vec<u32>,
-    lodgers: ExternalEntries,
+    externals: ExternalEntries,
 }
 
 /// An item chosen for eviction. Its bytes stay reserved until [`Index::release`].
@@ -75,7 +75,7 @@ pub(super) enum VictimKind {
     /// The file of an entry.
     File(Key),
     /// An external entry's removal callback.
-    Lodger(RemoveCallback),
+    ExternalEntry(RemoveCallback),
 }
 
 /// The entry's file is known to be intact.
@@ -107,7 +107,7 @@ impl Index {
             remembered: 0,
             counts: [0; Kind::ALL.len()],
             instance_counts: Vec::new(),
-            lodgers: ExternalEntries::default(),
+            externals: ExternalEntries::default(),
         }
     }
 
@@ -282,10 +282,12 @@ impl Index {
     /// [`Self::release`], because it is still on disk.
     pub(super) fn take_victim(&mut self) -> Option<Victim> {
         let entry = self.oldest_entry();
-        let lodger = self.lodgers.oldest();
-        if lodger.is_some_and(|lodger| entry.is_none_or(|(stamp, _)| lodger < stamp)) {
+        let external_entry = self.externals.oldest();
+        if external_entry
+            .is_some_and(|external_entry| entry.is_none_or(|(stamp, _)| external_entry < stamp))
+        {
             let (leave, bytes) = self.take_external()?;
-            return Some(Victim { what: VictimKind::Lodger(leave), bytes });
+            return Some(Victim { what: VictimKind::ExternalEntry(leave), bytes });
         }
         let (_, slot) = entry?;
         self.order.pop();
@@ -398,7 +400,7 @@ impl fmt::Debug for VictimKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(key) => f.debug_tuple("File").field(key).finish(),
-            Self::Lodger(_) => f.write_str("Lodger"),
+            Self::ExternalEntry(_) => f.write_str("ExternalEntry"),
         }
     }
 }

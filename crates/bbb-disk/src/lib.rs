@@ -11,13 +11,14 @@
 //! To detect changes, the store gives all its files the same modification time. After a machine
 //! crash it picks a new random time, so that all older files are hashed once more.
 //!
-//! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `room`
+//! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
 //! evicts, and `write_out` detects writes that never reached the device. `blobs` and `results`
-//! implement the storage traits for one instance; `lodgers` accounts for files that other
+//! implement the storage traits for one instance; `external` accounts for files that other
 //! components keep in the folder. See `docs/durability.md`.
 
 mod blobs;
 mod checksums;
+mod external;
 mod file;
 mod free_space;
 mod growing;
@@ -29,13 +30,12 @@ mod layout;
 mod links;
 mod load;
 mod local;
-mod lodgers;
 mod read;
 mod results;
-mod room;
 mod scan;
 mod scrub;
 mod snapshot;
+mod space;
 mod state;
 mod synced;
 mod verify;
@@ -67,14 +67,14 @@ use load::{LastSession, Loading};
 use snapshot::Snapshot;
 use view::{Segments, View};
 
+pub use external::{ExternalEntry, ExternalPin};
 pub use file::open as open_stored;
 pub use growing::{Growing, Spool};
 pub use health::DiskHealth;
 pub use input::{input_mode, input_mtime};
-pub use local::{LocalFile, LocalFiles, Lodging};
-pub use lodgers::{Kept, Lodger};
+pub use local::{ExternalEntries, LocalFile, LocalFiles};
 pub use results::{decode as decode_result, encode as encode_result};
-pub use room::Reservation;
+pub use space::Reservation;
 pub use state::OpenError;
 pub use state::write_durably;
 pub use synced::Synced;
@@ -156,10 +156,10 @@ pub struct DiskStats {
     pub results: u64,
     /// Executable copies of blobs.
     pub executables: u64,
-    /// External entries; see [`Lodger`].
-    pub lodgers: u64,
+    /// External entries; see [`ExternalEntry`].
+    pub externals: u64,
     /// The total size of the external entries.
-    pub lodged_bytes: u64,
+    pub external_bytes: u64,
     /// Whether the index covers all files in the folder.
     pub is_complete: bool,
     /// Reads that found their blob or result, since the store was opened.
@@ -282,8 +282,8 @@ impl Disk {
     }
 
     /// The interface through which other components account for their files in the store's folder.
-    pub fn lodging(self: &Arc<Self>) -> Arc<dyn Lodging> {
-        Arc::new(lodgers::DiskLodging(Arc::clone(self)))
+    pub fn external_entries(self: &Arc<Self>) -> Arc<dyn ExternalEntries> {
+        Arc::new(external::DiskExternalEntries(Arc::clone(self)))
     }
 
     /// A folder on the store's file system, for hard links to blobs and for files to be moved into
@@ -307,15 +307,15 @@ impl Disk {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let write_out_failures = self.write_out.failures();
         let index = self.index();
-        let (lodgers, lodged_bytes) = index.lodgers();
+        let (externals, external_bytes) = index.externals();
         DiskStats {
             taken_bytes: index.taken_bytes(),
             limit_bytes: index.limit_bytes(),
             blobs: index.count(Kind::Blob),
             results: index.count(Kind::Result),
             executables: index.count(Kind::Executable),
-            lodgers,
-            lodged_bytes,
+            externals,
+            external_bytes,
             is_complete: self.is_complete(),
             hits: load(&self.counters.hits),
             misses: load(&self.counters.misses),

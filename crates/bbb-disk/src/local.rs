@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_cas::Result;
 use bbb_digest::Digest;
 
-use crate::{Lodger, Reservation};
+use crate::{ExternalEntry, Reservation};
 
 /// A store whose blobs are local files that can be hard-linked.
 ///
@@ -52,7 +52,7 @@ pub trait LocalFile: Send + Sync + fmt::Debug + 'static {
 /// Lets other components keep files in the store's folder as external entries. These count against
 /// the store's limit and are evicted in the same LRU order as blobs.
 #[async_trait]
-pub trait Lodging: Send + Sync + fmt::Debug + 'static {
+pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// Adds an external entry of `bytes`, rounded up to whole blocks, as the most recently used.
     /// Evicts other entries as needed.
     ///
@@ -63,7 +63,7 @@ pub trait Lodging: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// [`Error::Full`](bbb_cas::Error::Full) if there is no space and all entries are in use.
-    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<Lodger>;
+    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
 
     /// Reserves space for files that cannot be evicted, until the reservation is dropped. Evicts
     /// entries as needed.

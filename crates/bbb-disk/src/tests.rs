@@ -3,9 +3,9 @@
 mod crash;
 mod damage;
 mod eviction;
+mod external;
 mod full;
 mod links;
-mod lodgers;
 mod results;
 mod shrinking;
 mod trees;

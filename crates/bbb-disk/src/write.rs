@@ -18,7 +18,7 @@ use super::{
     checksums::Checksums,
     file::{self, Temporary},
     index::{Key, charge},
-    room::Evicted,
+    space::Evicted,
     write_out::{Unconfirmed, lost_writes},
 };
 

@@ -16,8 +16,8 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    Door,
-    door::{check_parts, undecodable},
+    ServiceContext,
+    context::{check_parts, undecodable},
     inline::{Hints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
@@ -27,8 +27,8 @@ use crate::{
 pub const NAME: &str = "build.bazel.remote.execution.v2.ActionCache";
 
 /// The routes of the service. Without `client_results` clients may read results but not write any.
-pub fn routes(door: Door, client_results: bool) -> Router {
-    let reader = Arc::new(door);
+pub fn routes(context: ServiceContext, client_results: bool) -> Router {
+    let reader = Arc::new(context);
     let writer = Arc::clone(&reader);
     Router::new()
         .route(
@@ -41,16 +41,16 @@ pub fn routes(door: Door, client_results: bool) -> Router {
         )
 }
 
-async fn get(door: &Door, request: Request) -> Response {
-    door.wire.unary(request, async |message| look_up(door, message).await).await
+async fn get(context: &ServiceContext, request: Request) -> Response {
+    context.wire.unary(request, async |message| look_up(context, message).await).await
 }
 
-async fn look_up(door: &Door, message: Bytes) -> Result<Message, Status> {
+async fn look_up(context: &ServiceContext, message: Bytes) -> Result<Message, Status> {
     check_parts(parts::GET_ACTION_RESULT, &message)?;
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
-    let stores = door.stores(&request.instance_name)?;
+    let stores = context.stores(&request.instance_name)?;
     let load = || async {
         let result = stores.action_cache.get(action).await.map_err(|error| error.into_status())?;
         result.ok_or_else(|| not_found(format!("no result of action {action} is known")))
@@ -64,12 +64,12 @@ async fn look_up(door: &Door, message: Bytes) -> Result<Message, Status> {
     let mut result = load().await?;
     let inlined_bytes = inlining.as_ref().map_or(0, |inlining| inlining.added_bytes(&result));
     let reply_bytes = result.encoded_len() as u64 + inlined_bytes;
-    let memory = match door.replies.try_reserve_reply(reply_bytes) {
+    let memory = match context.replies.try_reserve_reply(reply_bytes) {
         Some(memory) => memory,
         None => {
             // A waiting call must not hold the memory that it waits for.
             drop(result);
-            let memory = door.replies.reserve(reply_bytes).await?;
+            let memory = context.replies.reserve(reply_bytes).await?;
             result = load().await?;
             memory
         }
@@ -85,11 +85,12 @@ fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
     required_digest(function, "action_digest", wire)
 }
 
-async fn update(door: &Door, client_results: bool, request: Request) -> Response {
-    door.wire
+async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
+    context
+        .wire
         .unary(request, async |message| {
             if client_results {
-                store(door, message).await
+                store(context, message).await
             } else {
                 Err(permission_denied(
                     "this server trusts the results of its workers alone (--client_results=false)",
@@ -99,7 +100,7 @@ async fn update(door: &Door, client_results: bool, request: Request) -> Response
         .await
 }
 
-async fn store(door: &Door, message: Bytes) -> Result<Message, Status> {
+async fn store(context: &ServiceContext, message: Bytes) -> Result<Message, Status> {
     check_parts(parts::UPDATE_ACTION_RESULT, &message)?;
     let request = UpdateActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
@@ -110,8 +111,8 @@ async fn store(door: &Door, message: Bytes) -> Result<Message, Status> {
     restore_dot_targets(&mut result);
     check(action.function(), &result)
         .map_err(|error| error.within("action_result").into_status())?;
-    let stores = door.stores(&request.instance_name)?;
-    let response = door.reply(&result).await?;
+    let stores = context.stores(&request.instance_name)?;
+    let response = context.reply(&result).await?;
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;
     Ok(response)
 }

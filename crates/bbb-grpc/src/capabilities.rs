@@ -19,9 +19,9 @@ use bbb_scheduler::PRIORITIES;
 use prost::Message as _;
 
 use crate::{
-    Door, Settings,
+    ServiceContext, Settings,
     cas::fastcdc::AVERAGE_BYTES,
-    door::undecodable,
+    context::undecodable,
     limits::MAX_BATCH_BYTES,
     wire::{Message, Request},
 };
@@ -36,18 +36,19 @@ const LOW: (i32, i32) = (2, 0);
 const HIGH: (i32, i32) = (2, 13);
 
 /// The routes of the service.
-pub fn routes(door: Door, settings: &Settings) -> Router {
+pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
     let response = Message::encoded(capabilities(settings).encode_to_vec());
-    let door = Arc::new(door);
+    let context = Arc::new(context);
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
         any(move |request: Request| async move {
-            door.wire
+            context
+                .wire
                 .unary(request, async |message| {
                     let request = GetCapabilitiesRequest::decode(message).map_err(undecodable)?;
                     // The response does not depend on the instance, but an invalid name is still
                     // rejected.
-                    door.instance(&request.instance_name).map(|_| response)
+                    context.instance(&request.instance_name).map(|_| response)
                 })
                 .await
         }),

@@ -6,7 +6,7 @@
 //! Memory stays within a [`Budget`] whatever a client sends. An error for a malformed request names
 //! the invalid field. A storage fault is UNAVAILABLE, never NOT_FOUND.
 //!
-//! [`Doors`] is the router for clients or for other nodes. A [`Port`] chooses between the two by a
+//! [`Services`] is the router for clients or for other nodes. A [`Port`] chooses between the two by a
 //! connection's handshake.
 //!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
@@ -17,8 +17,7 @@ pub mod bytestream;
 pub mod capabilities;
 pub mod cas;
 mod causes;
-mod door;
-mod doors;
+mod context;
 pub mod execution;
 mod health;
 mod inline;
@@ -29,14 +28,15 @@ pub mod port;
 pub mod reflection;
 mod request_metadata;
 mod required_header;
+mod services;
 pub mod status;
 pub mod tls;
 pub mod wire;
 
-pub use door::Door;
-pub use doors::{Budgets, Doors, Settings};
+pub use context::ServiceContext;
 pub use health::{Health, HealthState};
 pub use limits::{Budget, Reservation};
 pub use port::Port;
 pub use required_header::{RequiredHeader, RequiredHeaderError};
+pub use services::{Budgets, Services, Settings};
 pub use tls::{ClientTls, TlsError, TlsFiles};

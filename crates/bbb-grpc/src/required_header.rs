@@ -9,7 +9,7 @@ use axum::{
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use subtle::ConstantTimeEq as _;
 
-use crate::{doors::is_grpc, health, status::unauthenticated, wire::refuse};
+use crate::{health, services::is_grpc, status::unauthenticated, wire::refuse};
 
 /// Services that need no header. Load balancers cannot send one, and reflection describes only public APIs.
 const OPEN_SERVICES: [&str; 3] = [

@@ -13,5 +13,5 @@ mod process;
 mod signals;
 
 pub use group::{Stop, TaskGroup};
-pub use process::{Process, Turns};
+pub use process::{DeterministicQueue, Process};
 pub use signals::{Signals, SignalsError};

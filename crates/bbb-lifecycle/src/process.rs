@@ -4,7 +4,7 @@
 //! or killed process runs no code, except that killing runs destructors, which close connections as
 //! the kernel would. Outside simulations, the cost is one thread-local read per spawn.
 //!
-//! On a single-threaded runtime, [`Turns`] makes scheduling deterministic: tasks woken together run
+//! On a single-threaded runtime, [`DeterministicQueue`] makes scheduling deterministic: tasks woken together run
 //! in spawn order. Tokio alone does not, because its watch channels wake waiters in random order.
 
 use std::{
@@ -23,7 +23,7 @@ thread_local! {
 
 /// A deterministic scheduler for the tasks of all processes in a simulation. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Turns(Arc<Mutex<RunQueue>>);
+pub struct DeterministicQueue(Arc<Mutex<RunQueue>>);
 
 #[derive(Default)]
 struct RunQueue {
@@ -35,7 +35,7 @@ struct RunQueue {
     scheduler: Option<Waker>,
 }
 
-impl Turns {
+impl DeterministicQueue {
     /// Schedules tasks, and never returns. Must be spawned as a task: the runtime's FIFO order then
     /// ensures that all tasks woken by one batch have registered before the next batch starts.
     pub async fn call(&self) {
@@ -83,16 +83,16 @@ impl Turns {
     }
 }
 
-impl fmt::Debug for Turns {
+impl fmt::Debug for DeterministicQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Turns").finish_non_exhaustive()
+        f.debug_struct("DeterministicQueue").finish_non_exhaustive()
     }
 }
 
 /// A simulated process. Cheap to clone.
 #[derive(Clone)]
 pub struct Process {
-    turns: Turns,
+    turns: DeterministicQueue,
     state: Arc<Mutex<State>>,
 }
 
@@ -114,7 +114,7 @@ enum Status {
 
 impl Process {
     /// Creates a running process without tasks.
-    pub fn new(turns: &Turns) -> Self {
+    pub fn new(turns: &DeterministicQueue) -> Self {
         Self { turns: turns.clone(), state: Arc::default() }
     }
 
@@ -272,7 +272,7 @@ mod tests {
 
     /// Creates a process and starts its scheduler.
     fn process() -> Process {
-        let turns = Turns::default();
+        let turns = DeterministicQueue::default();
         let process = Process::new(&turns);
         TaskGroup::new("turns").spawn("turns", async move { turns.call().await });
         process

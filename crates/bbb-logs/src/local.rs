@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use bbb_cas::{Instances, Wanted, journal::JournalStore};
 use bbb_digest::{Digest, InstanceName};
-use bbb_disk::Lodging;
+use bbb_disk::ExternalEntries;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::{Channel, LogHost, LogId, LogResource, LogWriteResource};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -51,7 +51,7 @@ pub struct LogStores {
     /// The journal store.
     pub journals: Arc<dyn JournalStore>,
     /// Reserves disk cache space for client-written logs.
-    pub lodging: Arc<dyn Lodging>,
+    pub external_entries: Arc<dyn ExternalEntries>,
 }
 
 /// The logs of this node.
@@ -60,7 +60,7 @@ pub struct LocalLogs {
     pub(super) folder: PathBuf,
     pub(super) instances: Arc<Instances>,
     pub(super) pages: Pages,
-    pub(super) lodging: Arc<dyn Lodging>,
+    pub(super) external_entries: Arc<dyn ExternalEntries>,
     pub(super) written: Arc<Totals>,
     journal: Arc<Journal>,
     leaving: Stop,
@@ -96,13 +96,22 @@ impl LocalLogs {
             _ => fs::create_dir_all(&folder)?,
         }
         let host = LogHost::of_node(node);
-        let LogStores { pages, journals, lodging } = stores;
+        let LogStores { pages, journals, external_entries } = stores;
         let pages = Pages::new(pages);
         let journal = Arc::new(Journal::new(host, journals));
         let written = Arc::default();
         let table = Mutex::default();
-        let logs =
-            Self { host, folder, instances, pages, lodging, written, journal, leaving, table };
+        let logs = Self {
+            host,
+            folder,
+            instances,
+            pages,
+            external_entries,
+            written,
+            journal,
+            leaving,
+            table,
+        };
         let logs = Arc::new(logs);
         tasks.spawn("logs", Arc::clone(&logs).run_flusher(tasks.stop()));
         tasks.spawn("journal", Arc::clone(&logs).run_journal(tasks.stop()));

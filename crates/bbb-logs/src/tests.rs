@@ -84,16 +84,17 @@ impl Rig {
         let page_store = Arc::clone(&self.page_store);
         let folder = self.folder.path().join(node);
         let pages = move |_: &InstanceName| Arc::clone(&page_store) as Arc<dyn ActionCache>;
-        let lodging = self.disk.lodging();
+        let external_entries = self.disk.external_entries();
         let leaving = group.stop();
-        let stores = LogStores { pages: Box::new(pages), journals: self.journals(), lodging };
+        let stores =
+            LogStores { pages: Box::new(pages), journals: self.journals(), external_entries };
         let instances = Arc::clone(&self.instances);
         LocalLogs::start(node, folder, instances, stores, group, leaving).unwrap()
     }
 
     fn journals(&self) -> Arc<dyn JournalStore> {
         let folder = self.folder.path().join("journal");
-        JournalFolder::start(folder, self.disk.lodging(), &self.group).unwrap()
+        JournalFolder::start(folder, self.disk.external_entries(), &self.group).unwrap()
     }
 
     fn file(&self, name: &str) -> std::path::PathBuf {

@@ -13,7 +13,7 @@ use std::{
 
 use bbb_cas::{Cas, Encoding, Error, HashedFile, Result, Source, SourceContent, Wanted, blocking};
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_disk::Kept;
+use bbb_disk::ExternalPin;
 use bbb_reapi::{Channel, LogId, LogResource, LogWriteResource};
 use futures::TryStreamExt as _;
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ struct State {
     file: LogFile,
     len: u64,
     /// Disk cache reservations of [`RESERVATION_BYTES`] each.
-    reservations: Vec<Kept>,
+    reservations: Vec<ExternalPin>,
     /// This log's share of the totals.
     share: Share,
     touched: Instant,
@@ -277,7 +277,8 @@ impl LocalLogs {
         let mut reservations = Vec::new();
         while taken + reservations.len() as u64 * RESERVATION_BYTES < len {
             // Pin the reservation so that it is not evicted while the log is open.
-            let cache_entry = self.lodging.take(RESERVATION_BYTES, Box::new(|| {})).await?;
+            let cache_entry =
+                self.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
             let full = || LogError::Full("all that is stored here is in use".into());
             reservations.push(cache_entry.keep().ok_or_else(full)?);
         }

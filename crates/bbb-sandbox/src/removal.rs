@@ -29,7 +29,7 @@ pub struct Budget(u64);
 
 /// Why a removal is incomplete.
 #[derive(Debug, thiserror::Error)]
-pub enum Left {
+pub enum Incomplete {
     /// The budget ran out.
     #[error("there is more than was to be removed at once")]
     Over,
@@ -51,23 +51,23 @@ impl Budget {
         Self(names)
     }
 
-    fn spend(&mut self) -> Result<(), Left> {
-        self.0 = self.0.checked_sub(1).ok_or(Left::Over)?;
+    fn spend(&mut self) -> Result<(), Incomplete> {
+        self.0 = self.0.checked_sub(1).ok_or(Incomplete::Over)?;
         Ok(())
     }
 }
 
-impl From<Errno> for Left {
+impl From<Errno> for Incomplete {
     fn from(error: Errno) -> Self {
         Self::Stuck(error.into())
     }
 }
 
-impl From<Left> for io::Error {
-    fn from(left: Left) -> Self {
+impl From<Incomplete> for io::Error {
+    fn from(left: Incomplete) -> Self {
         match left {
-            Left::Over => io::Error::other(left),
-            Left::Stuck(error) => error,
+            Incomplete::Over => io::Error::other(left),
+            Incomplete::Stuck(error) => error,
         }
     }
 }
@@ -85,7 +85,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// If the removal is incomplete.
-pub fn remove_tree_within(path: &Path, budget: &mut Budget) -> Result<(), Left> {
+pub fn remove_tree_within(path: &Path, budget: &mut Budget) -> Result<(), Incomplete> {
     let name = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)?;
     match rustix::fs::unlinkat(CWD, &name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => return Ok(()),
@@ -99,7 +99,11 @@ pub fn remove_tree_within(path: &Path, budget: &mut Budget) -> Result<(), Left> 
 ///
 /// # Errors
 /// If something is left.
-pub fn remove_directory(at: BorrowedFd<'_>, name: &CStr, budget: &mut Budget) -> Result<(), Left> {
+pub fn remove_directory(
+    at: BorrowedFd<'_>,
+    name: &CStr,
+    budget: &mut Budget,
+) -> Result<(), Incomplete> {
     let top = open_directory(at, name)?;
     clear(&top, budget)?;
     drop(top);
@@ -110,7 +114,7 @@ pub fn remove_directory(at: BorrowedFd<'_>, name: &CStr, budget: &mut Budget) ->
 ///
 /// # Errors
 /// If something is left.
-pub fn clear(top: &OwnedFd, budget: &mut Budget) -> Result<(), Left> {
+pub fn clear(top: &OwnedFd, budget: &mut Budget) -> Result<(), Incomplete> {
     let mut moved = 0;
     // Each pass moves directories that are too deep to the top, for the next pass.
     loop {
@@ -148,7 +152,7 @@ struct Level {
 }
 
 /// Empties `top` down to [`MAX_DEPTH`], and moves deeper directories to `top` under new names.
-fn empty(top: &OwnedFd, moved: &mut u64, budget: &mut Budget) -> Result<(), Left> {
+fn empty(top: &OwnedFd, moved: &mut u64, budget: &mut Budget) -> Result<(), Incomplete> {
     let mut levels: Vec<Level> = Vec::new();
     let mut below = empty_of_files(top.as_fd(), budget)?;
     loop {
@@ -237,7 +241,10 @@ fn clear_immutable_fd(file: BorrowedFd<'_>) -> bool {
 }
 
 /// Removes all entries except subdirectories, and returns the names of those.
-fn empty_of_files(directory: BorrowedFd<'_>, budget: &mut Budget) -> Result<Vec<CString>, Left> {
+fn empty_of_files(
+    directory: BorrowedFd<'_>,
+    budget: &mut Budget,
+) -> Result<Vec<CString>, Incomplete> {
     let mut below = Vec::new();
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
@@ -326,11 +333,11 @@ mod tests {
             || ["a/b", "c", "d"].map(|at| fs::read_dir(top.join(at)).map_or(0, Iterator::count));
         let name = CString::new(top.to_str().unwrap()).unwrap();
         let open = open_directory(CWD, &name).unwrap();
-        assert!(matches!(clear(&open, &mut Budget::of(12)), Err(Left::Over)));
+        assert!(matches!(clear(&open, &mut Budget::of(12)), Err(Incomplete::Over)));
         let left: usize = files().into_iter().sum();
         assert!(left > 15 && left < 30, "{left}");
         // Thirty files and four directories.
-        assert!(matches!(remove_directory(CWD, &name, &mut Budget::of(3)), Err(Left::Over)));
+        assert!(matches!(remove_directory(CWD, &name, &mut Budget::of(3)), Err(Incomplete::Over)));
         remove_directory(CWD, &name, &mut Budget::of(34)).unwrap();
         assert!(!top.exists());
     }

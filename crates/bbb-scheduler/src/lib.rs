@@ -11,7 +11,7 @@ mod driver;
 mod ids;
 mod link;
 mod operation;
-mod words;
+mod types;
 
 pub use bbb_platform::names as steering;
 pub use dispatch::{
@@ -21,8 +21,8 @@ pub use dispatch::{
 pub use driver::Scheduler;
 pub use ids::{Ids, OwnIds};
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
-pub use operation::{End, Failure, OperationState, Place, Stage, Story};
-pub use words::{
+pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
+pub use types::{
     ActionKey, AttemptId, Demand, FromWorker, Holding, HoldingState, InputPart, Known, Lease,
     MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES, Platform, Progress, Staged,
     Submission, Task, ToWorker, WorkerOffer,

@@ -27,7 +27,7 @@ pub struct OperationState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Waiting for a slot.
-    Queued(Place),
+    Queued(QueuePosition),
     /// Assigned to a worker.
     Executing {
         /// The worker's name.
@@ -52,7 +52,7 @@ pub enum Stage {
 
 /// The queue position of an operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct QueuePosition {
     /// The estimated number of operations ahead. More urgent submissions can raise it.
     pub ahead: u64,
     /// The length of the queue, including this operation.
@@ -78,7 +78,7 @@ pub enum Failure {
     Unsatisfiable(Arc<str>),
     /// Every attempt failed without a result.
     #[error("no worker came to a result: {0}")]
-    Attempts(Story),
+    Attempts(AttemptHistory),
     /// A client cancelled the operation, or it had no watchers left.
     #[error("the operation was cancelled: {0}")]
     Cancelled(Arc<str>),
@@ -89,9 +89,9 @@ pub enum Failure {
 
 /// The history of attempts: why each one failed, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Story(pub Vec<String>);
+pub struct AttemptHistory(pub Vec<String>);
 
-impl fmt::Display for Story {
+impl fmt::Display for AttemptHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, attempt) in self.0.iter().enumerate() {
             if index > 0 {

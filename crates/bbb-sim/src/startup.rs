@@ -12,8 +12,8 @@ use crate::{
     job::SimulatedExecutor,
     net::Host,
     node::{Cluster, Machine, Node},
-    reach::Connector,
     store::Store,
+    transport::Connector,
     views,
     world::{lock, note},
 };

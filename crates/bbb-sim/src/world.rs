@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_lifecycle::{Process, TaskGroup, Turns};
+use bbb_lifecycle::{DeterministicQueue, Process, TaskGroup};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ struct Shared {
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
     violations: Mutex<Vec<String>>,
-    turns: Turns,
+    turns: DeterministicQueue,
     /// Runs the tasks that belong to no node.
     process: Process,
     tasks: TaskGroup,
@@ -38,7 +38,7 @@ pub(crate) use note;
 
 impl World {
     pub(crate) fn new(seed: u64, prints: bool) -> Self {
-        let turns = Turns::default();
+        let turns = DeterministicQueue::default();
         let tasks = TaskGroup::new("world");
         let calling = turns.clone();
         tasks.spawn("turns", async move { calling.call().await });

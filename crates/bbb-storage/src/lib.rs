@@ -17,14 +17,14 @@ pub use bbb_cas::{
     zstd,
 };
 pub use bbb_disk::{
-    Disk, DiskHealth, DiskSettings, DiskStats, Kept, LocalFile, LocalFiles, Lodger, Lodging,
-    OpenError, Reservation, SMALL_BLOB_BYTES, Synced,
+    Disk, DiskHealth, DiskSettings, DiskStats, ExternalEntries, ExternalEntry, ExternalPin,
+    LocalFile, LocalFiles, OpenError, Reservation, SMALL_BLOB_BYTES, Synced,
 };
 pub use bbb_logs::{
     ActionLogs, JournalFolder, LocalLogs, LogBytes, LogError, LogPiece, LogStores, Logs, PagesOf,
     Written,
 };
-pub use tiered::{Far, Tiered, TieredSettings, Waiting, WriteBackSettings};
+pub use tiered::{BackingStore, PendingWriteBacks, Tiered, TieredSettings, WriteBackSettings};
 
 /// The conformance suites of the traits and a bucket that fails on demand, for tests.
 #[cfg(feature = "conformance")]

@@ -25,7 +25,7 @@ use tokio::{
     sync::Semaphore,
 };
 
-pub use event::{Event, Tell};
+pub use event::{Event, OnEvent};
 pub use node::Backend;
 
 use node::{Health, Node};
@@ -52,7 +52,7 @@ impl Front {
         listen: SocketAddr,
         backends: Vec<Backend>,
         dead_after: Duration,
-        tell: Tell,
+        tell: OnEvent,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(!backends.is_empty(), "a front needs a node behind it");
@@ -65,21 +65,21 @@ impl Front {
             let (node, tell) = (Arc::clone(node), Arc::clone(&tell));
             tasks.spawn("watch of a node", node.watch(dead_after, tell, tasks.stop()));
         }
-        let door = Door { nodes, turn: AtomicUsize::new(0), tell };
-        tasks.spawn("door", Arc::new(door).accept(listener, tasks.clone()));
+        let acceptor = Acceptor { nodes, turn: AtomicUsize::new(0), tell };
+        tasks.spawn("door", Arc::new(acceptor).accept(listener, tasks.clone()));
         Ok(Self { address })
     }
 }
 
 /// Where clients come in.
-struct Door {
+struct Acceptor {
     nodes: Arc<[Arc<Node>]>,
     /// Whose turn it is.
     turn: AtomicUsize,
-    tell: Tell,
+    tell: OnEvent,
 }
 
-impl Door {
+impl Acceptor {
     async fn accept(self: Arc<Self>, listener: TcpListener, tasks: TaskGroup) {
         let (stop, room) = (tasks.stop(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
         loop {
@@ -90,10 +90,10 @@ impl Door {
             };
             // A connection that broke before it was taken is not ours to mourn.
             let Ok((client, from)) = accepted else { continue };
-            let (door, stop) = (Arc::clone(&self), tasks.stop());
+            let (acceptor, stop) = (Arc::clone(&self), tasks.stop());
             tasks.spawn("connection", async move {
                 tokio::select! {
-                    () = door.carry(client, from) => {}
+                    () = acceptor.carry(client, from) => {}
                     () = stop.requested() => {}
                 }
                 drop(place);

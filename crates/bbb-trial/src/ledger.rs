@@ -40,7 +40,7 @@ const MAX_BATCH_READ_BYTES: u64 = 64 << 10;
 
 /// The node, ledger file and retry settings.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Asked {
+pub struct Options {
     /// A node, as grpc://127.0.0.1:1234.
     #[arg(long)]
     pub server: String,
@@ -166,7 +166,7 @@ impl std::fmt::Display for Sums {
 ///
 /// # Errors
 /// If the ledger cannot be written. Failed calls are only counted.
-pub async fn write(options: &Asked, amount: &Amount) -> anyhow::Result<Sums> {
+pub async fn write(options: &Options, amount: &Amount) -> anyhow::Result<Sums> {
     let client = Client::new(&options.server, &options.instance)?;
     let file = OpenOptions::new().create(true).append(true).open(&options.ledger);
     let file =
@@ -274,7 +274,7 @@ fn content(step: &Step, index: usize) -> (Digest, Bytes) {
 ///
 /// # Errors
 /// If the ledger cannot be read. Missing or wrong entries are counted and printed to stderr.
-pub async fn verify(options: &Asked) -> anyhow::Result<Sums> {
+pub async fn verify(options: &Options) -> anyhow::Result<Sums> {
     let client = Client::new(&options.server, &options.instance)?;
     let entries = read(&options.ledger)?;
     let mut sums = Sums::default();
@@ -354,10 +354,10 @@ fn digest_of(entry: &LedgerEntry) -> Digest {
 async fn verify_entry(
     client: &Client,
     entry: LedgerEntry,
-    options: &Asked,
+    options: &Options,
 ) -> (LedgerEntry, Result<(), String>) {
     let step = entry.step();
-    let Asked { retries, edition, .. } = *options;
+    let Options { retries, edition, .. } = *options;
     let verified = match entry.index() {
         Some(index) => verify_blob(client, &step, entry, index, retries).await,
         None => {

@@ -39,7 +39,7 @@ use hyper_util::{
 };
 use tokio::{net::TcpListener, time};
 
-pub use faults::{Chance, Fate, Faults};
+pub use faults::{Chance, Faults, Treatment};
 pub use kind::Kind;
 
 use body::{Cut, Damage, ProxiedBody};
@@ -142,19 +142,19 @@ impl Forwarder {
             self.state.count(counted_fault(name), 1);
         }
         let answer = match fate {
-            Fate::Outage | Fate::Meets(Chance::ResetBefore) => Err(Cut),
-            Fate::Full(status) => Ok(s3_error(status, "QuotaExceeded")),
-            Fate::Meets(Chance::Error) => Ok(s3_error(500, "InternalError")),
-            Fate::Meets(Chance::SlowDown) => Ok(s3_error(503, "SlowDown")),
-            Fate::Meets(Chance::LostResponse) => {
+            Treatment::Outage | Treatment::Meets(Chance::ResetBefore) => Err(Cut),
+            Treatment::Full(status) => Ok(s3_error(status, "QuotaExceeded")),
+            Treatment::Meets(Chance::Error) => Ok(s3_error(500, "InternalError")),
+            Treatment::Meets(Chance::SlowDown) => Ok(s3_error(503, "SlowDown")),
+            Treatment::Meets(Chance::LostResponse) => {
                 let _lost = self.forward(request).await?.into_body().collect().await;
                 Err(Cut)
             }
-            Fate::Meets(chance @ (Chance::Truncate | Chance::Corrupt)) => {
+            Treatment::Meets(chance @ (Chance::Truncate | Chance::Corrupt)) => {
                 let answer = self.forward(request).await?;
                 Ok(self.damaged(answer, chance))
             }
-            Fate::Pass => self.forward(request).await.map(|answer| answer.map(Either::Left)),
+            Treatment::Pass => self.forward(request).await.map(|answer| answer.map(Either::Left)),
         };
         match &answer {
             Ok(answer) => self.state.count(counted_status(answer.status()), 1),

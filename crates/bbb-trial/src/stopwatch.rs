@@ -28,13 +28,13 @@ use tonic::{Code, Status};
 
 use client::{ActionSpec, Client, Completion, Work, pairs};
 
-pub use command::{Words, run};
+pub use command::{CommandLine, run};
 pub use cost::{Fault, costs};
 pub use note::Note;
 
 /// The server and the actions to run.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Asked {
+pub struct Options {
     /// A node or load balancer, as grpc://127.0.0.1:1234.
     #[arg(long)]
     pub server: String,
@@ -55,7 +55,7 @@ pub struct Asked {
     pub patience_s: u64,
 }
 
-impl Asked {
+impl Options {
     fn spec(&self, index: u64) -> anyhow::Result<ActionSpec> {
         let Self { seed, length_ms, output_bytes, .. } = *self;
         let work = Work::Sleep { seed, index, length_ms, output_bytes };
@@ -81,7 +81,7 @@ pub struct Amount {
 ///
 /// # Errors
 /// If a property is malformed or stdout cannot be written.
-pub async fn load(options: &Asked, amount: &Amount) -> anyhow::Result<(u64, u64)> {
+pub async fn load(options: &Options, amount: &Amount) -> anyhow::Result<(u64, u64)> {
     let next = AtomicU64::new(0);
     let failed = AtomicU64::new(0);
     let ending = AtomicBool::new(false);
@@ -120,7 +120,7 @@ pub async fn load(options: &Asked, amount: &Amount) -> anyhow::Result<(u64, u64)
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs one action to completion or its deadline, reconnecting as needed.
-async fn run_action(options: &Asked, index: u64) -> Note {
+async fn run_action(options: &Options, index: u64) -> Note {
     let mut note = Note::begin(index);
     let deadline = Duration::from_secs(options.patience_s);
     let ended = time::timeout(deadline, execute_with_retries(options, index, &mut note)).await;
@@ -133,7 +133,7 @@ async fn run_action(options: &Asked, index: u64) -> Note {
 }
 
 async fn execute_with_retries(
-    options: &Asked,
+    options: &Options,
     index: u64,
     note: &mut Note,
 ) -> anyhow::Result<Completion> {
@@ -174,7 +174,7 @@ fn is_retryable(status: &Status) -> bool {
 ///
 /// # Errors
 /// If the server rejects the action, or it ends or times out before it is seen executing.
-pub async fn start(options: &Asked) -> anyhow::Result<Arc<str>> {
+pub async fn start(options: &Options) -> anyhow::Result<Arc<str>> {
     let client = Client::new(&options.server)?;
     let patience = Duration::from_secs(options.patience_s);
     time::timeout(patience, client.begin(&options.spec(0)?)).await.context("no worker took it")?

@@ -224,7 +224,7 @@ impl Bench {
         let links = Arc::clone(&disk);
         let local = local
             .linking(move |instance| links.local_files(instance) as Arc<dyn LocalFiles>)
-            .keeping_trees(disk.lodging(), tasks)?;
+            .keeping_trees(disk.external_entries(), tasks)?;
         Ok(Self { local, stores, sandbox })
     }
 

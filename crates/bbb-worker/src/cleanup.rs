@@ -15,18 +15,18 @@ use std::{
     },
 };
 
-use bbb_disk::Kept;
+use bbb_disk::ExternalPin;
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::{
-    removal::{Budget, Left, remove_tree_within},
+    removal::{Budget, Incomplete, remove_tree_within},
     remove_tree,
 };
 use tokio::sync::mpsc;
 
 use crate::{
     Report,
-    apart::spread_subdirectories,
     bases::PinnedBase,
+    block_groups::spread_subdirectories,
     error::Error,
     renewal::{Part, Parts, renew},
     scratch::Claim,
@@ -87,7 +87,7 @@ pub(crate) struct Folder {
     kept: PathBuf,
     is_kept: AtomicBool,
     /// Prevents eviction of a kept folder until it has been moved to `kept`.
-    kept_room: OnceLock<Kept>,
+    kept_room: OnceLock<ExternalPin>,
     may_be_renewed: AtomicBool,
     /// A slot in the cleanup queue, reserved at creation and used on drop.
     place: Option<mpsc::OwnedPermit<Used>>,
@@ -170,7 +170,7 @@ impl Spare {
     }
 
     /// Empties a folder and adds it to the pool. Returns false if the pool is full. Blocks.
-    fn set_aside(&self, folder: &Path, budget: &mut Budget) -> Result<bool, Left> {
+    fn set_aside(&self, folder: &Path, budget: &mut Budget) -> Result<bool, Incomplete> {
         let lock = || self.folders.lock().unwrap_or_else(PoisonError::into_inner);
         // Only this task adds folders, so the pool cannot fill up after the check.
         if lock().len() >= self.limit {
@@ -236,7 +236,7 @@ impl Folder {
 
     /// Keeps the folder for debugging; `room` pins its space in the store. Returns the path that
     /// the folder is moved to on drop.
-    pub(crate) fn keep(&self, room: Option<Kept>) -> &Path {
+    pub(crate) fn keep(&self, room: Option<ExternalPin>) -> &Path {
         if let Some(room) = room {
             // An action ends once.
             let _ = self.kept_room.set(room);
@@ -320,18 +320,18 @@ impl Emptier {
             if used.may_be_renewed { self.spare.set_aside(path, &mut budget) } else { Ok(false) };
         let removed = match set_aside {
             Ok(true) => return,
-            Err(Left::Over) => Err(Left::Over),
+            Err(Incomplete::Over) => Err(Incomplete::Over),
             // An error that prevents reuse also fails the removal, which logs it.
-            Ok(false) | Err(Left::Stuck(_)) => remove_tree_within(path, &mut budget),
+            Ok(false) | Err(Incomplete::Stuck(_)) => remove_tree_within(path, &mut budget),
         };
         match removed {
             Ok(()) => {}
-            Err(Left::Over) => {
+            Err(Incomplete::Over) => {
                 if let Err(error) = self.large.try_send(used) {
                     remove(&error.into_inner());
                 }
             }
-            Err(Left::Stuck(error)) => cannot_remove(path, &error),
+            Err(Incomplete::Stuck(error)) => cannot_remove(path, &error),
         }
     }
 }

@@ -22,13 +22,13 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 /// [`Executor::execute`], such as killing processes, must hold a clone.
 #[derive(Clone)]
 pub struct Report {
-    tell: Arc<dyn Fn(Said) + Send + Sync>,
+    tell: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
     turn: Option<watch::Receiver<bool>>,
 }
 
 /// An executor's update about a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum TaskUpdate {
     /// The task reached this phase.
     Progress(Progress),
     /// All inputs are staged.
@@ -41,15 +41,15 @@ impl Report {
     /// Reports progress to `tell`, which must not block. The task never waits for a slot.
     pub fn to(tell: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         let tell = move |said| match said {
-            Said::Progress(progress) => tell(progress),
-            Said::Staged(_) | Said::Ready => {}
+            TaskUpdate::Progress(progress) => tell(progress),
+            TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
         };
         Self { tell: Arc::new(tell), turn: None }
     }
 
     /// Reports to `tell`, which must not block. The task has a slot once `turn` becomes true.
     pub fn in_turn(
-        tell: impl Fn(Said) + Send + Sync + 'static,
+        tell: impl Fn(TaskUpdate) + Send + Sync + 'static,
         turn: watch::Receiver<bool>,
     ) -> Self {
         Self { tell: Arc::new(tell), turn: Some(turn) }
@@ -57,19 +57,19 @@ impl Report {
 
     /// Reports that the task reached a phase.
     pub fn progress(&self, progress: Progress) {
-        (self.tell)(Said::Progress(progress));
+        (self.tell)(TaskUpdate::Progress(progress));
     }
 
     /// Reports that all inputs are staged.
     pub fn staged(&self, staged: Staged) {
-        (self.tell)(Said::Staged(staged));
+        (self.tell)(TaskUpdate::Staged(staged));
     }
 
     /// Waits for a slot to run the command in. The slot is released when the executor reports
     /// [`Progress::Uploading`] or the task ends.
     pub async fn turn(&self) {
         let Some(mut turn) = self.turn.clone() else { return };
-        (self.tell)(Said::Ready);
+        (self.tell)(TaskUpdate::Ready);
         if turn.wait_for(|has_come| *has_come).await.is_err() {
             // The worker loop has exited, so this task is about to be cancelled.
             future::pending::<()>().await;

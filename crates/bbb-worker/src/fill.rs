@@ -19,12 +19,12 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use crate::{
     error::{Error, blocking},
     fetch::{fetch_content, pin},
+    free_space::ByteSize,
     inodes::{Inode, UsedInodes},
-    ladder::FileOptions,
     layer::Layer,
     place::{FileContent, TreeWriter},
     replicas::{ReplicaKey, Replicas},
-    room::ByteSize,
+    staging_method::FileOptions,
 };
 
 /// Blobs staged per blocking task.

@@ -123,7 +123,7 @@ mod tests {
     use bbb_reapi::{Output, OutputPath};
 
     use super::*;
-    use crate::seeds::Seed;
+    use crate::test_trees::Seed;
 
     fn path(path: &str) -> OutputPath {
         OutputPath::new(path).unwrap()

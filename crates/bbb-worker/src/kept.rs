@@ -14,7 +14,7 @@ use std::{
 };
 
 use bbb_cas::Error as Storage;
-use bbb_disk::{Kept, Lodger, Lodging};
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::{ExecRoot, Kind, View, remove_tree};
 
@@ -28,10 +28,10 @@ use crate::{
 /// A worker's kept exec roots and their space in the store.
 #[derive(Debug)]
 pub(crate) struct KeptRoots {
-    lodging: Arc<dyn Lodging>,
+    external_entries: Arc<dyn ExternalEntries>,
     /// Keyed by path. An entry uses a few hundred bytes of memory and a few blocks in the store, so
     /// the store's limit bounds the map.
-    all: Mutex<HashMap<PathBuf, Lodger>>,
+    all: Mutex<HashMap<PathBuf, ExternalEntry>>,
 }
 
 impl KeptRoots {
@@ -39,10 +39,10 @@ impl KeptRoots {
     /// `folder`.
     pub(crate) fn start(
         folder: PathBuf,
-        lodging: Arc<dyn Lodging>,
+        external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
-        let roots = Arc::new(Self { lodging, all: Mutex::default() });
+        let roots = Arc::new(Self { external_entries, all: Mutex::default() });
         let earlier = Arc::clone(&roots);
         let stop = tasks.stop();
         tasks.spawn("kept exec roots", async move {
@@ -75,20 +75,24 @@ impl KeptRoots {
         self: &Arc<Self>,
         from: &Path,
         path: &Path,
-    ) -> Result<Option<Kept>, Error> {
+    ) -> Result<Option<ExternalPin>, Error> {
         let from = from.to_owned();
         let taken = blocking("measure an exec root", move || {
             measure_unshared(&from).map_err(|error| Error::fault("measure an exec root", error))
         })
         .await?;
-        let lodger = match self.lodging.take(taken.bytes, self.on_eviction(path.to_owned())).await {
-            Ok(lodger) => lodger,
+        let external_entry = match self
+            .external_entries
+            .take(taken.bytes, self.on_eviction(path.to_owned()))
+            .await
+        {
+            Ok(external_entry) => external_entry,
             Err(Storage::Full { .. }) => return Ok(None),
             Err(error) => return Err(Error::storage("take room for an exec root", error)),
         };
-        let kept = lodger.keep();
+        let kept = external_entry.keep();
         if kept.is_some() {
-            let before = self.all().insert(path.to_owned(), lodger);
+            let before = self.all().insert(path.to_owned(), external_entry);
             drop(before);
         }
         Ok(kept)
@@ -106,7 +110,7 @@ impl KeptRoots {
         })
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<PathBuf, Lodger>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<PathBuf, ExternalEntry>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

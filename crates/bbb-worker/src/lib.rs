@@ -13,18 +13,18 @@
 //!
 //! This crate knows nothing about clients, queues or other workers.
 
-mod apart;
 mod bases;
+mod block_groups;
 mod cleanup;
 mod collect;
 mod error;
 mod executor;
 mod fetch;
 mod fill;
+mod free_space;
 mod inodes;
 mod inputs;
 mod kept;
-mod ladder;
 mod layer;
 mod local;
 mod lost_writes;
@@ -33,19 +33,19 @@ mod place;
 mod reclaim;
 mod renewal;
 mod replicas;
-mod room;
 mod run;
 mod scratch;
-#[cfg(test)]
-mod seeds;
 mod slots;
 mod stage;
+mod staging_method;
+#[cfg(test)]
+mod test_trees;
 mod times;
 mod upload;
 mod usage;
 mod whole_root;
 
-pub use executor::{Executor, Report, Said};
-pub use ladder::{Ladder, Rung};
+pub use executor::{Executor, Report, TaskUpdate};
 pub use local::{Keep, Local, Settings};
 pub use slots::{Slots, usual_prefetch};
+pub use staging_method::{StagingChoice, StagingMethod};

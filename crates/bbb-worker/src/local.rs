@@ -8,7 +8,7 @@ use std::{
 use async_trait::async_trait;
 use bbb_cas::Instances;
 use bbb_digest::InstanceName;
-use bbb_disk::{LocalFiles, Lodging};
+use bbb_disk::{ExternalEntries, LocalFiles};
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::{ActionLogs, LocalLogs};
 use bbb_reapi::proto::reapi;
@@ -22,15 +22,15 @@ use crate::{
     cleanup::{Cleaner, KEPT, TREES},
     error::Error,
     fetch::LoadedAction,
+    free_space::DiskSample,
     kept::KeptRoots,
-    ladder::Ladder,
     reclaim::Reclaimer,
     renewal::Part,
     replicas::Replicas,
-    room::DiskSample,
     run::SandboxPolicy,
     scratch::Watch,
     stage::{Prepared, Staging},
+    staging_method::StagingChoice,
     times::{Clock, Times},
 };
 
@@ -129,7 +129,7 @@ pub struct Local {
     settings: Settings,
     instances: Arc<Instances>,
     sandbox: Arc<dyn Sandbox>,
-    ladder: Ladder,
+    staging_choice: StagingChoice,
     cleaner: Cleaner,
     reclaimer: Arc<Reclaimer>,
     watch: Watch,
@@ -167,12 +167,13 @@ impl Local {
         let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
         let watch = Watch::start(settings.folder.clone(), Arc::clone(&reclaimer), tasks);
-        let ladder = Ladder::find(&settings.folder, sandbox.probe(), settings.hard_link_inputs);
+        let staging_choice =
+            StagingChoice::find(&settings.folder, sandbox.probe(), settings.hard_link_inputs);
         Ok(Self {
             settings,
             instances,
             sandbox,
-            ladder,
+            staging_choice,
             cleaner,
             reclaimer,
             watch,
@@ -188,19 +189,23 @@ impl Local {
     /// also caps the size of each file. A task in `tasks` registers the roots kept by an earlier
     /// process.
     #[must_use]
-    pub fn counting(mut self, lodging: Arc<dyn Lodging>, tasks: &TaskGroup) -> Self {
-        let file_bytes = lodging.limit_bytes();
+    pub fn counting(
+        mut self,
+        external_entries: Arc<dyn ExternalEntries>,
+        tasks: &TaskGroup,
+    ) -> Self {
+        let file_bytes = external_entries.limit_bytes();
         let limit = &mut self.settings.limits.file_bytes;
         *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
         let kept = self.settings.folder.join(KEPT);
-        self.kept = Some(KeptRoots::start(kept, Arc::clone(&lodging), tasks));
-        self.reclaimer.set_store(lodging);
+        self.kept = Some(KeptRoots::start(kept, Arc::clone(&external_entries), tasks));
+        self.reclaimer.set_store(external_entries);
         self
     }
 
     /// The available staging methods.
-    pub fn ladder(&self) -> &Ladder {
-        &self.ladder
+    pub fn staging_choice(&self) -> &StagingChoice {
+        &self.staging_choice
     }
 
     /// Stages inputs as links to files of a store where no action can change these. The worker's folder has to be on the store's file system.
@@ -220,14 +225,14 @@ impl Local {
     /// If their folder cannot be created or read.
     pub fn keeping_trees(
         mut self,
-        lodging: Arc<dyn Lodging>,
+        external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
         let folder = self.settings.folder.join(TREES);
         let min_nodes = self.settings.shared_nodes;
         let memory_bytes = self.settings.staged_bytes;
-        self.replicas = Some(Replicas::new(&self.settings.folder, Arc::clone(&lodging)));
-        self.bases = Some(Bases::start(folder, lodging, min_nodes, memory_bytes, tasks)?);
+        self.replicas = Some(Replicas::new(&self.settings.folder, Arc::clone(&external_entries)));
+        self.bases = Some(Bases::start(folder, external_entries, min_nodes, memory_bytes, tasks)?);
         Ok(self)
     }
 
@@ -272,7 +277,7 @@ impl Local {
             let lease = LoadedAction::read(task, stores).await?;
             let folder = Arc::new(self.cleaner.folder(&folder_name, report).await?);
             let staging = Staging {
-                ladder: &self.ladder,
+                staging_choice: &self.staging_choice,
                 copied_files: settings.copied_files,
                 concurrency: settings.download_concurrency,
                 links: links.as_deref(),
@@ -313,8 +318,8 @@ impl Local {
 /// Rejects a default input root that would fail every action using it.
 fn check_input_root(point: &Path, mode: Mode) -> io::Result<()> {
     let refused = |reason: &str| {
-        let story = format!("{INPUT_ROOT}={}: {reason}", point.display());
-        Err(io::Error::new(io::ErrorKind::InvalidInput, story))
+        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
+        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     };
     match mode {
         Mode::None => refused("needs namespaces, which the sandbox does without"),

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
-use bbb_disk::Lodging;
+use bbb_disk::ExternalEntries;
 
 use crate::error::Error;
 
 /// The store's count of lost writes before an action was staged.
 #[derive(Debug)]
-pub(crate) struct LostWrites(Option<(Arc<dyn Lodging>, u64)>);
+pub(crate) struct LostWrites(Option<(Arc<dyn ExternalEntries>, u64)>);
 
 impl LostWrites {
     /// Starts counting on the file system of `store`.
-    pub(crate) fn from_now(store: Option<&Arc<dyn Lodging>>) -> Self {
+    pub(crate) fn from_now(store: Option<&Arc<dyn ExternalEntries>>) -> Self {
         Self(store.map(|store| (Arc::clone(store), store.damage_count())))
     }
 

@@ -9,11 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bbb_disk::Lodging;
+use bbb_disk::ExternalEntries;
 
 use crate::{
     error::Error,
-    room::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
+    free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
 /// Free space that an action should find beyond the minimum, but at most this share of the file system.
@@ -37,7 +37,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     folder: PathBuf,
-    store: OnceLock<Arc<dyn Lodging>>,
+    store: OnceLock<Arc<dyn ExternalEntries>>,
     /// Keeps concurrent actions from each evicting for the same shortage.
     evicting: tokio::sync::Mutex<()>,
     full_since: Mutex<Option<Instant>>,
@@ -50,12 +50,12 @@ impl Reclaimer {
     }
 
     /// Sets the store that shares the file system. A worker has one.
-    pub(crate) fn set_store(&self, store: Arc<dyn Lodging>) {
+    pub(crate) fn set_store(&self, store: Arc<dyn ExternalEntries>) {
         let _ = self.store.set(store);
     }
 
     /// The store that shares the file system.
-    pub(crate) fn store(&self) -> Option<&Arc<dyn Lodging>> {
+    pub(crate) fn store(&self) -> Option<&Arc<dyn ExternalEntries>> {
         self.store.get()
     }
 

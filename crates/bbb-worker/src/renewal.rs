@@ -14,7 +14,7 @@ use std::{
     path::Path,
 };
 
-use bbb_sandbox::removal::{Budget, Left, clear, open_directory, remove_directory};
+use bbb_sandbox::removal::{Budget, Incomplete, clear, open_directory, remove_directory};
 use rustix::{
     fs::{
         AtFlags, CWD, Dir, FileType, IFlags, Mode, OFlags, Stat, Timespec, Timestamps, UTIME_NOW,
@@ -93,7 +93,7 @@ impl Parts {
 ///
 /// # Errors
 /// If an entry cannot be inspected or removed, or the budget runs out.
-pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Left> {
+pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Incomplete> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(CWD, folder, flags, Mode::empty())?;
     let new = InodeState::of(&folder)?;
@@ -119,7 +119,7 @@ fn is_as_new(
     name: &CStr,
     new: &InodeState,
     budget: &mut Budget,
-) -> Result<bool, Left> {
+) -> Result<bool, Incomplete> {
     // The kernel may still be unmounting the overlay after the action has ended.
     if matches!(part, Part::Upper | Part::Work) {
         return Ok(false);
@@ -146,7 +146,7 @@ fn is_as_new(
     Ok(true)
 }
 
-fn remove_at(folder: BorrowedFd<'_>, name: &CStr, budget: &mut Budget) -> Result<(), Left> {
+fn remove_at(folder: BorrowedFd<'_>, name: &CStr, budget: &mut Budget) -> Result<(), Incomplete> {
     match rustix::fs::unlinkat(folder, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(Errno::ISDIR | Errno::PERM) => remove_directory(folder, name, budget),

@@ -17,7 +17,7 @@ use std::{
 
 use bbb_cas::Error as Storage;
 use bbb_digest::{Digest, InstanceName};
-use bbb_disk::{Kept, LocalFile, Lodger, Lodging, input_mtime};
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin, LocalFile, input_mtime};
 use bbb_reapi::NodeProperties;
 
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) struct ReplicaKey {
 #[derive(Debug)]
 pub(crate) struct Replicas {
     folder: PathBuf,
-    store: Arc<dyn Lodging>,
+    store: Arc<dyn ExternalEntries>,
     next_name: AtomicU64,
     table: Mutex<HashMap<ReplicaKey, Replica>>,
     /// Striped by digest, so that concurrent actions create a replica once.
@@ -55,19 +55,19 @@ pub(crate) struct Replicas {
 #[derive(Debug)]
 struct Replica {
     path: PathBuf,
-    space: Lodger,
+    space: ExternalEntry,
 }
 
 /// A replica that cannot be evicted.
 #[derive(Debug)]
 struct PinnedReplica {
     path: PathBuf,
-    _pin: Kept,
+    _pin: ExternalPin,
 }
 
 impl Replicas {
     /// Keeps replicas below the worker's folder, counted in `store`.
-    pub(crate) fn new(worker_folder: &Path, store: Arc<dyn Lodging>) -> Arc<Self> {
+    pub(crate) fn new(worker_folder: &Path, store: Arc<dyn ExternalEntries>) -> Arc<Self> {
         // The cleaner may still be removing the folder of the previous process.
         let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
         Arc::new(Self {

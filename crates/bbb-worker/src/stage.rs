@@ -1,11 +1,11 @@
 //! The second stage: builds the exec root for a validated task.
 //!
 //! A small tree is copied into a plain folder, because mounting an overlay makes the kernel create
-//! about ten files and directories. Actions can also request a plain folder (see `ladder`).
+//! about ten files and directories. Actions can also request a plain folder (see `staging_method`).
 
 use std::{path::PathBuf, sync::Arc};
 
-use bbb_disk::{LocalFiles, Lodging};
+use bbb_disk::{ExternalEntries, LocalFiles};
 use bbb_reapi::{NodeProperties, OutputPath};
 use bbb_sandbox::ExecRoot;
 use bbb_scheduler::Staged;
@@ -17,12 +17,12 @@ use crate::{
     fetch::LoadedAction,
     fill::{Filling, Sources, lay_out},
     inputs::Node,
-    ladder::{Ladder, Rung},
     layer::Layer,
     lost_writes::LostWrites,
     place::TreeWriter,
     renewal::Part,
     replicas::Replicas,
+    staging_method::{StagingChoice, StagingMethod},
 };
 
 /// Laying out a tree of this many nodes is too quick to need a blocking thread.
@@ -42,7 +42,7 @@ pub(crate) struct Prepared {
 /// How exec roots are staged.
 pub(crate) struct Staging<'a> {
     /// The available staging methods.
-    pub(crate) ladder: &'a Ladder,
+    pub(crate) staging_choice: &'a StagingChoice,
     /// Small trees with up to this many files are copied instead of mounted as an overlay.
     pub(crate) copied_files: usize,
     /// How many blobs are transferred at once.
@@ -54,7 +54,7 @@ pub(crate) struct Staging<'a> {
     /// Cached copies of large blobs that trees have at several paths.
     pub(crate) replicas: Option<&'a Arc<Replicas>>,
     /// The store on the file system of the exec root.
-    pub(crate) store: Option<&'a Arc<dyn Lodging>>,
+    pub(crate) store: Option<&'a Arc<dyn ExternalEntries>>,
 }
 
 impl Prepared {
@@ -67,10 +67,10 @@ impl Prepared {
         let lost_writes = LostWrites::from_now(staging.store);
         let lease = Arc::new(lease);
         let totals = lease.inputs.totals();
-        let rung = staging.ladder.choose(&lease.options, totals, staging.copied_files);
-        let sources = staging.sources(&lease, rung);
-        let overlay_plan = match (rung, staging.bases, sources.links) {
-            (Rung::Overlays, Some(bases), Some(_)) => {
+        let method = staging.staging_choice.choose(&lease.options, totals, staging.copied_files);
+        let sources = staging.sources(&lease, method);
+        let overlay_plan = match (method, staging.bases, sources.links) {
+            (StagingMethod::Overlays, Some(bases), Some(_)) => {
                 bases.overlay_plan(&lease.inputs, sources).await
             }
             _ => Ok(None),
@@ -90,7 +90,7 @@ impl Prepared {
         };
         let layer = Arc::new(layer);
         let (base, whiteout) = base.unzip();
-        let (root, parts) = plan_root(&folder, rung, base, &layer);
+        let (root, parts) = plan_root(&folder, method, base, &layer);
         let prepare = {
             let lease = Arc::clone(&lease);
             let folder = Arc::clone(&folder);
@@ -141,17 +141,17 @@ async fn whole_layer(lease: &LoadedAction) -> Result<Layer, Error> {
 /// The exec root of an action, and the parts of its folder that have to be made.
 fn plan_root(
     folder: &SharedFolder,
-    rung: Rung,
+    method: StagingMethod,
     base: Option<PathBuf>,
     layer: &Layer,
 ) -> (ExecRoot, Vec<Part>) {
     let mut parts = vec![Part::Temporary, Part::Stdout, Part::Stderr];
-    let root = match rung {
-        Rung::Reflinks | Rung::HardLinks | Rung::Copies => {
+    let root = match method {
+        StagingMethod::Reflinks | StagingMethod::HardLinks | StagingMethod::Copies => {
             parts.push(Part::Root);
             ExecRoot::Plain(folder.part(Part::Root))
         }
-        Rung::Overlays => {
+        StagingMethod::Overlays => {
             parts.extend([Part::Upper, Part::Work]);
             let mut lowers = Vec::new();
             if base.is_none() || !layer.is_empty() {
@@ -203,13 +203,15 @@ fn make_command_directories(lease: &LoadedAction, root: &ExecRoot) -> Result<(),
 }
 
 impl<'a> Staging<'a> {
-    fn sources(&self, lease: &'a LoadedAction, rung: Rung) -> Sources<'a> {
+    fn sources(&self, lease: &'a LoadedAction, method: StagingMethod) -> Sources<'a> {
         Sources {
             instance: &lease.task.submission.key.instance,
             stores: &lease.stores,
-            links: self.links.filter(|_| matches!(rung, Rung::Overlays | Rung::HardLinks)),
+            links: self
+                .links
+                .filter(|_| matches!(method, StagingMethod::Overlays | StagingMethod::HardLinks)),
             replicas: self.replicas,
-            means: self.ladder.means(),
+            means: self.staging_choice.means(),
             concurrency: self.concurrency,
         }
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_asset::{Assets, IsOwn, Kind, Origins, Reach, RecordsOf};
+use bbb_asset::{Assets, FetchPolicy, IsOwn, Kind, Origins, RecordsOf};
 use bbb_digest::{Digest, InstanceName};
 use bbb_grpc::asset;
 use bbb_lifecycle::TaskGroup;
@@ -46,17 +46,17 @@ pub(crate) fn assets(
         });
         is_member || is_of_this_machine(address)
     });
-    let reach = Reach::new(flags.allow.clone(), flags.only.clone(), is_own);
+    let reach = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
     let origins = Origins::from_env(reach);
     Assets::new(Arc::clone(instances), records, Arc::clone(disk), origins, limit_bytes, tasks)
 }
 
 /// Forwards fetches from the gRPC service to the node that owns the asset.
 #[derive(Debug)]
-pub(crate) struct Elsewhere(pub(crate) SharedAssets);
+pub(crate) struct AssetForwarder(pub(crate) SharedAssets);
 
 #[async_trait]
-impl asset::Elsewhere for Elsewhere {
+impl asset::AssetForwarder for AssetForwarder {
     async fn fetch(
         &self,
         kind: Kind,

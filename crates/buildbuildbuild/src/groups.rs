@@ -9,7 +9,7 @@ pub(crate) struct Groups {
     pub(crate) worker: TaskGroup,
     /// Has no tasks. Its stop ends the reads of logs that could grow indefinitely.
     pub(crate) log_readers: TaskGroup,
-    pub(crate) doors: TaskGroup,
+    pub(crate) services: TaskGroup,
     /// Fetches of remote assets.
     pub(crate) assets: TaskGroup,
     pub(crate) scheduler: TaskGroup,
@@ -28,7 +28,7 @@ impl Groups {
             meeting: TaskGroup::new("meeting"),
             worker: TaskGroup::new("worker"),
             log_readers: TaskGroup::new("log readers"),
-            doors: TaskGroup::new("doors"),
+            services: TaskGroup::new("services"),
             assets: TaskGroup::new("assets"),
             scheduler: TaskGroup::new("scheduler"),
             cleaning: TaskGroup::new("cleaning"),
@@ -46,7 +46,7 @@ impl Groups {
             &self.meeting,
             &self.worker,
             &self.log_readers,
-            &self.doors,
+            &self.services,
             &self.assets,
             &self.scheduler,
             &self.cleaning,

@@ -33,7 +33,7 @@ impl NodeLogs {
         let folder = disk.dir().join("logs");
         let journals: Arc<dyn JournalStore> = match bucket {
             Some(bucket) => bucket.log_journals(),
-            None => JournalFolder::start(folder.join("journal"), disk.lodging(), tasks)?,
+            None => JournalFolder::start(folder.join("journal"), disk.external_entries(), tasks)?,
         };
         let (near, far) = (Arc::clone(disk), bucket.cloned());
         let pages = move |name: &_| -> Arc<dyn ActionCache> {
@@ -42,7 +42,11 @@ impl NodeLogs {
                 None => near.log_pages(name),
             }
         };
-        let stores = LogStores { pages: Box::new(pages), journals, lodging: disk.lodging() };
+        let stores = LogStores {
+            pages: Box::new(pages),
+            journals,
+            external_entries: disk.external_entries(),
+        };
         let (written, instances) = (folder.join("written"), Arc::clone(instances));
         let local = LocalLogs::start(node_name, written, instances, stores, tasks, leaving)?;
         let all: Arc<dyn Logs> = match membership {

@@ -21,7 +21,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_peer::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedLogs,
     assets::SharedAssets,
-    work::{ClusterDispatch, PeerReach, WorkSettings},
+    work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
 use bbb_storage::{Bucket, Disk, LocalLogs};
 use tokio::{
@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    assets::Elsewhere,
+    assets::AssetForwarder,
     cluster_page::InCluster,
     flags::{ClusterFlags, Settings},
     work::Work,
@@ -176,13 +176,13 @@ impl Membership {
         scheduler: &TaskGroup,
         peers: &TaskGroup,
     ) -> Arc<ClusterDispatch> {
-        let reach = PeerReach::new(Arc::clone(&self.connections), peers);
+        let reach = PeerTransport::new(Arc::clone(&self.connections), peers);
         ClusterDispatch::start(WorkSettings::default(), self.cluster.view(), reach, scheduler)
     }
 
     /// Forwards asset fetches to their owners.
-    pub(crate) fn share_assets(&self) -> Elsewhere {
-        Elsewhere(SharedAssets::new(self.cluster.view(), Arc::clone(&self.connections)))
+    pub(crate) fn share_assets(&self) -> AssetForwarder {
+        AssetForwarder(SharedAssets::new(self.cluster.view(), Arc::clone(&self.connections)))
     }
 
     /// Subscribes to the cluster view.

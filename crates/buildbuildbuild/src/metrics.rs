@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{Router, http::header, response::IntoResponse, routing::get};
 use bbb_scheduler::{Platform, PoolState, Snapshot};
-use bbb_storage::{Tiered, Waiting};
+use bbb_storage::{PendingWriteBacks, Tiered};
 
 use crate::work::{OwnWork, Work};
 
@@ -80,7 +80,7 @@ fn page(slots: u64, own: OwnWork, scheduled: Option<&Snapshot>) -> String {
 }
 
 /// The metrics of the write-back queue.
-fn write_back(queue: Waiting) -> String {
+fn write_back(queue: PendingWriteBacks) -> String {
     let mut lines = Lines::default();
     let pending = (queue.blobs + queue.results) as u64;
     let help = "Blobs and results that are not in the bucket yet.";

@@ -13,8 +13,9 @@ use bbb_peer::PeerTier;
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Demand, Dispatch, Scheduler, WorkerOffer, core::Limits, steering::INPUT_ROOT};
 use bbb_storage::{
-    ActionCache, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings, Far, Instances,
-    LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees, WriteBackSettings,
+    ActionCache, BackingStore, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings,
+    Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
+    WriteBackSettings,
 };
 use bbb_worker::{Keep, Local, Slots, usual_prefetch};
 
@@ -22,9 +23,7 @@ use crate::{
     assets::assets,
     disk_health,
     distrust::{Cutoff, CutoffStore},
-    doors::{self, Behind},
     flags::{BucketFlags, KeepExecRoot, SandboxChoice, Settings, remember_default_cache_size},
-    greeting::{Bound, Workplace, greeting},
     groups::Groups,
     listener::BoundPort,
     log_writer::LossyWriter,
@@ -32,7 +31,9 @@ use crate::{
     membership::Membership,
     memory::MemorySplit,
     open_files,
+    services::{self, Dependencies},
     shutdown::Shutdown,
+    summary::{Bound, WorkerCapabilities, summary},
     terminated::RetryTerminated,
     work::Work,
 };
@@ -51,7 +52,7 @@ enum Storage {
 /// # Errors
 /// If it cannot be started, or a part of it has failed.
 pub async fn run(settings: Settings) -> anyhow::Result<()> {
-    let client_tls = settings.tls.as_ref().map(doors::client_tls).transpose()?;
+    let client_tls = settings.tls.as_ref().map(services::client_tls).transpose()?;
     let mut signals = Signals::listen()?;
     let socket = BoundPort::bind(settings.listen)?;
     let bound = socket.address;
@@ -100,18 +101,18 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         bucket.as_ref(),
         membership.as_ref(),
         &instances,
-        doors::max_blob_bytes(&settings),
+        services::max_blob_bytes(&settings),
         &groups.assets,
     );
-    let mut workplace = None;
+    let mut capabilities = None;
     if settings.worker_slots > 0 {
         let storage = storage.clone();
         let worker = Worker { disk: &disk, memory, storage, logs: &logs };
-        workplace = Some(start_worker(&settings, worker, &instances, &dispatch, &groups).await?);
+        capabilities = Some(start_worker(&settings, worker, &instances, &dispatch, &groups).await?);
     }
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
-    let behind = Behind {
+    let dependencies = Dependencies {
         settings: &settings,
         memory,
         disk: &disk,
@@ -124,8 +125,9 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         cutoff: &cutoff,
         cluster: membership.as_ref().zip(storage.tiered()),
     };
-    let port = behind.port(client_tls, &groups.scheduler)?.with_open_files(open_files::limit());
-    disk_health::spawn_reporter(Arc::clone(&disk), port.health(), &groups.doors);
+    let port =
+        dependencies.port(client_tls, &groups.scheduler)?.with_open_files(open_files::limit());
+    disk_health::spawn_reporter(Arc::clone(&disk), port.health(), &groups.services);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,
@@ -133,11 +135,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         tiered: storage.tiered(),
         work: &work,
         health: port.health(),
-        port: port.serve(listener, &groups.doors),
+        port: port.serve(listener, &groups.services),
         drain_timeout: settings.drain_timeout,
     };
     let gossip = membership.as_ref().map(Membership::bound);
-    greet(&settings, Bound { port: bound, gossip }, workplace.as_ref());
+    print_summary(&settings, Bound { port: bound, gossip }, capabilities.as_ref());
     // Start discovery only now that the node can serve peers.
     if let (Some(membership), Some(flags), Some(bucket)) = (&membership, &settings.cluster, &bucket)
     {
@@ -218,11 +220,11 @@ async fn tiers(
             )
         }
         None => {
-            let far = move |name: &InstanceName| Far {
+            let backing = move |name: &InstanceName| BackingStore {
                 cas: bucket.cas(name),
                 results: bucket.action_cache(name),
             };
-            Tiered::new(&tiered, disk, far, tasks)
+            Tiered::new(&tiered, disk, backing, tasks)
         }
     };
     let write_back = match write_back {
@@ -330,7 +332,7 @@ async fn start_worker(
     instances: &Arc<Instances>,
     dispatch: &Arc<dyn Dispatch>,
     groups: &Groups,
-) -> anyhow::Result<Workplace> {
+) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
     // The sandbox opens its folders once, at its start.
     std::fs::create_dir_all(&folder).context("cannot make the worker's folder (--cache_dir)")?;
@@ -359,17 +361,17 @@ async fn start_worker(
     };
     let local = Local::new(worker, Arc::clone(instances), Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
-        .counting(disk.lodging(), &groups.cleaning)
+        .counting(disk.external_entries(), &groups.cleaning)
         .linking(move |instance| storage.local_files(instance))
-        .keeping_trees(disk.lodging(), &groups.cleaning)
+        .keeping_trees(disk.external_entries(), &groups.cleaning)
         .context("cannot make a folder for staged trees (--cache_dir)")?
         .showing(Arc::clone(&logs.local));
-    let ladder = local.ladder().clone();
+    let staging_choice = local.staging_choice().clone();
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     Slots::new(offer(settings)?, Arc::clone(dispatch), Arc::new(executor))
         .draining_for(settings.drain_timeout)
         .start(&groups.worker);
-    Ok(Workplace { probe, ladder, folder })
+    Ok(WorkerCapabilities { probe, staging_choice, folder })
 }
 
 /// The worker's offer to the scheduler: all cores, and the machine's memory minus `--memory`.
@@ -387,13 +389,13 @@ fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
 }
 
 /// Prints the startup summary to stdout and logs its warnings.
-fn greet(settings: &Settings, bound: Bound, workplace: Option<&Workplace>) {
-    let greeting = greeting(settings, bound, workplace);
+fn print_summary(settings: &Settings, bound: Bound, capabilities: Option<&WorkerCapabilities>) {
+    let summary = summary(settings, bound, capabilities);
     let mut out = LossyWriter::new(io::stdout());
-    for line in &greeting.lines {
+    for line in &summary.lines {
         let _ = io::Write::write_all(&mut out, format!("{line}\n").as_bytes());
     }
-    for warning in &greeting.warnings {
+    for warning in &summary.warnings {
         tracing::warn!("{warning}");
     }
 }

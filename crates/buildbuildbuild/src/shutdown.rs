@@ -116,7 +116,7 @@ impl Shutdown<'_> {
     async fn close(&self, deadline: Instant) {
         let groups = self.groups;
         tracing::info!("Closing the port");
-        groups.doors.shut_down(STOP_GRACE).await;
+        groups.services.shut_down(STOP_GRACE).await;
         for group in [&groups.assets, &groups.scheduler, &groups.cleaning, &groups.tiers] {
             group.shut_down(time_left(deadline).max(CUT_GRACE)).await;
         }

@@ -66,13 +66,13 @@ fn a_fresh_folder_does_not_cost_the_sandbox() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(node.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let greeting: Vec<_> =
+    let summary: Vec<_> =
         lines.by_ref().take_while(|line| !line.starts_with("listens on")).collect();
     node.kill().unwrap();
     let mut log = String::new();
     node.stderr.take().unwrap().read_to_string(&mut log).unwrap();
     node.wait().unwrap();
-    let walls = greeting.iter().find(|line| line.starts_with("actions run"));
-    assert!(walls.is_some_and(|line| !line.contains("No such file")), "{greeting:?} {log}");
+    let walls = summary.iter().find(|line| line.starts_with("actions run"));
+    assert!(walls.is_some_and(|line| !line.contains("No such file")), "{summary:?} {log}");
     assert!(!log.contains("No such file"), "{log}");
 }

@@ -11,8 +11,8 @@ use super::revision::Revision;
 use crate::{
     Origins,
     failure::{Failed, Failure},
-    follow::{Tries, Trouble, follow, refusal},
     origin::{Answer, Route},
+    redirects::{Tries, Trouble, follow, refusal},
 };
 
 /// Reading of the ref advertisement stops after this many bytes.

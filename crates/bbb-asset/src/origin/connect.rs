@@ -22,7 +22,7 @@ use super::{
     exchange::{Answer, Connection, Stream, TargetForm, handshake, request},
     proxy::{Proxies, Proxy},
 };
-use crate::{Reach, place::bare};
+use crate::{FetchPolicy, host_pattern::bare};
 
 /// How many addresses of one name are tried.
 const MAX_ADDRESSES: usize = 6;
@@ -59,7 +59,7 @@ pub(crate) enum Route {
 /// The HTTP client for all origins.
 #[derive(Clone)]
 pub struct Origins {
-    reach: Arc<Reach>,
+    reach: Arc<FetchPolicy>,
     look_up: LookUp,
     tls: Result<Arc<rustls::ClientConfig>, Arc<rustls::Error>>,
     proxies: Arc<Proxies>,
@@ -76,7 +76,7 @@ impl Origins {
     /// Creates a client restricted to `reach`. It uses the proxies in `HTTPS_PROXY`, `HTTP_PROXY`,
     /// `ALL_PROXY` and `NO_PROXY` (also lowercase), and the system's CA certificates or those in
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR`.
-    pub fn from_env(reach: Reach) -> Self {
+    pub fn from_env(reach: FetchPolicy) -> Self {
         let tls = system_trust().map_err(Arc::new);
         if let Err(error) = &tls {
             tracing::warn!(%error, "failed to load CA certificates; https fetches will fail");
@@ -92,7 +92,7 @@ impl Origins {
     }
 
     /// Creates a client with a custom resolver and TLS configuration, and no proxy.
-    pub fn with(reach: Reach, look_up: LookUp, tls: Arc<rustls::ClientConfig>) -> Self {
+    pub fn with(reach: FetchPolicy, look_up: LookUp, tls: Arc<rustls::ClientConfig>) -> Self {
         Self {
             reach: Arc::new(reach),
             look_up,

@@ -107,7 +107,7 @@ mod tests {
         match proxies(variables).of(&url.parse().unwrap()) {
             None => "none".to_owned(),
             Some(Ok(proxy)) => format!("{}:{}", proxy.host, proxy.port),
-            Some(Err(error)) => crate::failure::story(&error),
+            Some(Err(error)) => crate::failure::error_chain(&error),
         }
     }
 
@@ -150,9 +150,12 @@ mod tests {
             ("http://", "is no URL"),
             ("a:99999", "is no URL"),
         ] {
-            let story = of(&[("ALL_PROXY", value), ("NO_PROXY", "b")], "https://x/");
-            assert!(story.contains(&format!("ALL_PROXY {expected}")), "{value}: {story}");
-            assert!(!story.contains("sec"), "{story}");
+            let error_chain = of(&[("ALL_PROXY", value), ("NO_PROXY", "b")], "https://x/");
+            assert!(
+                error_chain.contains(&format!("ALL_PROXY {expected}")),
+                "{value}: {error_chain}"
+            );
+            assert!(!error_chain.contains("sec"), "{error_chain}");
             assert_eq!(of(&[("ALL_PROXY", value), ("NO_PROXY", "x")], "https://x/"), "none");
         }
         let proxies = proxies(&[("HTTP_PROXY", "socks4://a"), ("HTTPS_PROXY", "a")]);

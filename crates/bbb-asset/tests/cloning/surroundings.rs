@@ -7,7 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bbb_asset::{Origins, Reach};
+use bbb_asset::{FetchPolicy, Origins};
 use bbb_lifecycle::TaskGroup;
 use tokio::{
     io::copy_bidirectional,
@@ -32,7 +32,7 @@ const ALLOW: &str = "BBB_TEST_ALLOW";
 async fn fetch_here() {
     let get = |name: &str| std::env::var(name).unwrap();
     let allow = vec![get(ALLOW).parse().unwrap()];
-    let reach = Reach::new(allow, Vec::new(), Arc::new(|_| false));
+    let reach = FetchPolicy::new(allow, Vec::new(), Arc::new(|_| false));
     let roots = rustls::RootCertStore::empty();
     let rig = Rig::trusting(&[], bbb_asset::system_lookup(), roots, |_| Origins::from_env(reach));
     match fetch(&rig, &get(URL), &[("vcs.commit", &get(COMMIT))]).await {

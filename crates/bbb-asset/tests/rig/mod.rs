@@ -15,8 +15,8 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_asset::{
-    AssetUri, Assets, Bounds, Failed, Fetch, FetchError, Found, Kind, LookUp, Origins, Qualifiers,
-    Reach,
+    AssetUri, Assets, Bounds, Failed, Fetch, FetchError, FetchPolicy, Found, Kind, LookUp, Origins,
+    Qualifiers,
 };
 use bbb_cas::{CasExt as _, Instances, Stores, TreeCache, Trees};
 use bbb_digest::{Digest, Function, InstanceName};
@@ -285,9 +285,9 @@ impl Rig {
 }
 
 /// The public internet, and `allow`.
-pub(crate) fn reach(allow: &[&str]) -> Reach {
+pub(crate) fn reach(allow: &[&str]) -> FetchPolicy {
     let allow = allow.iter().map(|place| place.parse().unwrap()).collect();
-    Reach::new(allow, Vec::new(), Arc::new(|_: IpAddr| false))
+    FetchPolicy::new(allow, Vec::new(), Arc::new(|_: IpAddr| false))
 }
 
 /// The default timeouts with a minimal retry backoff.

@@ -13,8 +13,8 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{Directory, DirectoryNode, NodeProperties};
 
 use super::{
-    alive::{INDEX_ENTRY_BYTES, SubtreeIndex},
     memory::Reservation,
+    shared::{INDEX_ENTRY_BYTES, SubtreeIndex},
 };
 
 /// A directory with all its descendants loaded.

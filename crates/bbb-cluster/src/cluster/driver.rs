@@ -9,7 +9,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Envelope, Live, MAX_DATAGRAM_BYTES, rivals::Rivals};
+use super::{Envelope, Live, MAX_DATAGRAM_BYTES, name_conflicts::Rivals};
 use crate::gossip::Gossip;
 
 /// The most datagrams read before timers are checked. Reading first keeps a busy node from

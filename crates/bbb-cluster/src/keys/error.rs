@@ -40,7 +40,7 @@ pub enum KeyError {
     #[error("{place}: {cause}")]
     At {
         /// The key's position.
-        place: Place,
+        place: KeyPosition,
         /// What is wrong with it.
         cause: Box<Self>,
     },
@@ -72,14 +72,14 @@ pub enum KeyError {
 
 /// The position of a key among several, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum KeyPosition {
     /// In a list.
     Key(usize),
     /// In a file.
     Line(usize),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for KeyPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Key(number) => write!(f, "key {number}"),

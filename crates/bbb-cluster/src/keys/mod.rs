@@ -26,7 +26,7 @@ use hkdf::Hkdf;
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-pub use error::{KeyError, Place};
+pub use error::{KeyError, KeyPosition};
 
 /// A longer key most likely comes from the wrong file.
 const MAX_KEY_BYTES: usize = 1024;
@@ -57,7 +57,7 @@ impl SecretKey {
     /// # Errors
     /// If there are no keys or too many, or a key is duplicate, weak or too long.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, KeyError> {
-        let places = (1..).map(Place::Key);
+        let places = (1..).map(KeyPosition::Key);
         collect(places.zip(text.split(',')))
     }
 
@@ -67,7 +67,7 @@ impl SecretKey {
     /// As for [`parse_list`](Self::parse_list).
     pub fn parse_lines(text: &str) -> Result<Vec<Self>, KeyError> {
         let lines = text.lines().map(str::trim);
-        let lines = (1..).map(Place::Line).zip(lines);
+        let lines = (1..).map(KeyPosition::Line).zip(lines);
         collect(lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')))
     }
 
@@ -120,7 +120,9 @@ impl fmt::Debug for SecretKey {
 }
 
 /// Parses each key. An error carries the position of the first invalid one.
-fn collect<'a>(texts: impl Iterator<Item = (Place, &'a str)>) -> Result<Vec<SecretKey>, KeyError> {
+fn collect<'a>(
+    texts: impl Iterator<Item = (KeyPosition, &'a str)>,
+) -> Result<Vec<SecretKey>, KeyError> {
     let mut keys = Vec::new();
     for (place, text) in texts {
         let in_place = |cause| KeyError::At { place, cause: Box::new(cause) };

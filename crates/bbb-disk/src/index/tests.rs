@@ -11,7 +11,7 @@ use super::*;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Thing {
     Entry(Key),
-    Lodger(ExternalId),
+    ExternalEntry(ExternalId),
 }
 
 /// The expected contents of the index, in LRU order.
@@ -52,9 +52,10 @@ impl Model {
         self.pins.remove(at);
     }
 
-    fn lodgers(&self) -> (u64, u64) {
-        let lodgers = self.things.iter().filter(|(thing, _)| matches!(thing, Thing::Lodger(_)));
-        lodgers.fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
+    fn externals(&self) -> (u64, u64) {
+        let externals =
+            self.things.iter().filter(|(thing, _)| matches!(thing, Thing::ExternalEntry(_)));
+        externals.fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
     }
 }
 
@@ -68,11 +69,11 @@ enum Op {
     Reserve(u16),
     Release,
     Evict,
-    Lodge(u16),
-    UseLodger(u64),
+    AddExternal(u16),
+    UseExternal(u64),
     Keep(u64),
     Unkeep,
-    Unlodge(u64),
+    RemoveExternal(u64),
 }
 
 fn ops() -> impl Strategy<Value = Op> {
@@ -87,11 +88,11 @@ fn ops() -> impl Strategy<Value = Op> {
         1 => (0..50_000u16).prop_map(Op::Reserve),
         2 => Just(Op::Release),
         3 => Just(Op::Evict),
-        2 => (0..30_000u16).prop_map(Op::Lodge),
-        2 => number.clone().prop_map(Op::UseLodger),
+        2 => (0..30_000u16).prop_map(Op::AddExternal),
+        2 => number.clone().prop_map(Op::UseExternal),
         2 => number.clone().prop_map(Op::Keep),
         2 => Just(Op::Unkeep),
-        1 => number.prop_map(Op::Unlodge),
+        1 => number.prop_map(Op::RemoveExternal),
     ]
 }
 
@@ -162,57 +163,57 @@ impl Pair {
                     }
                 }
             }
-            _ => self.lodger(op),
+            _ => self.external_entry(op),
         }
     }
 
-    fn lodger(&mut self, op: Op) {
+    fn external_entry(&mut self, op: Op) {
         let Self { index, model, left, .. } = self;
         match op {
-            Op::Lodge(bytes) => {
+            Op::AddExternal(bytes) => {
                 let left = Arc::clone(left);
                 let number = Arc::new(AtomicU64::default());
                 let own = Arc::clone(&number);
                 let leave = move || {
                     left.lock().unwrap().push(own.load(std::sync::atomic::Ordering::Relaxed));
                 };
-                let lodged = index.add_external(bytes.into(), Box::new(leave));
-                number.store(lodged, std::sync::atomic::Ordering::Relaxed);
-                model.things.push((Thing::Lodger(lodged), bytes.into()));
+                let external = index.add_external(bytes.into(), Box::new(leave));
+                number.store(external, std::sync::atomic::Ordering::Relaxed);
+                model.things.push((Thing::ExternalEntry(external), bytes.into()));
             }
-            Op::UseLodger(number) => {
-                let at = model.position(Thing::Lodger(number));
+            Op::UseExternal(number) => {
+                let at = model.position(Thing::ExternalEntry(number));
                 assert_eq!(index.touch_external(number), at.is_some());
                 at.into_iter().for_each(|at| model.touch(at));
             }
             // A dropped external entry cannot be pinned again.
             Op::Keep(number) if !model.gone.contains(&number) => {
-                let at = model.position(Thing::Lodger(number));
+                let at = model.position(Thing::ExternalEntry(number));
                 assert_eq!(index.pin_external(number), at.is_some());
                 if let Some(at) = at {
                     model.touch(at);
-                    model.pins.push(Thing::Lodger(number));
+                    model.pins.push(Thing::ExternalEntry(number));
                 }
             }
             Op::Unkeep => {
                 let kept = model.pins.iter().find_map(|thing| match thing {
-                    Thing::Lodger(number) => Some(*number),
+                    Thing::ExternalEntry(number) => Some(*number),
                     Thing::Entry(_) => None,
                 });
                 if let Some(number) = kept {
                     index.unpin_external(number);
-                    model.unpin(Thing::Lodger(number));
-                    let at = model.position(Thing::Lodger(number)).unwrap();
+                    model.unpin(Thing::ExternalEntry(number));
+                    let at = model.position(Thing::ExternalEntry(number)).unwrap();
                     model.touch(at);
                     let is_gone = model.gone.contains(&number);
-                    if is_gone && !model.pins.contains(&Thing::Lodger(number)) {
+                    if is_gone && !model.pins.contains(&Thing::ExternalEntry(number)) {
                         model.things.pop();
                     }
                 }
             }
-            Op::Unlodge(number) => {
+            Op::RemoveExternal(number) => {
                 index.remove_external(number);
-                let thing = Thing::Lodger(number);
+                let thing = Thing::ExternalEntry(number);
                 match model.position(thing) {
                     Some(_) if model.pins.contains(&thing) => model.gone.push(number),
                     Some(at) => drop(model.things.remove(at)),
@@ -238,9 +239,9 @@ impl Pair {
             Op::Evict => {
                 let victim = index.take_victim().map(|Victim { what, bytes }| match what {
                     VictimKind::File(key) => (Thing::Entry(key), bytes),
-                    VictimKind::Lodger(leave) => {
+                    VictimKind::ExternalEntry(leave) => {
                         leave();
-                        (Thing::Lodger(left.lock().unwrap().pop().unwrap()), bytes)
+                        (Thing::ExternalEntry(left.lock().unwrap().pop().unwrap()), bytes)
                     }
                 });
                 assert_eq!(victim, model.take_victim());
@@ -262,9 +263,9 @@ proptest! {
             pair.entry(op);
             let Pair { index, model, .. } = &pair;
             prop_assert_eq!(index.taken_bytes(), model.taken_bytes());
-            prop_assert_eq!(index.lodgers(), model.lodgers());
+            prop_assert_eq!(index.externals(), model.externals());
             let counted: u64 = Kind::ALL.iter().map(|kind| index.count(*kind)).sum();
-            prop_assert_eq!(counted + model.lodgers().0, model.things.len() as u64);
+            prop_assert_eq!(counted + model.externals().0, model.things.len() as u64);
         }
         let Pair { index, model, .. } = pair;
         let mut listed: Vec<_> = (0..index.slots()).filter_map(|slot| index.at(slot)).collect();
@@ -280,7 +281,7 @@ proptest! {
 fn next_file(index: &mut Index) -> Option<(Key, u64)> {
     index.take_victim().map(|Victim { what, bytes }| match what {
         VictimKind::File(key) => (key, bytes),
-        VictimKind::Lodger(_) => panic!("there is no lodger"),
+        VictimKind::ExternalEntry(_) => panic!("there is no external entry"),
     })
 }
 

@@ -72,7 +72,7 @@ mod tests {
         M::decode(&*message.encode_to_vec()).unwrap()
     }
 
-    /// `Elsewhere` relies on this.
+    /// `AssetForwarder` relies on this.
     #[test]
     fn both_forms_are_the_same_bytes() {
         let digest = |size_bytes| Some(reapi::Digest { hash: "a".into(), size_bytes });

@@ -35,7 +35,7 @@ use crate::{
 
 /// Forwards a fetch to the node that owns it.
 #[async_trait]
-pub trait Elsewhere: Send + Sync + fmt::Debug + 'static {
+pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
     /// Asks the owner of `key` to fetch an asset within `timeout`. Returns `None` if this node is
     /// the owner or the owner does not answer.
     ///
@@ -56,19 +56,19 @@ pub struct Asset {
     /// Whether clients may push.
     takes_pushes: bool,
     /// `None` if this node performs all fetches itself.
-    elsewhere: Option<Arc<dyn Elsewhere>>,
+    forwarder: Option<Arc<dyn AssetForwarder>>,
 }
 
 impl Asset {
     /// The services over `assets`. Clients may push if `takes_pushes`.
     pub fn new(assets: Assets, takes_pushes: bool) -> Self {
-        Self { assets, takes_pushes, elsewhere: None }
+        Self { assets, takes_pushes, forwarder: None }
     }
 
     /// Forwards fetches that another node owns to that node.
     #[must_use]
-    pub fn with_elsewhere(self, elsewhere: Arc<dyn Elsewhere>) -> Self {
-        Self { elsewhere: Some(elsewhere), ..self }
+    pub fn with_forwarder(self, forwarder: Arc<dyn AssetForwarder>) -> Self {
+        Self { forwarder: Some(forwarder), ..self }
     }
 
     /// The `Fetch` server without `Push`, for calls from other nodes.
@@ -95,10 +95,10 @@ impl Asset {
         if let Some(found) = found.map_err(FetchError::into_status)? {
             return answer(uris, function, Ok(found));
         }
-        if let Some(elsewhere) = self.elsewhere.as_ref().filter(|_| fetch.has_origin()) {
+        if let Some(forwarder) = self.forwarder.as_ref().filter(|_| fetch.has_origin()) {
             let key = fetch.key();
             let timeout = fetch.longest();
-            if let Some(answer) = elsewhere.fetch(kind, key, timeout, request).await {
+            if let Some(answer) = forwarder.fetch(kind, key, timeout, request).await {
                 return Ok(answer);
             }
         }

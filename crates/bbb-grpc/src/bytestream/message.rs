@@ -9,7 +9,7 @@ use prost::{
 use tonic::Status;
 
 use crate::{
-    door::undecodable,
+    context::undecodable,
     wire::{Requests, Rope},
 };
 

@@ -16,8 +16,8 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    Door,
-    door::undecodable,
+    ServiceContext,
+    context::undecodable,
     request_metadata,
     status::{IntoStatus as _, not_found},
     wire::{Message, Request, Response, unary},
@@ -36,8 +36,12 @@ pub use uploads::Uploads;
 pub const NAME: &str = "google.bytestream.ByteStream";
 
 /// The routes of the service.
-pub fn routes(door: Door, uploads: Arc<Uploads>, logs: Option<Arc<dyn Logs>>) -> Router {
-    let service = Arc::new(ByteStream { door, uploads, logs });
+pub fn routes(
+    context: ServiceContext,
+    uploads: Arc<Uploads>,
+    logs: Option<Arc<dyn Logs>>,
+) -> Router {
+    let service = Arc::new(ByteStream { context, uploads, logs });
     let reader = Arc::clone(&service);
     let writer = Arc::clone(&service);
     let asker = service;
@@ -57,7 +61,7 @@ pub fn routes(door: Door, uploads: Arc<Uploads>, logs: Option<Arc<dyn Logs>>) ->
 }
 
 struct ByteStream {
-    door: Door,
+    context: ServiceContext,
     uploads: Arc<Uploads>,
     /// `None` if logs are not served.
     logs: Option<Arc<dyn Logs>>,
@@ -65,20 +69,21 @@ struct ByteStream {
 
 impl ByteStream {
     async fn read(&self, request: Request) -> Response {
-        self.door
+        self.context
             .wire
             .one_message(request, async |message, deadline| {
-                read::read(&self.door, self.logs.as_deref(), message, deadline).await
+                read::read(&self.context, self.logs.as_deref(), message, deadline).await
             })
             .await
     }
 
     async fn write(&self, request: Request) -> Response {
-        self.door
+        self.context
             .wire
             .stream(request, async |requests, _| {
                 let committed_size =
-                    write::write(&self.door, &self.uploads, self.logs.as_deref(), requests).await?;
+                    write::write(&self.context, &self.uploads, self.logs.as_deref(), requests)
+                        .await?;
                 let response = WriteResponse { committed_size };
                 Ok(unary(Message::encoded(response.encode_to_vec())))
             })
@@ -87,7 +92,7 @@ impl ByteStream {
 
     async fn query(&self, request: Request) -> Response {
         let is_bazel = request_metadata::is_bazel(&request_metadata::of(request.headers()));
-        self.door
+        self.context
             .wire
             .unary(request, async |message| {
                 let response = self.write_status(message, is_bazel).await?;
@@ -109,7 +114,7 @@ impl ByteStream {
                 return logs::write_status(logs, &log).await;
             }
         };
-        let stores = self.door.instances.get(&upload.blob.instance);
+        let stores = self.context.instances.get(&upload.blob.instance);
         let missing = stores.cas.find_missing(&[upload.blob.digest]).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
             let committed_size = write::committed_early(&upload);

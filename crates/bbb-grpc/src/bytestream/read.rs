@@ -14,8 +14,8 @@ use super::{
     message::{DATA, MAX_DATA_BYTES},
 };
 use crate::{
-    Budget, Door, Reservation,
-    door::undecodable,
+    Budget, Reservation, ServiceContext,
+    context::undecodable,
     limits::SMALL_REPLY_BYTES,
     status::{IntoStatus as _, not_found, out_of_range},
     wire::{Message, Response, streaming, unary},
@@ -23,7 +23,7 @@ use crate::{
 
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
-    door: &Door,
+    context: &ServiceContext,
     logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
@@ -45,12 +45,12 @@ pub(super) async fn read(
         }
     };
     let wanted = wanted(&request, &resource)?;
-    let stores = door.instances.get(&resource.instance);
+    let stores = context.instances.get(&resource.instance);
     let blob = stores.cas.get(resource.digest, wanted).await;
     let blob = blob.map_err(|error| error.into_status())?;
     match resource.compressor {
-        Compressor::Identity => identity(blob, door.wire.budget(), deadline).await,
-        Compressor::Zstd => Ok(stream_of(compressed(blob, door.wire.budget()), deadline)),
+        Compressor::Identity => identity(blob, context.wire.budget(), deadline).await,
+        Compressor::Zstd => Ok(stream_of(compressed(blob, context.wire.budget()), deadline)),
     }
 }
 

@@ -19,7 +19,7 @@ use super::{
     write_resource,
 };
 use crate::{
-    Door, Reservation,
+    Reservation, ServiceContext,
     status::{IntoStatus as _, aborted, deadline_exceeded, internal},
     wire::Requests,
 };
@@ -32,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 /// Receives an upload and returns its `committed_size`.
 pub(super) async fn write(
-    door: &Door,
+    context: &ServiceContext,
     uploads: &Arc<Uploads>,
     logs: Option<&dyn Logs>,
     mut requests: Requests,
@@ -47,10 +47,10 @@ pub(super) async fn write(
             return super::logs::write(logs, &log, first, requests).await;
         }
     };
-    door.check_size(&upload.blob.digest).map_err(|invalid| invalid.into_status())?;
+    context.check_size(&upload.blob.digest).map_err(|invalid| invalid.into_status())?;
     let offset = u64::try_from(first.write_offset)
         .map_err(|_| Invalid::new("write_offset", "is negative").into_status())?;
-    let cas = door.instances.get(&upload.blob.instance).cas;
+    let cas = context.instances.get(&upload.blob.instance).cas;
     if first.finish_write && offset == 0 {
         let _held = match upload.blob.compressor {
             Compressor::Identity => None,

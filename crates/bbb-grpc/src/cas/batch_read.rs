@@ -23,8 +23,8 @@ use tonic::Status;
 
 use super::CONCURRENT_BLOBS;
 use crate::{
-    Door, Reservation,
-    door::{check_batch, check_parts, undecodable},
+    Reservation, ServiceContext,
+    context::{check_batch, check_parts, undecodable},
     status::{IntoStatus as _, internal},
     wire::{Message, Request, Response, digest_field},
 };
@@ -43,8 +43,9 @@ const MAX_EXPLAINED: usize = 5_000;
 const MIN_COMPRESSED_BYTES: u64 = 256;
 
 /// Handles `BatchReadBlobs`.
-pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
-    door.wire
+pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    context
+        .wire
         .unary(request, async |message| {
             check_parts(parts::BATCH, &message)?;
             let request = BatchReadBlobsRequest::decode(message).map_err(undecodable)?;
@@ -53,10 +54,10 @@ pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
             check_batch("digests", total)?;
             let zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
             let wanted = if zstd { Wanted::ALL_ZSTD } else { Wanted::ALL };
-            let cas = door.stores(&request.instance_name)?.cas;
+            let cas = context.stores(&request.instance_name)?.cas;
             // The data is in memory twice: as read, and in the response.
             let beside = digests.len() as u64 * ENTRY_BYTES;
-            let memory = door.replies.reserve(2 * total + beside).await?;
+            let memory = context.replies.reserve(2 * total + beside).await?;
             let found: Vec<Found> = stream::iter(digests)
                 .map(|digest| find(cas.as_ref(), digest, wanted))
                 .buffered(CONCURRENT_BLOBS)

@@ -18,8 +18,8 @@ use prost::Message as _;
 
 use super::CONCURRENT_BLOBS;
 use crate::{
-    Door,
-    door::{check_batch, check_parts, undecodable},
+    ServiceContext,
+    context::{check_batch, check_parts, undecodable},
     limits::{MAX_BATCH_MESSAGE_BYTES, MAX_REPLY_BYTES},
     status::{IntoStatus as _, ok_message},
     wire::{Request, Response, Wire},
@@ -48,18 +48,18 @@ struct Update {
 }
 
 /// Handles `BatchUpdateBlobs`.
-pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
-    Wire::new(door.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES)
+pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    Wire::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES)
         .unary(request, async |message| {
             check_parts(parts::BATCH, &message)?;
             let batch = BatchUpdate::decode(message).map_err(undecodable)?;
             let example = batch.requests.first().and_then(|update| update.digest.as_ref());
             let function = requested_function(batch.digest_function, example);
             let function = function.map_err(|error| error.into_status())?;
-            let cas = door.stores(&batch.instance_name)?.cas;
+            let cas = context.stores(&batch.instance_name)?.cas;
             check_batch("requests", total_bytes(&batch))?;
             let responses = stream::iter(batch.requests)
-                .map(|update| store(&door, &cas, function, update))
+                .map(|update| store(&context, &cas, function, update))
                 .buffered(CONCURRENT_BLOBS)
                 .collect()
                 .await;
@@ -70,7 +70,7 @@ pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
                 let statuses = response.responses.iter_mut().filter_map(|one| one.status.as_mut());
                 statuses.for_each(|status| status.details.clear());
             }
-            door.reply(&response).await
+            context.reply(&response).await
         })
         .await
 }
@@ -85,12 +85,12 @@ fn total_bytes(batch: &BatchUpdate) -> u64 {
 }
 
 async fn store(
-    door: &Door,
+    context: &ServiceContext,
     cas: &Arc<dyn Cas>,
     function: Function,
     update: Update,
 ) -> response::Response {
-    let status = match parse(door, function, &update) {
+    let status = match parse(context, function, &update) {
         Ok((digest, encoding)) => {
             let content = SourceContent::Bytes(update.data);
             match cas.put(digest, Source { encoding, content }).await {
@@ -107,9 +107,13 @@ fn answered(digest: Option<reapi::Digest>, status: rpc::Status) -> response::Res
     response::Response { digest, status: Some(status) }
 }
 
-fn parse(door: &Door, function: Function, update: &Update) -> Result<(Digest, Encoding), Invalid> {
+fn parse(
+    context: &ServiceContext,
+    function: Function,
+    update: &Update,
+) -> Result<(Digest, Encoding), Invalid> {
     let digest = required_digest(function, "digest", update.digest.as_ref())?;
-    door.check_size(&digest)?;
+    context.check_size(&digest)?;
     let encoding = match compressor::Value::try_from(update.compressor) {
         Ok(compressor::Value::Identity) => Encoding::Identity,
         Ok(compressor::Value::Zstd) => Encoding::Zstd,

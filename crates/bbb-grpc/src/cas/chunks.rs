@@ -19,8 +19,8 @@ use tonic::Status;
 
 use super::splitter::Splitter;
 use crate::{
-    Door, Reservation,
-    door::{check_parts, undecodable},
+    Reservation, ServiceContext,
+    context::{check_parts, undecodable},
     limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, not_found},
     wire::{Message, Request, Requests, Response, streaming, unary},
@@ -39,45 +39,47 @@ const FAST_CDC_2020: i32 = chunking_function::Value::FastCdc2020 as i32;
 
 /// The state that `SplitBlob` and `GetChunkMapping` share.
 pub(super) struct Splitting {
-    door: Arc<Door>,
+    context: Arc<ServiceContext>,
     splitter: Splitter,
 }
 
 impl Splitting {
-    pub(super) fn new(door: Arc<Door>) -> Self {
-        Self { splitter: Splitter::new(door.wire.budget().clone()), door }
+    pub(super) fn new(context: Arc<ServiceContext>) -> Self {
+        Self { splitter: Splitter::new(context.wire.budget().clone()), context }
     }
 }
 
 /// Answers a call of `SplitBlob`.
 pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
-    let Splitting { door, splitter } = &*state;
-    door.wire
+    let Splitting { context, splitter } = &*state;
+    context
+        .wire
         .unary(request, async |message| {
             let request = reapi::SplitBlobRequest::decode(message).map_err(undecodable)?;
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
                     .map_err(|error| error.into_status())?;
-            let cas = door.stores(&request.instance_name)?.cas;
+            let cas = context.stores(&request.instance_name)?.cas;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
             let chunks = splitter.split(&*cas, blob, chunks_in_reply(blob)).await?;
             let response = reapi::SplitBlobResponse {
                 chunk_digests: chunks.iter().map(|chunk| chunk.to_proto()).collect(),
                 chunking_function: FAST_CDC_2020,
             };
-            door.reply(&response).await
+            context.reply(&response).await
         })
         .await
 }
 
 /// Answers a call of `GetChunkMapping`.
 pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Response {
-    let Splitting { door, splitter } = &*state;
-    door.wire
+    let Splitting { context, splitter } = &*state;
+    context
+        .wire
         .one_message(request, async |message, deadline| {
             let request = reapi::GetChunkMappingRequest::decode(message).map_err(undecodable)?;
             let function = named_function(request.digest_function)?;
-            let cas = door.stores(&request.instance_name)?.cas;
+            let cas = context.stores(&request.instance_name)?.cas;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
             let chunks = splitter.split(&*cas, blob, MAX_CHUNKS).await?;
             let mut lists: Vec<_> = chunks.chunks(CHUNKS_PER_MESSAGE).collect();
@@ -86,7 +88,7 @@ pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Resp
                 // function.
                 lists.push(&[]);
             }
-            let memory = door.replies.reserve_reply(size_of_val(&*chunks) as u64).await?;
+            let memory = context.replies.reserve_reply(size_of_val(&*chunks) as u64).await?;
             let messages: Vec<_> = lists.into_iter().enumerate().map(mapping).collect();
             let messages = stream::iter(messages).inspect(move |_| {
                 let _held_by_the_stream = &memory;
@@ -105,17 +107,18 @@ fn mapping((index, chunks): (usize, &[Digest])) -> Result<Message, Status> {
 }
 
 /// Answers a call of `SpliceBlob`.
-pub(super) async fn splice(door: Arc<Door>, request: Request) -> Response {
-    door.wire
+pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Response {
+    context
+        .wire
         .unary(request, async |message| {
             check_parts(parts::SPLICE, &message)?;
             let request = reapi::SpliceBlobRequest::decode(message).map_err(undecodable)?;
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
                     .map_err(|error| error.into_status())?;
-            let cas = door.stores(&request.instance_name)?.cas;
-            let mut splice = Splice::new(&door, function, request.blob_digest.as_ref())?;
-            splice.extend(&door, &request.chunk_digests).await?;
+            let cas = context.stores(&request.instance_name)?.cas;
+            let mut splice = Splice::new(&context, function, request.blob_digest.as_ref())?;
+            splice.extend(&context, &request.chunk_digests).await?;
             let blob_digest = Some(splice.store(cas).await?.to_proto());
             let response = reapi::SpliceBlobResponse { blob_digest };
             Ok(Message::encoded(response.encode_to_vec()))
@@ -124,8 +127,9 @@ pub(super) async fn splice(door: Arc<Door>, request: Request) -> Response {
 }
 
 /// Answers a call of `RegisterChunkMapping`.
-pub(super) async fn register_mapping(door: Arc<Door>, request: Request) -> Response {
-    door.wire
+pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Request) -> Response {
+    context
+        .wire
         .stream(request, async |mut requests, _| {
             let Some(first) = next(&mut requests).await? else {
                 return Err(
@@ -133,11 +137,11 @@ pub(super) async fn register_mapping(door: Arc<Door>, request: Request) -> Respo
                 );
             };
             let function = named_function(first.digest_function)?;
-            let cas = door.stores(&first.instance_name)?.cas;
-            let mut splice = Splice::new(&door, function, first.blob_digest.as_ref())?;
-            splice.extend(&door, &first.chunk_digests).await?;
+            let cas = context.stores(&first.instance_name)?.cas;
+            let mut splice = Splice::new(&context, function, first.blob_digest.as_ref())?;
+            splice.extend(&context, &first.chunk_digests).await?;
             while let Some(more) = next(&mut requests).await? {
-                splice.extend(&door, &more.chunk_digests).await?;
+                splice.extend(&context, &more.chunk_digests).await?;
             }
             splice.store(cas).await?;
             let response = reapi::RegisterChunkMappingResponse::default();
@@ -184,21 +188,29 @@ struct Splice {
 }
 
 impl Splice {
-    fn new(door: &Door, function: Function, wire: Option<&reapi::Digest>) -> Result<Self, Status> {
+    fn new(
+        context: &ServiceContext,
+        function: Function,
+        wire: Option<&reapi::Digest>,
+    ) -> Result<Self, Status> {
         let blob = blob_digest(function, wire)?;
-        door.check_size(&blob).map_err(|error| error.into_status())?;
+        context.check_size(&blob).map_err(|error| error.into_status())?;
         Ok(Self { blob, chunks: Vec::new(), size_bytes: 0, memory: Vec::new() })
     }
 
     /// Appends chunk digests and reserves memory for them.
-    async fn extend(&mut self, door: &Door, wire: &[reapi::Digest]) -> Result<(), Status> {
+    async fn extend(
+        &mut self,
+        context: &ServiceContext,
+        wire: &[reapi::Digest],
+    ) -> Result<(), Status> {
         if wire.len() > MAX_CHUNKS - self.chunks.len() {
             let what = format!("exceed the fixed limit of {MAX_CHUNKS} chunks for a blob");
             return Err(Invalid::new("chunk_digests", what).into_status());
         }
         if !wire.is_empty() {
             let bytes = size_of_val(wire).max(wire.len() * size_of::<Digest>());
-            self.memory.push(door.wire.budget().reserve(bytes as u64).await?);
+            self.memory.push(context.wire.budget().reserve(bytes as u64).await?);
         }
         self.take_in(wire).map_err(|error| error.into_status())
     }

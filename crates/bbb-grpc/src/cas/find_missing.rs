@@ -8,24 +8,25 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::{
-    Door,
-    door::undecodable,
+    ServiceContext,
+    context::undecodable,
     status::IntoStatus as _,
     wire::{Fields, Message, Request, Response, Value, WireError, digest_field, digest_len},
 };
 
 /// Handles `FindMissingBlobs`.
-pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
-    door.wire
+pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    context
+        .wire
         .unary(request, async |message| {
             let (instance, digests) = parse(&message)?;
             drop(message);
-            let cas = door.stores(&instance)?.cas;
+            let cas = context.stores(&instance)?.cas;
             let missing = cas.find_missing(&digests).await;
             let missing = missing.map_err(|error| error.into_status())?;
             // Each digest has a key and a length of up to two bytes before it.
             let len: usize = missing.iter().map(|digest| digest_len(digest) + 3).sum();
-            let memory = door.replies.reserve_reply(len as u64).await?;
+            let memory = context.replies.reserve_reply(len as u64).await?;
             let mut response = Vec::with_capacity(len);
             missing.iter().for_each(|digest| digest_field(2, digest, &mut response));
             Ok(Message::encoded(memory.holding(response)))

@@ -7,7 +7,7 @@ use std::{future::Future, sync::Arc};
 use axum::{Router, routing::any};
 
 use crate::{
-    Door,
+    ServiceContext,
     wire::{Request, Response},
 };
 
@@ -26,18 +26,18 @@ pub const NAME: &str = "build.bazel.remote.execution.v2.ContentAddressableStorag
 const CONCURRENT_BLOBS: usize = 64;
 
 /// The routes of the service.
-pub fn routes(door: Door) -> Router {
-    let door = Arc::new(door);
-    let splitting = Arc::new(chunks::Splitting::new(Arc::clone(&door)));
+pub fn routes(context: ServiceContext) -> Router {
+    let context = Arc::new(context);
+    let splitting = Arc::new(chunks::Splitting::new(Arc::clone(&context)));
     let router = Router::new();
-    let router = method(router, "FindMissingBlobs", &door, find_missing::answer);
-    let router = method(router, "BatchUpdateBlobs", &door, batch_update::answer);
-    let router = method(router, "BatchReadBlobs", &door, batch_read::answer);
-    let router = method(router, "GetTree", &door, tree::answer);
+    let router = method(router, "FindMissingBlobs", &context, find_missing::answer);
+    let router = method(router, "BatchUpdateBlobs", &context, batch_update::answer);
+    let router = method(router, "BatchReadBlobs", &context, batch_read::answer);
+    let router = method(router, "GetTree", &context, tree::answer);
     let router = method(router, "SplitBlob", &splitting, chunks::split);
-    let router = method(router, "SpliceBlob", &door, chunks::splice);
+    let router = method(router, "SpliceBlob", &context, chunks::splice);
     let router = method(router, "GetChunkMapping", &splitting, chunks::get_mapping);
-    method(router, "RegisterChunkMapping", &door, chunks::register_mapping)
+    method(router, "RegisterChunkMapping", &context, chunks::register_mapping)
 }
 
 fn method<S: Send + Sync + 'static, F>(

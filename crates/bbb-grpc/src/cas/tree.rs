@@ -17,8 +17,8 @@ use tokio::task;
 use tonic::Status;
 
 use crate::{
-    Budget, Door,
-    door::undecodable,
+    Budget, ServiceContext,
+    context::undecodable,
     status::{IntoStatus as _, internal, not_found},
     wire::{Message, Request, Response, digest_field, streaming},
 };
@@ -32,11 +32,12 @@ const MAX_PAGE_BYTES: usize = 2 << 20;
 type DirectoryEntry = (Digest, Arc<Directory>);
 
 /// Handles `GetTree`.
-pub(super) async fn answer(door: Arc<Door>, request: Request) -> Response {
-    door.wire
+pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    context
+        .wire
         .one_message(request, async |message, deadline| {
             let request = GetTreeRequest::decode(message).map_err(undecodable)?;
-            let pages = pages(&door, &request).await?;
+            let pages = pages(&context, &request).await?;
             Ok(streaming(pages, deadline))
         })
         .await
@@ -55,7 +56,7 @@ struct Position {
 }
 
 async fn pages(
-    door: &Door,
+    context: &ServiceContext,
     request: &GetTreeRequest,
 ) -> Result<impl Stream<Item = Result<Message, Status>> + use<>, Status> {
     let root = root(request).map_err(|error| error.into_status())?;
@@ -65,7 +66,7 @@ async fn pages(
         Err(_) => return Err(Invalid::new("page_size", "is negative").into_status()),
     };
     let next = position(root, &request.page_token).map_err(|error| error.into_status())?;
-    let stores = door.stores(&request.instance_name)?;
+    let stores = context.stores(&request.instance_name)?;
     let mut walk = stores.trees.walk(root).await.map_err(|error| error.into_status())?;
     // A cached directory may have been evicted from the store. The check also counts as a use.
     let digests: Vec<Digest> = walk.directories.iter().map(|(digest, _)| *digest).collect();
@@ -79,7 +80,7 @@ async fn pages(
     walk.directories.retain(|(digest, _)| !missing.contains(digest));
     let position = Position {
         stores,
-        replies: door.replies.clone(),
+        replies: context.replies.clone(),
         root,
         walk,
         next,

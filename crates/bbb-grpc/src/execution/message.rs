@@ -18,7 +18,8 @@ use bbb_reapi::{
     to_timestamp,
 };
 use bbb_scheduler::{
-    AttemptId, DispatchError, End, Failure, OperationId, OperationState, Place, Progress, Stage,
+    AttemptId, DispatchError, End, Failure, OperationId, OperationState, Progress, QueuePosition,
+    Stage,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -191,8 +192,8 @@ fn encoded_metadata(
 }
 
 /// A human-readable queue position.
-fn shown(place: &Place) -> Any {
-    let Place { ahead, waiting, slots } = place;
+fn shown(place: &QueuePosition) -> Any {
+    let QueuePosition { ahead, waiting, slots } = place;
     let value = match slots {
         0 => format!("waits for a worker that offers what it asks for, with {waiting} in all"),
         _ => format!("waits behind about {ahead} of {waiting} actions for {slots} slots"),

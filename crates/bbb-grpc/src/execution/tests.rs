@@ -38,7 +38,7 @@ use tonic::{Code, metadata::MetadataValue, transport::Channel};
 use tonic_types::StatusExt as _;
 
 use super::*;
-use crate::{Budgets, Doors, Port, Settings, operations::Operations as OperationsService};
+use crate::{Budgets, Port, Services, Settings, operations::Operations as OperationsService};
 
 const F: Function = Function::Sha256;
 
@@ -123,10 +123,10 @@ async fn rig(enabled: bool) -> Rig {
         required_header: None,
         max_blob_bytes: 1 << 30,
     };
-    let doors = Doors::new(settings, &Budgets::new(1 << 20, 1 << 20), Arc::clone(&instances))
+    let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), Arc::clone(&instances))
         .with_service(service.into_server())
         .with_service(OperationsService::new(dispatch).into_server());
-    Port::new(1 << 20, doors).serve(listener, &group);
+    Port::new(1 << 20, served).serve(listener, &group);
     let channel =
         Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
     Rig {

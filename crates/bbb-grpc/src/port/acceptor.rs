@@ -12,14 +12,14 @@ use tokio::{
 };
 
 use super::{
-    arrival::{Identified, Io, Routers},
-    complaint::ConnectionLog,
     connection::{Connection, MIN_IDLE},
     drain::Drain,
+    failure_log::ConnectionLog,
+    handshake::{Identified, Io, Routers},
     pending::{PendingConnection, PendingConnections},
     windows::{MIN_WINDOW_BYTES, Side, Window, Windows},
 };
-use crate::{doors::is_grpc, status, wire::refuse};
+use crate::{services::is_grpc, status, wire::refuse};
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,7 +120,7 @@ impl Acceptor {
         let limit = self.windows.client_limit();
         self.log.too_many(from, limit);
         let _permit = self.refusing.try_acquire().ok()?;
-        let refused = Identified { doors: refusing_router(limit), ..identified };
+        let refused = Identified { served: refusing_router(limit), ..identified };
         let _ = timeout(REFUSING_FOR, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
         None
     }
@@ -148,7 +148,7 @@ impl Acceptor {
         let connection = Connection {
             version: identified.version,
             from,
-            router: identified.doors,
+            router: identified.served,
             window_bytes,
             // A drain ignores other nodes: their streams stay open for as long as this node is a member.
             drain: if is_client { self.drain() } else { Drain::default() },

@@ -17,24 +17,24 @@ use tokio::{net::TcpListener, time::interval};
 use tokio_rustls::rustls::ServerConfig;
 
 mod acceptor;
-mod arrival;
 mod call;
-mod complaint;
 mod connection;
 mod drain;
-mod opening;
+mod failure_log;
+mod handshake;
 mod pending;
+mod sniff;
 mod windows;
 
-pub use complaint::OnRefusedNode;
 pub use drain::Drain;
+pub use failure_log::OnRefusedNode;
 
 use acceptor::Acceptor;
-use arrival::Routers;
-use complaint::ConnectionLog;
+use failure_log::ConnectionLog;
+use handshake::Routers;
 use windows::Windows;
 
-use crate::{Doors, Health, HealthState, tls::ClientTls};
+use crate::{Health, HealthState, Services, tls::ClientTls};
 
 /// The most file descriptors that the limits on connections are derived from.
 const MAX_OPEN_FILES: u64 = 65_536;
@@ -51,16 +51,16 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 pub struct Port {
     window_bytes: u64,
     open_files: u64,
-    clients: Doors,
+    clients: Services,
     client_tls: Option<Arc<ClientTls>>,
-    nodes: Option<(Doors, Arc<ServerConfig>)>,
+    nodes: Option<(Services, Arc<ServerConfig>)>,
     on_refused_node: Option<Box<OnRefusedNode>>,
 }
 
 impl Port {
     /// A port for plaintext clients. `window_bytes` is the total of all flow-control windows, and
     /// so also bounds the number of connections.
-    pub fn new(window_bytes: u64, clients: Doors) -> Self {
+    pub fn new(window_bytes: u64, clients: Services) -> Self {
         Self {
             window_bytes,
             open_files: MAX_OPEN_FILES,
@@ -91,7 +91,7 @@ impl Port {
     /// Also serves `nodes`, to connections that offer an ALPN protocol of `tls` and pass its
     /// handshake.
     #[must_use]
-    pub fn with_nodes(self, nodes: Doors, tls: Arc<ServerConfig>) -> Self {
+    pub fn with_nodes(self, nodes: Services, tls: Arc<ServerConfig>) -> Self {
         Self { nodes: Some((nodes, tls)), ..self }
     }
 
@@ -109,12 +109,12 @@ impl Port {
     /// seconds. Use the returned [`Drain`] to wait for them before that.
     pub fn serve(self, listener: TcpListener, tasks: &TaskGroup) -> Drain {
         let stop = tasks.stop();
-        let nodes = self.nodes.as_ref().map(|(doors, _)| doors);
+        let nodes = self.nodes.as_ref().map(|(served, _)| served);
         let uploads: Vec<_> = self
             .clients
             .uploads()
             .into_iter()
-            .chain(nodes.into_iter().flat_map(Doors::uploads))
+            .chain(nodes.into_iter().flat_map(Services::uploads))
             .collect();
         let sweeper_stop = tasks.stop();
         tasks.spawn("uploads", async move {
@@ -139,7 +139,7 @@ impl Port {
         let windows = Windows::new(self.window_bytes, self.open_files / 2, self.nodes.is_some());
         let max_pending = (PENDING_PER_SLOT * windows.client_limit()).max(MIN_PENDING);
         let max_pending = max_pending.min(self.open_files as usize / 4);
-        let nodes = self.nodes.map(|(doors, tls)| (doors.into_router(stop.clone()), tls));
+        let nodes = self.nodes.map(|(served, tls)| (served.into_router(stop.clone()), tls));
         let routers = Routers::new(self.clients.into_router(stop.clone()), self.client_tls, nodes);
         let acceptor =
             Acceptor::new(routers, windows, ConnectionLog::new(self.on_refused_node), tasks);

@@ -4,8 +4,8 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 
-#[allow(dead_code, unreachable_pub, reason = "shared with the tests of the doors")]
-#[path = "../../tests/doors/certificates.rs"]
+#[allow(dead_code, unreachable_pub, reason = "shared with the tests of the services")]
+#[path = "../../tests/services/certificates.rs"]
 mod certificates;
 
 use certificates::Authority;

@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_cas::{Error, Result, blocking};
-use bbb_disk::{Lodger, Lodging};
+use bbb_disk::{ExternalEntries, ExternalEntry};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::LogHost;
 use bytes::Bytes;
@@ -25,8 +25,8 @@ const MAX_LISTED: usize = 64 << 10;
 #[derive(Debug)]
 pub struct JournalFolder {
     folder: PathBuf,
-    lodging: Arc<dyn Lodging>,
-    cache_entries: Mutex<HashMap<EntryName, Lodger>>,
+    external_entries: Arc<dyn ExternalEntries>,
+    cache_entries: Mutex<HashMap<EntryName, ExternalEntry>>,
 }
 
 impl JournalFolder {
@@ -37,11 +37,11 @@ impl JournalFolder {
     /// If the directory cannot be created.
     pub fn start(
         folder: PathBuf,
-        lodging: Arc<dyn Lodging>,
+        external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(&folder)?;
-        let journals = Arc::new(Self { folder, lodging, cache_entries: Mutex::default() });
+        let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
         let stop = tasks.stop();
         let left = Arc::clone(&journals);
         tasks.spawn("left logs", async move {
@@ -74,7 +74,7 @@ impl JournalFolder {
         let on_evict = Box::new(move || {
             let _ = fs::remove_file(path);
         });
-        let cache_entry = self.lodging.take(bytes, on_evict).await?;
+        let cache_entry = self.external_entries.take(bytes, on_evict).await?;
         self.cache_entries().insert(*entry, cache_entry);
         Ok(())
     }
@@ -83,7 +83,7 @@ impl JournalFolder {
         self.folder.join(EntryName::folder(entry.host)).join(entry.file())
     }
 
-    fn cache_entries(&self) -> MutexGuard<'_, HashMap<EntryName, Lodger>> {
+    fn cache_entries(&self) -> MutexGuard<'_, HashMap<EntryName, ExternalEntry>> {
         self.cache_entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

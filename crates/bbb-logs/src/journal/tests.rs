@@ -69,11 +69,11 @@ async fn folder_conforms_and_counts_against_the_cache_size() {
     let disk = Disk::open(disk, &tasks).unwrap();
     let start = |tasks: &TaskGroup| {
         let journals = folder.path().join("journal");
-        JournalFolder::start(journals, disk.lodging(), tasks).unwrap()
+        JournalFolder::start(journals, disk.external_entries(), tasks).unwrap()
     };
     let journals = start(&tasks);
     conforms(Arc::clone(&journals) as _).await;
-    assert_eq!(disk.stats().lodgers, 2);
+    assert_eq!(disk.stats().externals, 2);
     // New entries evict the oldest.
     for at_ms in 0..20 {
         journals.write(&entry(7, 5000 + at_ms, 1), vec![0; 100 << 10].into()).await.unwrap();
@@ -82,14 +82,14 @@ async fn folder_conforms_and_counts_against_the_cache_size() {
     let left = journals.list(LogHost(7), 0).await.unwrap();
     assert!((5..=10).contains(&left.len()) && left.last().unwrap().at_ms == 5019, "{left:?}");
     drop(journals);
-    assert_eq!(disk.stats().lodgers, 0);
+    assert_eq!(disk.stats().externals, 0);
 
     let tasks = TaskGroup::new("next life");
     let journals = start(&tasks);
     // Every entry on disk is either counted or evicted.
     let counted = async {
-        while disk.stats().lodgers == 0
-            || disk.stats().lodgers != journals.list(LogHost(7), 0).await.unwrap().len() as u64
+        while disk.stats().externals == 0
+            || disk.stats().externals != journals.list(LogHost(7), 0).await.unwrap().len() as u64
         {
             tokio::task::yield_now().await;
         }
@@ -151,7 +151,8 @@ async fn slow_readers_do_not_block_others() {
     let disk = DiskSettings::new(folder.path().join("store"), 1 << 20);
     let disk = Disk::open(disk, &tasks).unwrap();
     let journals =
-        JournalFolder::start(folder.path().join("journal"), disk.lodging(), &tasks).unwrap();
+        JournalFolder::start(folder.path().join("journal"), disk.external_entries(), &tasks)
+            .unwrap();
     let log = bbb_reapi::LogResource { instance: "".parse().unwrap(), id: log(9) };
     for at in 0..3 {
         let name = entry(7, 1000 + at, 9);

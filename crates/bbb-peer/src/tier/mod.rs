@@ -18,8 +18,8 @@
 mod existence;
 mod fetch;
 pub(crate) use fetch::{Piece, READ};
-mod others;
 mod own;
+mod remote_owned;
 mod results;
 
 use std::{fmt, sync::Arc};
@@ -27,14 +27,14 @@ use std::{fmt, sync::Arc};
 use bbb_cluster::{ClusterView, MemberId};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Cas, Far, Result, Source};
+use bbb_storage::{BackingStore, Bucket, Cas, Result, Source};
 use tokio::sync::watch;
 
 use crate::{
     Bounds, Connections, Peer, PeerStats,
+    hint_sender::{Hint, HintSender},
     hints::Hints,
     stats::{Counters, add},
-    tell::{Hint, HintSender},
     wire,
 };
 
@@ -86,23 +86,26 @@ impl PeerTier {
     }
 
     /// The backing store for digests that this node owns and for requests from peers.
-    pub fn own(self: &Arc<Self>, instance: &InstanceName) -> Far {
+    pub fn own(self: &Arc<Self>, instance: &InstanceName) -> BackingStore {
         let shared = self.shared(instance);
-        Far { cas: Arc::new(own::Blobs { shared }), results: self.bucket.action_cache(instance) }
+        BackingStore {
+            cas: Arc::new(own::Blobs { shared }),
+            results: self.bucket.action_cache(instance),
+        }
     }
 
     /// The backing store for digests that other nodes own. `own` is the store that this node serves
     /// to peers.
-    pub fn others(self: &Arc<Self>, instance: &InstanceName, own: Far) -> Far {
+    pub fn others(self: &Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
         let shared = self.shared(instance);
         let results = self.bucket.action_cache(instance);
-        Far {
+        BackingStore {
             results: Arc::new(results::Results {
                 shared: shared.clone(),
                 own: own.results,
                 bucket: results,
             }),
-            cas: Arc::new(others::Blobs { shared, own: own.cas }),
+            cas: Arc::new(remote_owned::Blobs { shared, own: own.cas }),
         }
     }
 

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    Answer, Counts, Ends, Found, FromScheduler, Question, Reach, ToScheduler, WorkError,
+    Answer, Counts, Ends, Found, FromScheduler, Question, ToScheduler, Transport, WorkError,
     serving::SILENT_AFTER,
     table::{Effect, Full, Table, TableLimits},
     tag::Tag,
@@ -118,7 +118,7 @@ pub(super) struct Accepting {
     tag: Tag,
     view: watch::Receiver<Arc<ClusterView>>,
     terms: Arc<Terms>,
-    reach: Arc<dyn Reach>,
+    reach: Arc<dyn Transport>,
     ids: Arc<dyn Ids>,
 }
 
@@ -127,7 +127,7 @@ impl Accepting {
         limits: TableLimits,
         view: watch::Receiver<Arc<ClusterView>>,
         terms: Arc<Terms>,
-        reach: Arc<dyn Reach>,
+        reach: Arc<dyn Transport>,
         ids: Arc<dyn Ids>,
     ) -> Self {
         let began = Instant::now();

@@ -107,7 +107,7 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         Stage::Completed { end: End::Decided(response), .. } => response.len(),
         Stage::Completed { end: End::Failed(failure), .. } => match failure {
             Failure::Unsatisfiable(why) | Failure::Cancelled(why) => why.len(),
-            Failure::Attempts(story) => story.0.iter().map(String::len).sum(),
+            Failure::Attempts(history) => history.0.iter().map(String::len).sum(),
             Failure::Starved(_) => 0,
         },
         Stage::Queued(_) | Stage::Executing { .. } => 0,

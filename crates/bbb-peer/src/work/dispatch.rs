@@ -22,10 +22,10 @@ use tokio::{
 };
 
 use super::{
-    Answer, Counts, Ends, FromScheduler, MakeScheduler, Question, Reach, ToScheduler, Work,
+    Answer, Counts, Ends, FromScheduler, MakeScheduler, Question, ToScheduler, Transport, Work,
     WorkError,
     accepting::{ASK_WITHIN, Accepting, INBOX, OPEN_WITHIN, Reply, Request, accepted_by},
-    carrying,
+    relay,
     table::TableLimits,
     terms::Terms,
 };
@@ -58,7 +58,7 @@ pub struct ClusterDispatch {
     requests: mpsc::Sender<Request>,
     terms: Arc<Terms>,
     view: watch::Receiver<Arc<ClusterView>>,
-    reach: Arc<dyn Reach>,
+    reach: Arc<dyn Transport>,
     tasks: TaskGroup,
     busy_slots: Arc<AtomicU32>,
 }
@@ -68,7 +68,7 @@ impl ClusterDispatch {
     pub fn start(
         settings: WorkSettings,
         view: watch::Receiver<Arc<ClusterView>>,
-        reach: Arc<dyn Reach>,
+        reach: Arc<dyn Transport>,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let WorkSettings { table, scheduler, ids } = settings;
@@ -197,7 +197,7 @@ impl Dispatch for ClusterDispatch {
                 None => self.terms.worker(offer, holdings).await,
             }
         };
-        let moved = carrying::until_moved(self.view.clone(), scheduler.clone());
+        let moved = relay::until_moved(self.view.clone(), scheduler.clone());
         let opened = tokio::select! {
             biased;
             // Do not wait for a node that is no longer the scheduler.
@@ -212,11 +212,11 @@ impl Dispatch for ClusterDispatch {
             }
         };
         let (link, near) = WorkerLink::pair(places);
-        let moved = carrying::until_moved(self.view.clone(), scheduler);
+        let moved = relay::until_moved(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
-        let busy = carrying::Busy::new(slots, Arc::clone(&self.busy_slots));
-        let carry = carrying::carry(near, far, busy);
-        self.tasks.spawn("stream of the worker", carrying::carry_until(carry, stop, moved));
+        let busy = relay::Busy::new(slots, Arc::clone(&self.busy_slots));
+        let carry = relay::carry(near, far, busy);
+        self.tasks.spawn("stream of the worker", relay::carry_until(carry, stop, moved));
         Ok(link)
     }
 

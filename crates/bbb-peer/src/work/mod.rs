@@ -2,12 +2,12 @@
 //! any node.
 //!
 //! [`Work`] is the interface between nodes. [`ClusterDispatch`] implements it locally, and
-//! [`Reach`] provides a client for any member, over gRPC or a simulated network.
+//! [`Transport`] provides a client for any member, over gRPC or a simulated network.
 //!
 //! [`ClusterDispatch`] combines three parts:
 //! - the operations that this node accepted (`table`, driven by `accepting`);
 //! - the scheduler while it runs here (`terms`, with one `serving` task per submitting node);
-//! - the local worker's stream (`carrying`).
+//! - the local worker's stream (`relay`).
 //!
 //! `remote` is the gRPC client and `service` the server.
 //!
@@ -16,26 +16,26 @@
 
 mod accepting;
 mod batches;
-mod carrying;
 mod dispatch;
 mod entry;
-mod reach;
+mod relay;
 mod remote;
 mod service;
 mod serving;
 mod table;
 mod tag;
 mod terms;
+mod transport;
 mod wire;
 
 pub use dispatch::{ClusterDispatch, WorkSettings};
-pub use reach::{
-    Answer, Ends, Found, FromScheduler, Question, Reach, ToScheduler, Work, WorkError,
-};
-pub use remote::PeerReach;
+pub use remote::PeerTransport;
 pub use service::{WorkServer, WorkService};
 pub use table::{Counts, TableLimits};
 pub use terms::MakeScheduler;
+pub use transport::{
+    Answer, Ends, Found, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+};
 
 #[cfg(test)]
 mod tests;

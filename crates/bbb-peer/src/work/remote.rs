@@ -1,4 +1,4 @@
-//! The gRPC client for [`Work`], which `dispatch.rs` and `accepting.rs` use through [`Reach`].
+//! The gRPC client for [`Work`], which `dispatch.rs` and `accepting.rs` use through [`Transport`].
 
 use std::{fmt, sync::Arc};
 
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
 use super::{
-    Answer, Ends, FromScheduler, Question, Reach, ToScheduler, Work, WorkError,
+    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
     accepting::{ASK_WITHIN, OPEN_WITHIN},
     batches::{MAX_BYTES, MAX_MESSAGE_BYTES, StreamItem, pack, submission_bytes, unpack},
     serving::STREAM_CAPACITY,
@@ -20,20 +20,20 @@ use super::{
 };
 use crate::{CallError, Connections, Peer, proto};
 
-/// Implements [`Reach`] over the peer connections.
-pub struct PeerReach {
+/// Implements [`Transport`] over the peer connections.
+pub struct PeerTransport {
     connections: Arc<Connections>,
     tasks: TaskGroup,
 }
 
-impl PeerReach {
+impl PeerTransport {
     /// Creates the client factory. Tasks in `group` decode the incoming streams.
     pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
         Arc::new(Self { connections, tasks: group.clone() })
     }
 }
 
-impl Reach for PeerReach {
+impl Transport for PeerTransport {
     fn to(&self, member: &MemberId) -> Arc<dyn Work> {
         Arc::new(Remote { peer: self.connections.to(member), tasks: self.tasks.clone() })
     }
@@ -181,9 +181,9 @@ fn garbled(garbled: Garbled) -> WorkError {
     WorkError::Unreachable(garbled.into())
 }
 
-impl fmt::Debug for PeerReach {
+impl fmt::Debug for PeerTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerReach").finish_non_exhaustive()
+        f.debug_struct("PeerTransport").finish_non_exhaustive()
     }
 }
 

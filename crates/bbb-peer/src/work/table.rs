@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_scheduler::{ActionKey, OperationId, OperationState, Place, Stage, Submission};
+use bbb_scheduler::{ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission};
 
 use super::{
     Found, FromScheduler, ToScheduler,
@@ -160,7 +160,7 @@ impl Table {
             invocation: Arc::clone(&submission.invocation),
             priority: submission.priority,
             queued_at: wall,
-            stage: Stage::Queued(Place::default()),
+            stage: Stage::Queued(QueuePosition::default()),
         };
         let state = Arc::new(state);
         let is_mergeable = submission.mergeable;

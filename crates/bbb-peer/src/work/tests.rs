@@ -50,7 +50,7 @@ impl Net {
 #[derive(Debug)]
 struct Ways(Arc<Net>, TaskGroup);
 
-impl Reach for Ways {
+impl Transport for Ways {
     fn to(&self, member: &MemberId) -> Arc<dyn Work> {
         Arc::new(Way {
             net: Arc::clone(&self.0),

@@ -4,17 +4,17 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_cluster::{ClusterView, KeyRing, Member, MemberId, NodeTls, Properties};
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_grpc::{Budgets, Doors, Port, Settings};
+use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::{
     Bounds, Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings,
     assets::SharedAssets,
-    work::{ClusterDispatch, PeerReach, Work, WorkServer, WorkService, WorkSettings},
+    work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
 use bbb_reapi::proto::asset::fetch_server::FetchServer;
 use bbb_storage::{
-    ActionCache, Bucket, BucketSettings, Cas, Disk, DiskSettings, Far, Instances, Objects, Stores,
-    Tiered, TieredSettings, TreeCache, Trees, Wanted,
+    ActionCache, BackingStore, Bucket, BucketSettings, Cas, Disk, DiskSettings, Instances, Objects,
+    Stores, Tiered, TieredSettings, TreeCache, Trees, Wanted,
     conformance::{self, Faulty},
 };
 use bytes::Bytes;
@@ -196,7 +196,7 @@ impl Node {
             Connections::with_bounds(tls.client(), NodeTls::server_name(), bounds, &group);
         connections.follow(seen.clone(), &group);
         let work = TaskGroup::new("work");
-        let reach = PeerReach::new(Arc::clone(&connections), &work);
+        let reach = PeerTransport::new(Arc::clone(&connections), &work);
         let dispatch = ClusterDispatch::start(WorkSettings::default(), seen.clone(), reach, &work);
         let work_service = WorkService::new(Arc::clone(&dispatch) as Arc<dyn Work>, &work);
         let assets = SharedAssets::new(seen.clone(), Arc::clone(&connections));
@@ -341,29 +341,34 @@ fn port(
     let for_clients = Arc::clone(tiered);
     let for_peers = Arc::clone(tiered);
     let near = Arc::clone(near);
-    let clients = instances(move |name| Far {
+    let clients = instances(move |name| BackingStore {
         cas: for_clients.cas(name),
         results: for_clients.action_cache(name),
     });
     let peers = instances(move |name| for_peers.for_peers(name));
-    let near = instances(move |name| Far { cas: near.cas(name), results: near.action_cache(name) });
+    let near = instances(move |name| BackingStore {
+        cas: near.cas(name),
+        results: near.action_cache(name),
+    });
     // Separate budgets, so that nodes that wait for each other cannot deadlock.
     let [clients_budget, peers_budget, near_budget] =
         [(); 3].map(|()| Budgets::new(64 << 20, 64 << 20));
-    let near = Doors::for_nodes_near(MAX_BLOB_BYTES, &near_budget, near);
-    let nodes = Doors::for_nodes(MAX_BLOB_BYTES, &peers_budget, peers, None)
+    let near = Services::for_nodes_local(MAX_BLOB_BYTES, &near_budget, near);
+    let nodes = Services::for_nodes(MAX_BLOB_BYTES, &peers_budget, peers, None)
         .with_service(service)
         .with_service(work)
         .with_service(fetches)
-        .with_doors_under("/near", near);
-    Port::new(256 << 20, Doors::new(settings, &clients_budget, clients))
+        .with_services_under("/near", near);
+    Port::new(256 << 20, Services::new(settings, &clients_budget, clients))
         .with_nodes(nodes, tls.server())
 }
 
-fn instances(stores: impl Fn(&InstanceName) -> Far + Send + Sync + 'static) -> Arc<Instances> {
+fn instances(
+    stores: impl Fn(&InstanceName) -> BackingStore + Send + Sync + 'static,
+) -> Arc<Instances> {
     let cache = Arc::new(TreeCache::new(1 << 20));
     Arc::new(Instances::new(move |name| {
-        let Far { cas, results } = stores(name);
+        let BackingStore { cas, results } = stores(name);
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
         Stores { cas, action_cache: results, trees }
     }))

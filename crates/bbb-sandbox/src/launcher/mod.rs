@@ -8,7 +8,7 @@
 //! actions and exits too. Its stdin is a socket that carries [`Call`]s. Its stdout is a pipe for
 //! [`Report`]s, shared with every init.
 //!
-//! `template` and `identity` set up the state that all actions share, and `points` creates mount
+//! `template` and `identity` set up the state that all actions share, and `mount_points` creates mount
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `tree` for
 //! termination.
@@ -19,10 +19,10 @@ mod command;
 mod groups;
 mod identity;
 mod init;
+mod mount_points;
 pub(crate) mod mounts;
 mod network;
 mod oom;
-mod points;
 mod processes;
 mod seccomp;
 mod steward;
@@ -50,9 +50,9 @@ use crate::sys::{self, Forked};
 use crate::wire::{self, Wire};
 use affinity::Affinity;
 use groups::{Controllers, Group, Groups};
+use mount_points::Points;
 use network::Networks;
 use oom::SharedKillCounter;
-use points::Points;
 use processes::PidLimit;
 use template::Template;
 

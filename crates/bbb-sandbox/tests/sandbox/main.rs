@@ -8,6 +8,7 @@
 )]
 
 mod ending;
+mod isolation;
 mod limits;
 mod machine;
 mod out_of_memory;
@@ -15,4 +16,3 @@ mod rig;
 mod running;
 mod streams;
 mod unprivileged;
-mod walls;

@@ -9,13 +9,13 @@ use bbb_sandbox::{Config, Enforced, ExecRoot, Exit, Launched, Mode, Request, San
 
 /// A command's exit status and output.
 #[derive(Debug)]
-pub(crate) struct Left {
+pub(crate) struct Finished {
     pub(crate) exit: Exit,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Left {
+impl Finished {
     pub(crate) fn code(&self) -> i32 {
         self.exit.status.code()
     }
@@ -123,20 +123,20 @@ impl Rig {
         Staged { folder }
     }
 
-    pub(crate) async fn run(&self, staged: &Staged, request: Request) -> Left {
+    pub(crate) async fn run(&self, staged: &Staged, request: Request) -> Finished {
         let exit = self.sandbox.run(request).await.unwrap();
-        Left { exit, stdout: staged.stdout(), stderr: staged.stderr() }
+        Finished { exit, stdout: staged.stdout(), stderr: staged.stderr() }
     }
 
     /// Runs a shell script in fresh folders.
-    pub(crate) async fn script(&self, script: &str) -> Left {
+    pub(crate) async fn script(&self, script: &str) -> Finished {
         let staged = self.stage();
         self.run(&staged, staged.script(&self.sandbox, script)).await
     }
 
     /// Runs a script that prints and then hangs until its timeout. Retries with a longer timeout if
     /// the machine was too busy for the script to print.
-    pub(crate) async fn timed_out(&self, script: &str, grace: Duration) -> Left {
+    pub(crate) async fn timed_out(&self, script: &str, grace: Duration) -> Finished {
         for timeout_ms in [300, 3_000, 15_000] {
             let staged = self.stage();
             let mut request = staged.script(&self.sandbox, script);

@@ -46,7 +46,7 @@ fn isolation_holds_without_id_mapped_mounts() {
         std::fs::create_dir(folder.path().join(name)).unwrap();
     }
     let script = "cd $0 && mount -t overlay x -o lowerdir=lower,upperdir=upper,workdir=work merged || exit 77; \
-                  TMPDIR=$0/merged exec $1 walls::";
+                  TMPDIR=$0/merged exec $1 isolation::";
     run(Command::new("unshare")
         .args(["--mount", "--propagation", "private", "sh", "-c", script])
         .arg(folder.path())
@@ -79,7 +79,7 @@ pub(crate) const INSIDE: &str = "BBB_INSIDE";
 
 #[test]
 fn isolation_holds_for_container_root() {
-    run_as_root_of_a_container("exec $0 $1", "walls::");
+    run_as_root_of_a_container("exec $0 $1", "isolation::");
 }
 
 /// Container runtimes mask parts of /proc, and the kernel then refuses a new procfs mount.

@@ -4,7 +4,7 @@
 //! that tells the operator what to do, by minutes for a whole build.
 
 use super::{Core, Now, WorkerId, limits::MAX_BACKOFF, queue::Seq};
-use crate::{End, Failure, Outcome, Story};
+use crate::{AttemptHistory, End, Failure, Outcome};
 
 /// Marks the reason of a failed attempt. It is part of the protocol between nodes: a scheduler that does not know it
 /// sees an ordinary failure.
@@ -49,7 +49,7 @@ impl Core {
             all_are_full && self.pools.get(&operation.pool).and_then(restarting).is_none();
         if is_hopeless {
             operation.failed_attempts.push(attempt);
-            let failed_attempts = Story(std::mem::take(&mut operation.failed_attempts));
+            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
             self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
         }
         is_hopeless

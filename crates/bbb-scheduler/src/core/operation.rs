@@ -14,8 +14,8 @@ use super::{
     timers::Due,
 };
 use crate::{
-    ActionKey, AttemptId, InputPart, Lease, OperationId, OperationState, Place, Progress, Stage,
-    Submission, Task,
+    ActionKey, AttemptId, InputPart, Lease, OperationId, OperationState, Progress, QueuePosition,
+    Stage, Submission, Task,
 };
 
 #[derive(Debug)]
@@ -145,8 +145,8 @@ impl Operation {
     }
 
     /// The operation's position in its pool's queue.
-    pub(super) fn place(&self, seq: Seq, pool: Option<&Pool>) -> Place {
-        pool.map_or_else(Place::default, |pool| Place {
+    pub(super) fn place(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
+        pool.map_or_else(QueuePosition::default, |pool| QueuePosition {
             ahead: pool.queue.ahead(self.priority, &self.flow, seq),
             waiting: pool.queue.len() as u64,
             slots: pool.slots,

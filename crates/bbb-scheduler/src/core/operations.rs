@@ -17,7 +17,8 @@ use super::{
     timers::Subject,
 };
 use crate::{
-    AttemptId, End, Failure, Lease, OperationId, Outcome, Progress, Stage, Story, Task, ToWorker,
+    AttemptHistory, AttemptId, End, Failure, Lease, OperationId, Outcome, Progress, Stage, Task,
+    ToWorker,
 };
 
 impl Core {
@@ -95,7 +96,7 @@ impl Core {
         let Some(operation) = self.operations.get_mut(&seq) else { return };
         operation.failed_attempts.push(what);
         if operation.failed_attempts.len() >= MAX_ATTEMPTS {
-            let failed_attempts = Story(std::mem::take(&mut operation.failed_attempts));
+            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
             self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
         } else {
             self.detach(now, seq);

@@ -1,7 +1,7 @@
 //! Checks the core's guarantees with scripted and random event sequences.
 
+mod capacity;
 mod hints;
-mod room;
 mod takeover;
 mod urgency;
 mod world;

@@ -244,7 +244,7 @@ impl Fetch {
         };
         downloaded.map_err(|error| match error {
             Error::Mismatch { found, .. } => {
-                tracing::warn!(%digest, found, far = %request.backing_store, "the far tier gives other bytes");
+                tracing::warn!(%digest, found, backing = %request.backing_store, "the far tier gives other bytes");
                 let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
                 Error::unavailable(format!("fetching {digest}: it is damaged"), source)
             }

@@ -48,7 +48,7 @@ use fetch::Fetches;
 use results::{RecentResults, Results};
 use write_back::{Queue, Queued, Target};
 
-pub use write_back::{Waiting, WriteBackSettings};
+pub use write_back::{PendingWriteBacks, WriteBackSettings};
 
 /// The size of the tree cache used for writing back results.
 const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
@@ -76,7 +76,7 @@ impl Default for TieredSettings {
 
 /// The backing store of one instance.
 #[derive(Clone, Debug)]
-pub struct Far {
+pub struct BackingStore {
     /// The blobs. This store must verify the ranges that it returns; whole blobs are verified again
     /// here.
     pub cas: Arc<dyn Cas>,
@@ -98,7 +98,7 @@ pub struct Tiered {
 /// A route to a backing store, with its own fetch table.
 #[derive(Clone)]
 struct Route {
-    backing_store: Arc<dyn Fn(&InstanceName) -> Far + Send + Sync>,
+    backing_store: Arc<dyn Fn(&InstanceName) -> BackingStore + Send + Sync>,
     fetches: Arc<Fetches>,
     /// `None` if the owning node caches the results.
     fresh: Option<Arc<RecentResults>>,
@@ -117,7 +117,7 @@ impl Tiered {
     pub fn new(
         settings: &TieredSettings,
         local: &Arc<Disk>,
-        backing_store: impl Fn(&InstanceName) -> Far + Send + Sync + 'static,
+        backing_store: impl Fn(&InstanceName) -> BackingStore + Send + Sync + 'static,
         group: &TaskGroup,
     ) -> Self {
         let own = Route {
@@ -141,7 +141,7 @@ impl Tiered {
         mut self,
         buffer_bytes: u64,
         is_own: impl Fn(&Digest) -> bool + Send + Sync + 'static,
-        backing_store: impl Fn(&InstanceName, Far) -> Far + Send + Sync + 'static,
+        backing_store: impl Fn(&InstanceName, BackingStore) -> BackingStore + Send + Sync + 'static,
         group: &TaskGroup,
     ) -> Self {
         let local = Arc::clone(&self.local);
@@ -168,7 +168,7 @@ impl Tiered {
     ) -> Result<Self> {
         let is_wanted = settings.limit_bytes > 0;
         let queue = Queue::open(settings, &self.local).await?;
-        if !is_wanted && queue.waiting() == Waiting::default() {
+        if !is_wanted && queue.waiting() == PendingWriteBacks::default() {
             return Ok(self);
         }
         let tiers = self.clone();
@@ -179,7 +179,7 @@ impl Tiered {
     }
 
     /// Counts of pending write-backs.
-    pub fn waiting(&self) -> Waiting {
+    pub fn waiting(&self) -> PendingWriteBacks {
         self.queue.as_ref().map(|queue| queue.waiting()).unwrap_or_default()
     }
 
@@ -216,7 +216,7 @@ impl Tiered {
     /// The stores that answer peers. They always use this node's own route, so that requests cannot
     /// loop. They do not report pending write-backs as present, because those exist only on this
     /// machine.
-    pub fn for_peers(&self, instance: &InstanceName) -> Far {
+    pub fn for_peers(&self, instance: &InstanceName) -> BackingStore {
         self.own.stores(instance, &self.local)
     }
 
@@ -255,7 +255,7 @@ impl Tiered {
 
 impl Route {
     /// The CAS and action cache on this route, without write-back.
-    fn stores(&self, instance: &InstanceName, local: &Arc<Disk>) -> Far {
+    fn stores(&self, instance: &InstanceName, local: &Arc<Disk>) -> BackingStore {
         let backing_store = (self.backing_store)(instance).results;
         let results = match &self.fresh {
             Some(fresh) => Arc::new(Results {
@@ -265,7 +265,7 @@ impl Route {
             }),
             None => backing_store,
         };
-        Far { cas: Arc::new(self.blobs(instance, local)), results }
+        BackingStore { cas: Arc::new(self.blobs(instance, local)), results }
     }
 
     fn blobs(&self, instance: &InstanceName, local: &Arc<Disk>) -> TieredCas {

@@ -2,7 +2,7 @@
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
-use bbb_trial::ledger::{self, Amount, Asked};
+use bbb_trial::ledger::{self, Amount, Options};
 use clap::Parser;
 
 /// Records the writes that a node acknowledged and verifies them against any node on the same
@@ -12,14 +12,14 @@ enum Args {
     /// Store blobs and results, and record the acknowledged ones.
     Write {
         #[command(flatten)]
-        asked: Asked,
+        asked: Options,
         #[command(flatten)]
         amount: Amount,
     },
     /// Read back every ledger entry; fails if any is missing or wrong.
     Verify {
         #[command(flatten)]
-        asked: Asked,
+        asked: Options,
     },
     /// Check a listing of the bucket's keys; fails if a recorded result exists without all its
     /// blobs.

@@ -3,7 +3,7 @@
 use std::{fs, io::Write as _, path::PathBuf, process::ExitCode, str::FromStr};
 
 use anyhow::Context as _;
-use bbb_trial::stopwatch::{self, Amount, Asked, Fault, Note, Words};
+use bbb_trial::stopwatch::{self, Amount, CommandLine, Fault, Note, Options};
 use clap::Parser;
 
 /// Runs actions of known duration and measures the extra time each takes.
@@ -12,7 +12,7 @@ enum Args {
     /// Run actions continuously; prints a line for each, then totals.
     Load {
         #[command(flatten)]
-        asked: Asked,
+        asked: Options,
         #[command(flatten)]
         amount: Amount,
     },
@@ -31,10 +31,10 @@ enum Args {
     /// Execute an action, and print its operation's name once a worker has it.
     Start {
         #[command(flatten)]
-        asked: Asked,
+        asked: Options,
     },
     /// Run a command and print its status and resource usage.
-    Run(Words),
+    Run(CommandLine),
     /// Wait for an operation's end.
     Wait(Named),
     /// Cancel an operation.

@@ -3,7 +3,7 @@
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 /// Hears what a front does.
-pub type Tell = Arc<dyn Fn(Event) + Send + Sync>;
+pub type OnEvent = Arc<dyn Fn(Event) + Send + Sync>;
 
 /// Something that a front did, or saw.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,7 +11,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Event, Tell};
+use super::{Event, OnEvent};
 
 /// How often a node is asked.
 const ASKED_EVERY: Duration = Duration::from_millis(300);
@@ -96,7 +96,7 @@ impl Node {
     }
 
     /// Asks it again and again. Once it has been silent for `dead_after` it is down, until it answers.
-    pub(super) async fn watch(self: Arc<Self>, dead_after: Duration, tell: Tell, stop: Stop) {
+    pub(super) async fn watch(self: Arc<Self>, dead_after: Duration, tell: OnEvent, stop: Stop) {
         let mut heard = Instant::now();
         loop {
             let asked = Instant::now();

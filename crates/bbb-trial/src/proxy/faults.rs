@@ -67,7 +67,7 @@ impl Chance {
 
 /// What the proxy does with a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum Treatment {
     /// Forwards it unchanged.
     Pass,
     /// Applies a random fault.
@@ -78,7 +78,7 @@ pub enum Fate {
     Outage,
 }
 
-impl Fate {
+impl Treatment {
     /// The counter name, or `None` for `Pass`.
     pub const fn name(self) -> Option<&'static str> {
         match self {
@@ -133,15 +133,15 @@ impl Faults {
     }
 
     /// Decides what happens to a request, given a random `roll` in `0.0..100.0`.
-    pub fn fate(&self, kind: Kind, roll: f64) -> Fate {
+    pub fn fate(&self, kind: Kind, roll: f64) -> Treatment {
         if self.outage {
-            return Fate::Outage;
+            return Treatment::Outage;
         }
         if let Some(status) = self.full.filter(|_| kind.adds()) {
-            return Fate::Full(status);
+            return Treatment::Full(status);
         }
         if !self.only.is_empty() && !self.only.contains(&kind) {
-            return Fate::Pass;
+            return Treatment::Pass;
         }
         let mut below = 0.0;
         for (chance, percent) in Chance::ALL.into_iter().zip(self.chances) {
@@ -149,13 +149,13 @@ impl Faults {
             if roll < below {
                 let of_reads = matches!(chance, Chance::Truncate | Chance::Corrupt);
                 return if of_reads && kind != Kind::Get {
-                    Fate::Pass
+                    Treatment::Pass
                 } else {
-                    Fate::Meets(chance)
+                    Treatment::Meets(chance)
                 };
             }
         }
-        Fate::Pass
+        Treatment::Pass
     }
 }
 
@@ -219,32 +219,32 @@ mod tests {
     fn each_chance_gets_its_share() {
         let faults = parse("/?error=10&slow_down=20&lost_response=30").unwrap();
         let at = |roll| faults.fate(Kind::Put, roll);
-        assert_eq!(at(9.9), Fate::Meets(Chance::Error));
-        assert_eq!(at(10.0), Fate::Meets(Chance::SlowDown));
-        assert_eq!(at(59.9), Fate::Meets(Chance::LostResponse));
-        assert_eq!(at(60.0), Fate::Pass);
+        assert_eq!(at(9.9), Treatment::Meets(Chance::Error));
+        assert_eq!(at(10.0), Treatment::Meets(Chance::SlowDown));
+        assert_eq!(at(59.9), Treatment::Meets(Chance::LostResponse));
+        assert_eq!(at(60.0), Treatment::Pass);
     }
 
     #[test]
     fn only_reads_are_corrupted() {
         let faults = parse("/?corrupt=100").unwrap();
-        assert_eq!(faults.fate(Kind::Get, 50.0), Fate::Meets(Chance::Corrupt));
-        assert_eq!(faults.fate(Kind::Put, 50.0), Fate::Pass);
+        assert_eq!(faults.fate(Kind::Get, 50.0), Treatment::Meets(Chance::Corrupt));
+        assert_eq!(faults.fate(Kind::Put, 50.0), Treatment::Pass);
     }
 
     #[test]
     fn a_full_bucket_can_be_read() {
         let faults = parse("/?full=507").unwrap();
-        assert_eq!(faults.fate(Kind::Put, 50.0), Fate::Full(507));
-        assert_eq!(faults.fate(Kind::Part, 50.0), Fate::Full(507));
-        assert_eq!(faults.fate(Kind::Get, 50.0), Fate::Pass);
-        assert_eq!(faults.fate(Kind::Delete, 50.0), Fate::Pass);
+        assert_eq!(faults.fate(Kind::Put, 50.0), Treatment::Full(507));
+        assert_eq!(faults.fate(Kind::Part, 50.0), Treatment::Full(507));
+        assert_eq!(faults.fate(Kind::Get, 50.0), Treatment::Pass);
+        assert_eq!(faults.fate(Kind::Delete, 50.0), Treatment::Pass);
     }
 
     #[test]
     fn other_kinds_are_left_alone() {
         let faults = parse("/?error=100&only=put").unwrap();
-        assert_eq!(faults.fate(Kind::Put, 0.0), Fate::Meets(Chance::Error));
-        assert_eq!(faults.fate(Kind::Get, 0.0), Fate::Pass);
+        assert_eq!(faults.fate(Kind::Put, 0.0), Treatment::Meets(Chance::Error));
+        assert_eq!(faults.fate(Kind::Get, 0.0), Treatment::Pass);
     }
 }

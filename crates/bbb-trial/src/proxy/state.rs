@@ -10,7 +10,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
 use super::{
-    faults::{Fate, Faults},
+    faults::{Faults, Treatment},
     kind::Kind,
 };
 
@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Randomly decides what happens to a request.
-    pub(super) fn fate(&self, kind: Kind) -> Fate {
+    pub(super) fn fate(&self, kind: Kind) -> Treatment {
         let mut shared = self.shared();
         let roll = shared.rng.random_range(0.0..100.0);
         shared.faults().fate(kind, roll)

@@ -41,7 +41,7 @@ pub(super) enum Work {
     /// Writes some bytes, then sleeps.
     Sleep { seed: u64, index: u64, length_ms: u64, output_bytes: u64 },
     /// Runs this command line, uncached.
-    Words { words: Vec<String>, timeout_ms: Option<u64> },
+    CommandLine { words: Vec<String>, timeout_ms: Option<u64> },
 }
 
 /// The result of an operation.
@@ -100,7 +100,7 @@ impl ActionSpec {
             input_root_digest: Some(root.0.to_proto()),
             platform,
             timeout: self.work.timeout(),
-            do_not_cache: matches!(self.work, Work::Words { .. }),
+            do_not_cache: matches!(self.work, Work::CommandLine { .. }),
             ..Action::default()
         });
         (action.0, vec![command, root, action])
@@ -118,12 +118,12 @@ impl Work {
                 );
                 vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
             }
-            Self::Words { words, .. } => words.clone(),
+            Self::CommandLine { words, .. } => words.clone(),
         }
     }
 
     fn timeout(&self) -> Option<protobuf::Duration> {
-        let Self::Words { timeout_ms: Some(ms), .. } = self else { return None };
+        let Self::CommandLine { timeout_ms: Some(ms), .. } = self else { return None };
         let seconds = i64::try_from(ms / 1000).ok()?;
         Some(protobuf::Duration { seconds, nanos: (ms % 1000) as i32 * 1_000_000 })
     }

@@ -11,7 +11,7 @@ use super::client::{ActionSpec, Client, Completion, Work, pairs};
 
 /// A command.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Words {
+pub struct CommandLine {
     /// The server, as grpc://127.0.0.1:1234.
     #[arg(long)]
     pub server: String,
@@ -33,9 +33,9 @@ pub struct Words {
 ///
 /// # Errors
 /// If the server rejects the action, the wait times out or the connection breaks.
-pub async fn run(options: &Words) -> anyhow::Result<String> {
+pub async fn run(options: &CommandLine) -> anyhow::Result<String> {
     let spec = ActionSpec {
-        work: Work::Words { words: options.words.clone(), timeout_ms: options.timeout_ms },
+        work: Work::CommandLine { words: options.words.clone(), timeout_ms: options.timeout_ms },
         properties: pairs(&options.properties)?,
     };
     let client = Client::new(&options.server)?;

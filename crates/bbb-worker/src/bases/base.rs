@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bbb_disk::{Kept, LocalFile, Lodger};
+use bbb_disk::{ExternalEntry, ExternalPin, LocalFile};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::remove_tree;
 use tokio::sync::mpsc;
@@ -37,7 +37,7 @@ pub(crate) struct Base {
 pub(crate) struct Parts {
     path: PathBuf,
     /// The base's space in the store.
-    lodger: Lodger,
+    external_entry: ExternalEntry,
     /// Set once staging is complete.
     keeps: OnceLock<BasePins>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Parts {
 #[derive(Debug, Default)]
 pub(crate) struct BasePins {
     /// Space for files that were copied because they could not be linked.
-    pub(crate) _copies: Option<(Kept, Lodger)>,
+    pub(crate) _copies: Option<(ExternalPin, ExternalEntry)>,
     /// Linked blobs stay pinned, because evicting them would free no space.
     pub(crate) _pins: Box<[Arc<dyn LocalFile>]>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct BasePins {
 #[derive(Debug)]
 pub(crate) struct PinnedBase {
     base: Arc<Base>,
-    _kept: Kept,
+    _kept: ExternalPin,
 }
 
 impl Base {
@@ -63,10 +63,10 @@ impl Base {
     pub(crate) fn new(
         path: PathBuf,
         inodes: UsedInodes,
-        lodger: Lodger,
+        external_entry: ExternalEntry,
         place: mpsc::OwnedPermit<Parts>,
     ) -> Self {
-        let parts = Parts { path, lodger, keeps: OnceLock::new() };
+        let parts = Parts { path, external_entry, keeps: OnceLock::new() };
         Self { inodes: Arc::new(inodes), parts: Some(parts), place: Some(place) }
     }
 
@@ -106,9 +106,9 @@ impl Base {
 
     /// Pins the base for an action. Returns `None` if it is being evicted or may be damaged.
     pub(crate) fn hold(self: &Arc<Self>) -> Option<PinnedBase> {
-        let lodger = &self.parts.as_ref()?.lodger;
-        let kept = lodger.keep().filter(|_| !lodger.is_suspect())?;
-        lodger.used();
+        let external_entry = &self.parts.as_ref()?.external_entry;
+        let kept = external_entry.keep().filter(|_| !external_entry.is_suspect())?;
+        external_entry.used();
         Some(PinnedBase { base: Arc::clone(self), _kept: kept })
     }
 

@@ -12,8 +12,8 @@
 //! This module relies on the overlay to keep actions from modifying a base.
 
 mod base;
-mod landmarks;
-mod shelf;
+mod index;
+mod similarity;
 
 use std::{
     fmt, io,
@@ -26,7 +26,7 @@ use std::{
 };
 
 use bbb_cas::{Error as Storage, Subtree};
-use bbb_disk::{Kept, Lodger, Lodging};
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use tokio::sync::OnceCell;
 
@@ -39,8 +39,8 @@ use crate::{
 };
 pub(crate) use base::PinnedBase;
 use base::{Base, BasePins, Removals};
-use landmarks::TreeSummary;
-use shelf::{BaseIndex, Key, MAX_BASES};
+use index::{BaseIndex, Key, MAX_BASES};
+use similarity::TreeSummary;
 
 /// A layer may have at most 1/N of its tree's entries. A tree that differs more gets its own base,
 /// which may suit later trees better. See also [`BaseIndex::prefers_layer`].
@@ -60,9 +60,9 @@ const ENTRY_BYTES: u64 = 64;
 pub(crate) struct Bases {
     folder: PathBuf,
     next: AtomicU64,
-    lodging: Arc<dyn Lodging>,
+    external_entries: Arc<dyn ExternalEntries>,
     removals: Removals,
-    shelf: Mutex<BaseIndex<Shared>>,
+    base_index: Mutex<BaseIndex<Shared>>,
     /// The node counts of trees that qualify for a base.
     sizes: RangeInclusive<u64>,
     /// Whether layers can hide what is below them.
@@ -101,7 +101,7 @@ impl Bases {
     /// If the folder cannot be created or read.
     pub(crate) fn start(
         folder: PathBuf,
-        lodging: Arc<dyn Lodging>,
+        external_entries: Arc<dyn ExternalEntries>,
         min_nodes: u64,
         memory_bytes: u64,
         tasks: &TaskGroup,
@@ -109,11 +109,18 @@ impl Bases {
         let removals = Removals::start(&folder, MAX_BASES_ON_DISK, tasks)?;
         // A name that was used before the restart may still wait for its removal.
         let next = AtomicU64::new(u64::from(std::process::id()) << 32);
-        let shelf = BaseIndex::new(memory_bytes);
-        let sizes = min_nodes..=shelf.max_nodes();
-        let shelf = Mutex::new(shelf);
-        let mut bases =
-            Self { folder, next, lodging, removals, shelf, sizes, has_whiteouts: false };
+        let base_index = BaseIndex::new(memory_bytes);
+        let sizes = min_nodes..=base_index.max_nodes();
+        let base_index = Mutex::new(base_index);
+        let mut bases = Self {
+            folder,
+            next,
+            external_entries,
+            removals,
+            base_index,
+            sizes,
+            has_whiteouts: false,
+        };
         bases.has_whiteouts = makes_whiteouts(&bases.folder, &bases.name());
         Ok(Arc::new(bases))
     }
@@ -132,7 +139,7 @@ impl Bases {
             return Ok(None);
         }
         for _ in 0..ATTEMPTS {
-            let known = self.shelf().of(sources.instance, tree);
+            let known = self.base_index().of(sources.instance, tree);
             let base = match known {
                 Some(base) => base,
                 None => {
@@ -142,7 +149,7 @@ impl Bases {
                         return Ok(Some(overlay_plan));
                     }
                     let (base, gone) =
-                        self.shelf().add(sources.instance, tree, landmarks, Shared::default());
+                        self.base_index().add(sources.instance, tree, landmarks, Shared::default());
                     drop(gone);
                     base
                 }
@@ -167,7 +174,7 @@ impl Bases {
         landmarks: &TreeSummary,
         sources: Sources<'_>,
     ) -> Option<OverlayPlan> {
-        let alike = self.shelf().like(sources.instance, landmarks);
+        let alike = self.base_index().like(sources.instance, landmarks);
         if alike.is_empty() {
             return None;
         }
@@ -176,7 +183,7 @@ impl Bases {
         let compare = move || Ok(nearest(alike, &tree, has_whiteouts));
         let (of, base, layer) = blocking("compare trees", compare).await.ok()??;
         let entries = layer.entries();
-        if !self.shelf().prefers_layer(sources.instance, &of, new, entries) {
+        if !self.base_index().prefers_layer(sources.instance, &of, new, entries) {
             return None;
         }
         match self.held(&base, &of, sources).await {
@@ -212,7 +219,7 @@ impl Bases {
         let held = made.as_ref().ok().and_then(|made| made.hold());
         if held.is_none() {
             let key = (sources.instance.clone(), tree.digest());
-            let gone = self.shelf().remove(&key, |there| {
+            let gone = self.base_index().remove(&key, |there| {
                 // After a failure, leave the entry if other callers may still retry it.
                 Arc::ptr_eq(there, base) && (made.is_ok() || Arc::strong_count(there) <= 2)
             });
@@ -243,8 +250,8 @@ impl Bases {
         let path = self.folder.join(self.name());
         let size_bytes = directories_bytes(&layer).saturating_add(copied_bytes);
         let on_eviction = self.on_eviction(key, path.clone());
-        let (_kept, lodger) = self.reserve_space(size_bytes, on_eviction).await?;
-        let base = Arc::new(Base::new(path, inodes, lodger, place));
+        let (_kept, external_entry) = self.reserve_space(size_bytes, on_eviction).await?;
+        let base = Arc::new(Base::new(path, inodes, external_entry, place));
         let prepare = {
             let base = Arc::clone(&base);
             let layer = Arc::clone(&layer);
@@ -279,13 +286,13 @@ impl Bases {
         &self,
         size_bytes: u64,
         on_eviction: Box<dyn FnOnce() + Send>,
-    ) -> Result<(Kept, Lodger), BaseError> {
-        let lodger = match self.lodging.take(size_bytes, on_eviction).await {
-            Ok(lodger) => lodger,
+    ) -> Result<(ExternalPin, ExternalEntry), BaseError> {
+        let external_entry = match self.external_entries.take(size_bytes, on_eviction).await {
+            Ok(external_entry) => external_entry,
             Err(Storage::Full { .. }) => return Err(BaseError::NoRoom),
             Err(error) => return Err(Error::storage("take room for a staged tree", error).into()),
         };
-        Ok((lodger.keep().ok_or(BaseError::NoRoom)?, lodger))
+        Ok((external_entry.keep().ok_or(BaseError::NoRoom)?, external_entry))
     }
 
     /// The eviction callback for the base at `path`. It runs only while the base is unpinned.
@@ -294,7 +301,7 @@ impl Bases {
         Box::new(move || {
             let Some(bases) = Weak::upgrade(&bases) else { return };
             let is_it = |there: &Shared| there.get().is_some_and(|base| base.path() == path);
-            let gone = bases.shelf().remove(&key, is_it);
+            let gone = bases.base_index().remove(&key, is_it);
             if let Some(base) = gone.and_then(|shared| shared.get().map(Arc::clone)) {
                 base.remove();
             }
@@ -305,8 +312,8 @@ impl Bases {
         format!("{:x}", self.next.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn shelf(&self) -> MutexGuard<'_, BaseIndex<Shared>> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+    fn base_index(&self) -> MutexGuard<'_, BaseIndex<Shared>> {
+        self.base_index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

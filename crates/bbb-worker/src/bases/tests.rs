@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::ladder::FileOptions;
+use crate::staging_method::FileOptions;
 
 const FUNCTION: Function = Function::Sha256;
 
@@ -100,9 +100,14 @@ impl Fixture {
             are_elsewhere: AtomicBool::default(),
             gate: Semaphore::new(Semaphore::MAX_PERMITS),
         };
-        let bases =
-            Bases::start(disk.scratch().join("trees"), disk.lodging(), 0, memory_bytes, &tasks)
-                .unwrap();
+        let bases = Bases::start(
+            disk.scratch().join("trees"),
+            disk.external_entries(),
+            0,
+            memory_bytes,
+            &tasks,
+        )
+        .unwrap();
         Self { bases, files: Arc::new(files), stores, disk, tasks, folder }
     }
 
@@ -188,7 +193,7 @@ async fn stages_equal_trees_once_and_layers_similar_ones() {
     changed[99] = "one more".into();
     let above = fixture.overlay_plan(&fixture.tree(&changed).await).await.unwrap().unwrap();
     assert_eq!((above.layer.entries(), above.base.tree()), (1, other.base.tree()));
-    assert_eq!(fixture.disk.stats().lodgers, 2);
+    assert_eq!(fixture.disk.stats().externals, 2);
 }
 
 #[tokio::test]
@@ -228,7 +233,7 @@ async fn waiter_stages_base_after_first_caller_is_cancelled() {
     fixture.files.gate.add_permits(100);
     let overlay_plan = second.await.unwrap().unwrap();
     assert_eq!(read(&overlay_plan, "f00009"), "x 9");
-    until(|| fixture.folders() == 1 && fixture.disk.stats().lodgers == 1).await;
+    until(|| fixture.folders() == 1 && fixture.disk.stats().externals == 1).await;
 }
 
 #[tokio::test]
@@ -249,7 +254,7 @@ async fn failed_base_releases_its_space() {
     let tree = fixture.tree(&contents("x", 100)).await;
     fixture.files.failures.store(1, Ordering::Relaxed);
     assert!(fixture.overlay_plan(&tree).await.is_err());
-    until(|| fixture.folders() == 0 && fixture.disk.stats().lodged_bytes == 0).await;
+    until(|| fixture.folders() == 0 && fixture.disk.stats().external_bytes == 0).await;
 }
 
 #[tokio::test]
@@ -263,7 +268,7 @@ async fn base_of_copies_is_counted_and_staged_once() {
     }
     assert_eq!((fixture.folders(), fixture.files.pins.load(Ordering::Relaxed)), (1, 100));
     let stats = fixture.disk.stats();
-    assert!(stats.lodgers == 2 && stats.lodged_bytes >= tree.totals().bytes, "{stats:?}");
+    assert!(stats.externals == 2 && stats.external_bytes >= tree.totals().bytes, "{stats:?}");
 }
 
 #[tokio::test]
@@ -277,7 +282,7 @@ async fn evicted_base_remains_while_in_use() {
     let _other = fixture.overlay_plan(&other).await.unwrap().unwrap();
     assert_eq!((read(&used, "f00059"), fixture.folders()), ("x 59".into(), 2));
     drop(used);
-    until(|| fixture.folders() == 1 && fixture.disk.stats().lodgers == 1).await;
+    until(|| fixture.folders() == 1 && fixture.disk.stats().externals == 1).await;
     let large = fixture.tree(&contents("z", 101)).await;
     assert!(fixture.overlay_plan(&large).await.unwrap().is_none(), "it alone would be too much");
 }
@@ -295,7 +300,7 @@ async fn missing_blob_is_reported_and_partial_base_removed() {
         Err(Error::Missing(digests)) => assert_eq!(digests, [missing]),
         other => panic!("{other:?}"),
     }
-    until(|| fixture.folders() == 0 && fixture.disk.stats().lodgers == 0).await;
+    until(|| fixture.folders() == 0 && fixture.disk.stats().externals == 0).await;
     fixture.put("not there").await;
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_some());
 }
@@ -316,7 +321,7 @@ async fn store_evicts_base_only_when_unpinned() {
     for number in 0..200_u8 {
         fixture.put(vec![number; BLOB + 1]).await;
     }
-    until(|| fixture.folders() == 0 && fixture.disk.stats().lodgers == 0).await;
+    until(|| fixture.folders() == 0 && fixture.disk.stats().externals == 0).await;
     let digests: Vec<_> = tree.directory().files.iter().map(|file| file.digest).collect();
     assert_eq!(fixture.stores.cas.find_missing(&digests).await.unwrap(), digests);
     // It can be made again.
@@ -361,7 +366,7 @@ async fn bases_stay_correct_under_concurrent_eviction() {
     let stats = fixture.disk.stats();
     assert!(stats.taken_bytes <= LIMIT && stats.evictions > 0 && stats.damaged == 0, "{stats:?}");
     // The store's accounting matches the folders on disk.
-    until(|| fixture.folders() as u64 == fixture.disk.stats().lodgers).await;
+    until(|| fixture.folders() as u64 == fixture.disk.stats().externals).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -369,10 +374,10 @@ async fn full_store_yields_no_base() {
     const LIMIT: u64 = 16 << 20;
     let fixture = Fixture::new(LIMIT);
     let tree = fixture.tree(&contents("x", 10)).await;
-    let all = fixture.disk.lodging().take(LIMIT - 4096, Box::new(|| {})).await.unwrap();
+    let all = fixture.disk.external_entries().take(LIMIT - 4096, Box::new(|| {})).await.unwrap();
     let kept = all.keep().unwrap();
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_none());
-    until(|| fixture.folders() == 0 && fixture.disk.stats().lodged_bytes == LIMIT - 4096).await;
+    until(|| fixture.folders() == 0 && fixture.disk.stats().external_bytes == LIMIT - 4096).await;
     drop((kept, all));
     let tree = fixture.tree(&contents("x", 10)).await;
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_some());
@@ -384,7 +389,8 @@ async fn removes_leftover_bases_at_startup() {
     let folder = fixture.folder.path().join("left");
     std::fs::create_dir_all(folder.join("1/tree/d")).unwrap();
     let bases =
-        Bases::start(folder.clone(), fixture.disk.lodging(), 0, 1 << 20, &fixture.tasks).unwrap();
+        Bases::start(folder.clone(), fixture.disk.external_entries(), 0, 1 << 20, &fixture.tasks)
+            .unwrap();
     until(|| std::fs::read_dir(&folder).unwrap().count() == 0).await;
     assert!(bases.has_whiteouts && Path::new(&bases.folder).exists());
 }

@@ -4,7 +4,7 @@ use bbb_reapi::NodeProperties;
 use proptest::prelude::*;
 
 use super::*;
-use crate::seeds::Seed;
+use crate::test_trees::Seed;
 
 /// A node in the model of a layer or overlay.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bbb_cas::Error as Storage;
-use bbb_disk::{Lodging, Reservation};
+use bbb_disk::{ExternalEntries, Reservation};
 
 /// The space reserved for an action's folder. Released when cleanup drops the last reference.
 #[derive(Debug, Default)]
@@ -23,7 +23,11 @@ impl Claim {
     ///
     /// # Errors
     /// [`Storage::Full`] if it cannot grow that far. The existing reservation remains.
-    pub(crate) async fn hold(&self, bytes: u64, lodging: &Arc<dyn Lodging>) -> Result<(), Storage> {
+    pub(crate) async fn hold(
+        &self,
+        bytes: u64,
+        external_entries: &Arc<dyn ExternalEntries>,
+    ) -> Result<(), Storage> {
         let more_bytes = {
             let mut state = self.state();
             if state.is_closed {
@@ -38,7 +42,7 @@ impl Claim {
         if more_bytes == 0 {
             return Ok(());
         }
-        let more = lodging.reserve(more_bytes).await?;
+        let more = external_entries.reserve(more_bytes).await?;
         let mut state = self.state();
         match &mut state.held {
             Some(held) => held.absorb(more),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::room::{ByteSize, DiskSample};
+use crate::free_space::{ByteSize, DiskSample};
 
 use super::measure::FolderUsage;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::room::{DiskSample, Shortfall};
+use crate::free_space::{DiskSample, Shortfall};
 
 use super::{
     WatchId,
@@ -122,7 +122,7 @@ pub(crate) fn to_blame(measured: &[(WatchId, FolderUsage)], lack: Shortfall) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::room::RESERVE_BYTES;
+    use crate::free_space::RESERVE_BYTES;
 
     const GIB: u64 = 1 << 30;
     const SECOND: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ use tokio::{
 
 use crate::{
     error::{Error, blocking, chain},
+    free_space::{DiskSample, RESERVE_BYTES},
     reclaim::Reclaimer,
-    room::{DiskSample, RESERVE_BYTES},
 };
 
 use super::{
@@ -164,7 +164,8 @@ impl Watched {
             measure(&folder).map_err(|error| Error::fault("measure the folder of an action", error))
         })
         .await?;
-        let limit_bytes = self.shared.reclaimer.store().map(|lodging| lodging.limit_bytes());
+        let limit_bytes =
+            self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
         Ok(Excess { taken, limit_bytes, full: None })
     }
 }
@@ -286,7 +287,8 @@ impl Monitor {
         let lack = seen.shortfall(expected_bytes);
         let now = Instant::now();
         let Some(oldest) = self.shared.oldest(now) else { return Ok(()) };
-        let limit_bytes = self.shared.reclaimer.store().map(|lodging| lodging.limit_bytes());
+        let limit_bytes =
+            self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
         let due = self.pace.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), lack);
         let Due::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
@@ -305,11 +307,11 @@ impl Monitor {
 
     /// Reserves the measured usage in the store. Returns false if it does not all fit.
     async fn hold(&self, measured: &[(WatchId, FolderUsage)]) -> Result<bool, Error> {
-        let Some(lodging) = self.shared.reclaimer.store() else { return Ok(true) };
+        let Some(external_entries) = self.shared.reclaimer.store() else { return Ok(true) };
         let mut fits = true;
         for (number, taken) in measured {
             let Some(claim) = self.shared.claim(*number) else { continue };
-            match claim.hold(taken.bytes, lodging).await {
+            match claim.hold(taken.bytes, external_entries).await {
                 Ok(()) => {}
                 Err(Storage::Full { .. }) => fits = false,
                 Err(error) => return Err(Error::storage("take room for what is written", error)),

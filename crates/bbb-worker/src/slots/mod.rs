@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::{
     Executor, Report,
-    executor::Said,
+    executor::TaskUpdate,
     slots::{
         connection::{Connection, ConnectionEvent},
         table::{Effect, RunId, Table},
@@ -99,7 +99,7 @@ impl fmt::Debug for Slots {
 /// A message from an execution to the worker loop.
 #[derive(Debug)]
 enum Event {
-    Said(Said),
+    TaskUpdate(TaskUpdate),
     /// The task and its remaining work have ended.
     Ended(Outcome),
 }
@@ -186,7 +186,7 @@ impl Worker {
     fn on_task_event(&mut self, id: RunId, event: Event) {
         let now = Instant::now();
         match event {
-            Event::Said(said) => self.table.said(now, id, said),
+            Event::TaskUpdate(said) => self.table.said(now, id, said),
             Event::Ended(outcome) => {
                 self.controls.remove(&id);
                 self.table.ended(now, id, outcome);
@@ -243,7 +243,7 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
     let tell = move |said| {
         let _alive = &alive;
         // If the worker loop has exited, all tasks are being stopped anyway.
-        let _ = events.send((id, Event::Said(said)));
+        let _ = events.send((id, Event::TaskUpdate(said)));
     };
     tokio::select! {
         biased;

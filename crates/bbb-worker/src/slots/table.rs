@@ -20,7 +20,7 @@ use bbb_scheduler::{
 use tokio::time::Instant;
 
 use super::ended::Ended;
-use crate::executor::Said;
+use crate::executor::TaskUpdate;
 
 /// How long a task goes on without a scheduler that claims it.
 pub(super) const ORPHANED_AFTER: Duration = Duration::from_secs(60);
@@ -198,20 +198,20 @@ impl Table {
     }
 
     /// Handles an update from an executor.
-    pub(super) fn said(&mut self, now: Instant, id: RunId, said: Said) {
+    pub(super) fn said(&mut self, now: Instant, id: RunId, said: TaskUpdate) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         match said {
-            Said::Progress(progress) => self.progressed(id, progress),
-            Said::Staged(staged) => {
+            TaskUpdate::Progress(progress) => self.progressed(id, progress),
+            TaskUpdate::Staged(staged) => {
                 run.staged = Some(staged);
                 self.report_staged(id);
             }
-            Said::Ready if run.stage == Stage::Staging && run.fate == Fate::Open => {
+            TaskUpdate::Ready if run.stage == Stage::Staging && run.fate == Fate::Open => {
                 run.stage = Stage::Waiting { since: now };
                 self.waiting.insert(id);
                 self.grant_slots();
             }
-            Said::Ready => {}
+            TaskUpdate::Ready => {}
         }
     }
 
@@ -440,6 +440,6 @@ impl Run {
 }
 
 #[cfg(test)]
-mod promises;
+mod invariants;
 #[cfg(test)]
 mod tests;

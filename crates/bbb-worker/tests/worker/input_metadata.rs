@@ -51,7 +51,7 @@ async fn every_input_path_has_its_own_inode() {
     for rig in all_methods().await {
         for (tree, files) in base_and_layer().into_iter().zip(["10\n", "15\n"]) {
             let script = "find . -type f -exec stat -c %d:%i {} + | sort -u | wc -l";
-            assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.ladder());
+            assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.staging_choice());
         }
         assert!(rig.trees() <= 1, "the second tree is a layer");
     }
@@ -87,9 +87,9 @@ async fn large_duplicates_are_copied_once_and_can_be_evicted() {
     for _ in 0..2 {
         let inodes = rig.stdout_of(tree.clone(), "cmp cc c++ && ls -i").await;
         assert_eq!(rig.stdout_of(tree.clone(), "ls -i").await, inodes);
-        assert_eq!(rig.disk.stats().lodgers, 1);
-        rig.disk.lodging().evict(u64::MAX).await.unwrap();
-        assert_eq!(rig.disk.stats().lodgers, 0);
+        assert_eq!(rig.disk.stats().externals, 1);
+        rig.disk.external_entries().evict(u64::MAX).await.unwrap();
+        assert_eq!(rig.disk.stats().externals, 0);
     }
 }
 

@@ -6,7 +6,7 @@ use bbb_digest::Digest;
 use bbb_reapi::proto::{protobuf, reapi};
 use bbb_sandbox::Mode;
 use bbb_scheduler::Staged;
-use bbb_worker::{Executor as _, Report, Said};
+use bbb_worker::{Executor as _, Report, TaskUpdate};
 use tokio::sync::watch;
 
 use crate::rig::{FUNCTION, Rig, Tier, Tree, at, command};
@@ -178,7 +178,7 @@ async fn reports_needed_and_fetched_bytes() {
         rig.local.execute(rig.task(action), report).await;
         // A blob counts at each of its places.
         let expected = Staged { needed_bytes: 2500, fetched_bytes: share * 2500 };
-        assert!(told.lock().unwrap().contains(&Said::Staged(expected)), "{tier:?}: {told:?}");
+        assert!(told.lock().unwrap().contains(&TaskUpdate::Staged(expected)), "{tier:?}: {told:?}");
     }
 }
 

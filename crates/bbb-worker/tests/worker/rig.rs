@@ -284,11 +284,12 @@ impl Rig {
         change(&mut settings);
         let local = Local::new(settings, instances, Arc::clone(&sandbox) as _, &tasks)?;
         let links = Arc::clone(&disk);
-        let local = local.counting(disk.lodging(), &tasks).linking(move |instance| match tier {
-            Tier::Disk => links.local_files(instance),
-            Tier::Remote => Arc::new(Unlinkable(links.local_files(instance))),
-        });
-        let local = Arc::new(local.keeping_trees(disk.lodging(), &tasks)?);
+        let local =
+            local.counting(disk.external_entries(), &tasks).linking(move |instance| match tier {
+                Tier::Disk => links.local_files(instance),
+                Tier::Remote => Arc::new(Unlinkable(links.local_files(instance))),
+            });
+        let local = Arc::new(local.keeping_trees(disk.external_entries(), &tasks)?);
         Ok(Rig { local, stores, disk, sandbox, tasks, folder })
     }
 

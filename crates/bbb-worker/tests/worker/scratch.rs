@@ -85,7 +85,7 @@ async fn kept_exec_roots_are_evicted_for_space() {
             path
         };
         let first = fails("head -c 12M /dev/zero >f; exit 1").await;
-        assert!(rig.disk.stats().lodged_bytes >= 12 << 20, "it is counted");
+        assert!(rig.disk.stats().external_bytes >= 12 << 20, "it is counted");
         assert_eq!(std::fs::metadata(first.join("root/f")).unwrap().len(), 12 << 20);
         let second = fails("head -c 10M /dev/zero >f; cat input; exit 1").await;
         assert!(first.exists() && second.exists());

@@ -1,6 +1,6 @@
 //! `--fetch_allow`, `--fetch_only`: what the Remote Asset API may fetch from.
 
-use bbb_asset::Place;
+use bbb_asset::HostPattern;
 
 use super::{raw::Flags, refusal::Refusal};
 
@@ -8,9 +8,9 @@ use super::{raw::Flags, refusal::Refusal};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchFlags {
     /// Origins allowed even if they are non-public or part of the cluster.
-    pub allow: Vec<Place>,
+    pub allow: Vec<HostPattern>,
     /// The other allowed origins. If empty, every public host is allowed.
-    pub only: Vec<Place>,
+    pub only: Vec<HostPattern>,
 }
 
 impl FetchFlags {
@@ -26,9 +26,9 @@ impl FetchFlags {
     }
 }
 
-fn places(flag: &'static str, given: &[String]) -> Result<Vec<Place>, Refusal> {
+fn places(flag: &'static str, given: &[String]) -> Result<Vec<HostPattern>, Refusal> {
     let place = |text: &String| {
-        text.parse::<Place>().map_err(|error| Refusal::value(flag, text, error.to_string()))
+        text.parse::<HostPattern>().map_err(|error| Refusal::value(flag, text, error.to_string()))
     };
     given.iter().map(place).collect()
 }

@@ -288,12 +288,12 @@ async fn serves_a_new_client_beside_thousands_of_silent_or_idle_connections() {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let count = std::env::var("BBB_CONNECTIONS").map_or(2_000, |count| count.parse().unwrap());
     let count = maximum.map_or(count, |files| (files / 2).min(count));
-    for greeting in [b"", HTTP2_PREFACE_AND_SETTINGS] {
+    for summary in [b"", HTTP2_PREFACE_AND_SETTINGS] {
         let node = start("", &["--memory=256MiB"]).await;
         let mut open = Vec::new();
         for _ in 0..count {
             let mut stream = TcpStream::connect(address(&node)).await.unwrap();
-            stream.write_all(greeting).await.unwrap();
+            stream.write_all(summary).await.unwrap();
             open.push(stream);
         }
         let is_served = async || get(address(&node), "/healthz").await.ends_with("ok\n");

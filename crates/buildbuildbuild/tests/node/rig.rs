@@ -39,7 +39,7 @@ pub(crate) enum User {
 pub(crate) struct Node {
     child: Child,
     /// The startup summary.
-    pub(crate) greeting: Vec<String>,
+    pub(crate) summary: Vec<String>,
     channel: Channel,
     folder: tempfile::TempDir,
 }
@@ -94,19 +94,19 @@ impl Node {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut greeting = Vec::new();
+        let mut summary = Vec::new();
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-            greeting.push(line.unwrap());
-            if greeting.last().unwrap().starts_with("listens on") {
+            summary.push(line.unwrap());
+            if summary.last().unwrap().starts_with("listens on") {
                 break;
             }
         }
         let log = fs::read_to_string(folder.path().join("log")).unwrap();
-        let address = greeting.last().and_then(|line| line.strip_prefix("listens on "));
-        let address = address.unwrap_or_else(|| panic!("{greeting:?}: {log}"));
+        let address = summary.last().and_then(|line| line.strip_prefix("listens on "));
+        let address = address.unwrap_or_else(|| panic!("{summary:?}: {log}"));
         let address = address.split(';').next().unwrap();
         let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
-        Self { child, greeting, channel, folder }
+        Self { child, summary, channel, folder }
     }
 
     /// Kills the node and starts another on the same store.
@@ -136,8 +136,8 @@ impl Node {
 
     /// The only line of the startup summary that starts with `begin`.
     pub(crate) fn line(&self, begin: &str) -> &str {
-        let lines: Vec<_> = self.greeting.iter().filter(|line| line.starts_with(begin)).collect();
-        assert_eq!(lines.len(), 1, "{begin:?}: {:?}", self.greeting);
+        let lines: Vec<_> = self.summary.iter().filter(|line| line.starts_with(begin)).collect();
+        assert_eq!(lines.len(), 1, "{begin:?}: {:?}", self.summary);
         lines[0]
     }
 

@@ -41,9 +41,9 @@ fn words(message: &ToScheduler) -> String {
         ToScheduler::Submit(submission) => {
             let known = submission.known.as_ref().unwrap();
             let held = known.held_by.as_ref().map(|worker| format!(" held by {worker}"));
-            let story = known.attempts.iter().map(|attempt| format!(", {attempt}"));
+            let history = known.attempts.iter().map(|attempt| format!(", {attempt}"));
             let id = known.id.0;
-            format!("submit {id:x}{}{}", held.unwrap_or_default(), story.collect::<String>())
+            format!("submit {id:x}{}{}", held.unwrap_or_default(), history.collect::<String>())
         }
         ToScheduler::Watch(id) => format!("watch {:x}", id.0),
         ToScheduler::Unwatch(id) => format!("unwatch {:x}", id.0),

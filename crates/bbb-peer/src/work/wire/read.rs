@@ -7,10 +7,10 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_scheduler::{
-    ActionKey, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState, InputPart,
-    Known, Lease, Listing, MAX_INPUT_PARTS, OperationId, OperationState, Outcome, Place, Platform,
-    PoolState, Progress, Snapshot, Stage, StageKind, Staged, Story, Submission, Task, ToWorker,
-    WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState,
+    InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId, OperationState, Outcome,
+    Platform, PoolState, Progress, QueuePosition, Snapshot, Stage, StageKind, Staged, Submission,
+    Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{
@@ -125,7 +125,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
         use proto::operation_state::Stage as Wire;
         let stage = match message.stage.ok_or(Garbled("stage"))? {
             Wire::Queued(proto::Queued { ahead, waiting, slots }) => {
-                Stage::Queued(Place { ahead, waiting, slots })
+                Stage::Queued(QueuePosition { ahead, waiting, slots })
             }
             Wire::Executing(executing) => Stage::Executing {
                 worker: executing.worker.into(),
@@ -159,7 +159,7 @@ impl Read<proto::completed::End> for End {
         let failure = match message {
             Wire::Decided(response) => return Ok(Self::Decided(response)),
             Wire::Unsatisfiable(what) => Failure::Unsatisfiable(what.into()),
-            Wire::Attempts(story) => Failure::Attempts(Story(story.attempts)),
+            Wire::Attempts(history) => Failure::Attempts(AttemptHistory(history.attempts)),
             Wire::Cancelled(why) => Failure::Cancelled(why.into()),
             Wire::StarvedMs(waited) => Failure::Starved(Duration::from_millis(waited)),
         };

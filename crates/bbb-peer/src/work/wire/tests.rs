@@ -5,9 +5,9 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_scheduler::{
-    ActionKey, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState, InputPart,
-    Known, Lease, Listing, OperationId, OperationState, Outcome, Place, PoolState, Progress,
-    Snapshot, Stage, Staged, Story, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState,
+    InputPart, Known, Lease, Listing, OperationId, OperationState, Outcome, PoolState, Progress,
+    QueuePosition, Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use super::*;
@@ -61,7 +61,7 @@ fn state(stage: Stage) -> Arc<OperationState> {
 fn states() -> Vec<Arc<OperationState>> {
     let failures = [
         Failure::Unsatisfiable("nobody".into()),
-        Failure::Attempts(Story(vec!["one".into(), "two".into()])),
+        Failure::Attempts(AttemptHistory(vec!["one".into(), "two".into()])),
         Failure::Cancelled("so".into()),
         Failure::Starved(Duration::from_secs(9)),
     ];
@@ -76,7 +76,7 @@ fn states() -> Vec<Arc<OperationState>> {
             attempt_id: (progress != Progress::Fetching).then_some(AttemptId(7 << 90)),
         }
     });
-    let queued = Stage::Queued(Place { ahead: 1, waiting: 2, slots: 3 });
+    let queued = Stage::Queued(QueuePosition { ahead: 1, waiting: 2, slots: 3 });
     completed.chain(executing).chain([queued]).map(state).collect()
 }
 

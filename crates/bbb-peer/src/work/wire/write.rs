@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use bbb_scheduler::{
     AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState, InputPart, Known, Listing,
-    OperationId, OperationState, Outcome, Place, Platform, PoolState, Progress, Snapshot, Stage,
-    StageKind, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot,
+    Stage, StageKind, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 use bytes::Bytes;
 
@@ -99,7 +99,7 @@ impl From<&OperationState> for proto::OperationState {
     fn from(state: &OperationState) -> Self {
         use proto::operation_state::Stage as Wire;
         let stage = match &state.stage {
-            Stage::Queued(Place { ahead, waiting, slots }) => {
+            Stage::Queued(QueuePosition { ahead, waiting, slots }) => {
                 Wire::Queued(proto::Queued { ahead: *ahead, waiting: *waiting, slots: *slots })
             }
             Stage::Executing { worker, progress, attempt, since, attempt_id } => {
@@ -132,8 +132,8 @@ impl From<&End> for proto::completed::End {
         match end {
             End::Decided(response) => Self::Decided(response.clone()),
             End::Failed(Failure::Unsatisfiable(what)) => Self::Unsatisfiable(what.to_string()),
-            End::Failed(Failure::Attempts(story)) => {
-                Self::Attempts(proto::Story { attempts: story.0.clone() })
+            End::Failed(Failure::Attempts(history)) => {
+                Self::Attempts(proto::Story { attempts: history.0.clone() })
             }
             End::Failed(Failure::Cancelled(why)) => Self::Cancelled(why.to_string()),
             End::Failed(Failure::Starved(waited)) => Self::StarvedMs(ms(*waited)),

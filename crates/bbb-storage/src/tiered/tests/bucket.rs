@@ -39,7 +39,7 @@ impl Node {
         let bucket = Bucket::over(objects, settings, true, &group);
         let backing_store = {
             let bucket = Arc::clone(&bucket);
-            move |instance: &InstanceName| Far {
+            move |instance: &InstanceName| BackingStore {
                 cas: bucket.cas(instance),
                 results: bucket.action_cache(instance),
             }

@@ -368,9 +368,9 @@ pub(super) fn dir() -> TempDir {
 
 pub(super) fn backing_store_of(
     remote: &Arc<Remote>,
-) -> impl Fn(&InstanceName) -> Far + Send + Sync + 'static {
+) -> impl Fn(&InstanceName) -> BackingStore + Send + Sync + 'static {
     let remote = Arc::clone(remote);
-    move |_| Far {
+    move |_| BackingStore {
         cas: Arc::clone(&remote) as _,
         results: Arc::new(RemoteResults(Arc::clone(&remote))),
     }

@@ -25,7 +25,7 @@ async fn conforms_over_a_second_disk() {
         let group = TaskGroup::new("tiers");
         let local = disk(local_dir.path(), limit_bytes, &group);
         let backing_store = disk(backing_dir.path(), 1 << 30, &group);
-        let backing_store = move |instance: &InstanceName| Far {
+        let backing_store = move |instance: &InstanceName| BackingStore {
             cas: backing_store.cas(instance),
             results: backing_store.action_cache(instance),
         };

@@ -56,7 +56,7 @@ async fn conforms() {
     let backing_disk = disk(backing_dir.path(), 1 << 30, &group);
     let backing_store = {
         let backing_store = Arc::clone(&backing_disk);
-        move |instance: &InstanceName| Far {
+        move |instance: &InstanceName| BackingStore {
             cas: backing_store.cas(instance),
             results: backing_store.action_cache(instance),
         }
@@ -289,8 +289,14 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     {
         rig.results.put(action(name), result_of(blob, 0)).await.unwrap();
     }
-    let stalled =
-        Waiting { blobs: 1, results: 1, bytes: 2000, set_aside: 1, written: 3, dropped: 0 };
+    let stalled = PendingWriteBacks {
+        blobs: 1,
+        results: 1,
+        bytes: 2000,
+        set_aside: 1,
+        written: 3,
+        dropped: 0,
+    };
     until(|| rig.tiered.waiting() == stalled).await;
     for name in ["replaced", "later"] {
         assert_eq!(*rig.remote.result(action(name)).unwrap(), result_of(small, 0));
@@ -307,7 +313,10 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     assert!(rig.remote.result(action("needs it too")).is_none());
     rig.remote.max_blob_bytes.store(usize::MAX, Ordering::SeqCst);
     until_written(&rig.tiered).await;
-    assert_eq!(rig.tiered.waiting(), Waiting { written: 3, ..Waiting::default() });
+    assert_eq!(
+        rig.tiered.waiting(),
+        PendingWriteBacks { written: 3, ..PendingWriteBacks::default() }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -353,7 +362,10 @@ async fn entry_with_a_lasting_media_error_is_set_aside_and_then_dropped() {
     std::os::unix::fs::symlink("/proc/self/mem", &link).unwrap();
     std::fs::rename(link, file).unwrap();
     until(|| rig.tiered.waiting().set_aside == 1).await;
-    until(|| rig.tiered.waiting() == Waiting { dropped: 1, ..Waiting::default() }).await;
+    until(|| {
+        rig.tiered.waiting() == PendingWriteBacks { dropped: 1, ..PendingWriteBacks::default() }
+    })
+    .await;
 }
 
 /// The variable that passes the folder to the child process.
@@ -372,7 +384,7 @@ async fn node(dir: &Path) -> Node {
     let backing_store = disk(&dir.join("there"), 1 << 30, &group);
     let stores = {
         let backing_store = Arc::clone(&backing_store);
-        move |instance: &InstanceName| Far {
+        move |instance: &InstanceName| BackingStore {
             cas: backing_store.cas(instance),
             results: backing_store.action_cache(instance),
         }

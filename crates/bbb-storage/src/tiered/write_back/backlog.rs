@@ -27,7 +27,7 @@ const STALE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// Counts of pending write-backs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Waiting {
+pub struct PendingWriteBacks {
     /// Pending blobs.
     pub blobs: usize,
     /// Pending results.
@@ -80,10 +80,17 @@ enum Parked {
 }
 
 impl Backlog {
-    pub(super) fn waiting(&self) -> Waiting {
+    pub(super) fn waiting(&self) -> PendingWriteBacks {
         let Self { blobs, bytes, written, dropped, .. } = *self;
         let results = self.items.len() - blobs;
-        Waiting { blobs, results, bytes, set_aside: self.set_aside.len(), written, dropped }
+        PendingWriteBacks {
+            blobs,
+            results,
+            bytes,
+            set_aside: self.set_aside.len(),
+            written,
+            dropped,
+        }
     }
 
     /// The latest pending entry for a blob or an action.

@@ -17,7 +17,7 @@ mod queue;
 mod results;
 mod upload;
 
-pub use backlog::Waiting;
+pub use backlog::PendingWriteBacks;
 pub use queue::WriteBackSettings;
 pub(super) use queue::{Claim, Queue, Target};
 pub(super) use results::Queued;

@@ -12,7 +12,7 @@ use bbb_disk::Disk;
 use tokio::{sync::Notify, task, time::Instant};
 
 use super::{
-    backlog::{Backlog, Hold, Waiting},
+    backlog::{Backlog, Hold, PendingWriteBacks},
     journal::{self, Entry, Journal, Kind},
 };
 
@@ -133,7 +133,7 @@ impl Queue {
         Ok(queue)
     }
 
-    pub(crate) fn waiting(&self) -> Waiting {
+    pub(crate) fn waiting(&self) -> PendingWriteBacks {
         self.state().backlog.waiting()
     }
 
@@ -320,7 +320,7 @@ impl Queue {
 
 impl State {
     fn is_full(&self) -> bool {
-        let Waiting { blobs, results, .. } = self.backlog.waiting();
+        let PendingWriteBacks { blobs, results, .. } = self.backlog.waiting();
         blobs + results + self.claims >= MAX_WAITING
     }
 }

@@ -60,12 +60,12 @@ impl Script {
     }
 
     fn ready(&mut self, id: RunId) -> Vec<Effect> {
-        self.table.said(self.now, id, Said::Ready);
+        self.table.said(self.now, id, TaskUpdate::Ready);
         self.table.take_effects()
     }
 
     fn progress(&mut self, id: RunId, progress: Progress) -> Vec<Effect> {
-        self.table.said(self.now, id, Said::Progress(progress));
+        self.table.said(self.now, id, TaskUpdate::Progress(progress));
         self.table.take_effects()
     }
 
@@ -304,7 +304,7 @@ fn reports_staging_statistics_to_claiming_scheduler() {
     let one = script.run(1, task(1));
     script.lost();
     let staged = Staged { needed_bytes: 7, fetched_bytes: 3 };
-    script.table.said(script.now, one, Said::Staged(staged));
+    script.table.said(script.now, one, TaskUpdate::Staged(staged));
     script.table.attached();
     let kept = script.order(ToWorker::Keep(Lease(2), OperationId(1)));
     assert_eq!(kept, [Effect::Report(FromWorker::Staged(Lease(2), staged))]);

@@ -180,7 +180,7 @@ impl Fault<'_> {
         match self {
             Self::FullDisk => {
                 // Leaves the worker nothing to evict, so that the disk stays full.
-                rig.disk.lodging().evict(u64::MAX).await.unwrap();
+                rig.disk.external_entries().evict(u64::MAX).await.unwrap();
                 fill(&rig.path().join("filler"));
                 tokio::time::sleep(FAULT_DURATION).await;
             }

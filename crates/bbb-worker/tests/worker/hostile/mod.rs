@@ -6,7 +6,7 @@
 mod cases;
 mod hogs;
 mod kernel;
-mod rungs;
+mod staging_methods;
 mod trial;
 
 use bbb_digest::Digest;

@@ -3,13 +3,13 @@
 use std::sync::atomic::AtomicU32;
 
 use super::*;
-use crate::{LocalFile, Lodger};
+use crate::{ExternalEntry, LocalFile};
 
 const KIB: u64 = 1 << 10;
 
 impl Store {
     /// Adds an external entry. Returns it with a count of the calls of its removal callback.
-    async fn add_external(&self, bytes: u64) -> (Lodger, Arc<AtomicU32>) {
+    async fn add_external(&self, bytes: u64) -> (ExternalEntry, Arc<AtomicU32>) {
         let told = Arc::new(AtomicU32::default());
         let leave = {
             let told = Arc::clone(&told);
@@ -17,7 +17,7 @@ impl Store {
                 told.fetch_add(1, Ordering::Relaxed);
             }
         };
-        (self.disk.lodging().take(bytes, Box::new(leave)).await.unwrap(), told)
+        (self.disk.external_entries().take(bytes, Box::new(leave)).await.unwrap(), told)
     }
 }
 
@@ -41,14 +41,14 @@ async fn external_entries_and_blobs_share_one_lru_order() {
     assert!(store.is_there(blob).await && store.is_there(newest).await && count(&told_used) == 0);
     assert!(old.keep().is_none(), "it was told to leave");
     let stats = store.disk.stats();
-    assert_eq!((stats.lodgers, stats.lodged_bytes), (1, 100 * KIB));
+    assert_eq!((stats.externals, stats.external_bytes), (1, 100 * KIB));
     assert_eq!(stats.taken_bytes, 1000 * KIB);
     // Both blobs have been used since.
     let _more = store.disk.reserve(100 * KIB).await.unwrap();
     assert_eq!(count(&told_used), 1);
     drop((old, used));
     let stats = store.disk.stats();
-    assert_eq!((stats.taken_bytes, stats.lodgers), (1000 * KIB, 0), "it was given back once");
+    assert_eq!((stats.taken_bytes, stats.externals), (1000 * KIB, 0), "it was given back once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,18 +71,18 @@ async fn external_entry_is_charged_in_blocks_and_released_on_drop() {
 async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    let (lodger, told) = store.add_external(600 * KIB).await;
-    let kept = [lodger.keep().unwrap(), lodger.keep().unwrap()];
+    let (external_entry, told) = store.add_external(600 * KIB).await;
+    let kept = [external_entry.keep().unwrap(), external_entry.keep().unwrap()];
     for _ in 0..10 {
         store.put(300 * KIB as usize).await;
     }
-    let full = store.disk.lodging().take(500 * KIB, Box::new(|| {})).await;
+    let full = store.disk.external_entries().take(500 * KIB, Box::new(|| {})).await;
     assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
-    let too_large = store.disk.lodging().take(1001 * KIB, Box::new(|| {})).await;
+    let too_large = store.disk.external_entries().take(1001 * KIB, Box::new(|| {})).await;
     assert!(matches!(too_large, Err(Error::Full { .. })), "{too_large:?}");
     let [first, last] = kept;
     drop(first);
-    let full = store.disk.lodging().take(500 * KIB, Box::new(|| {})).await;
+    let full = store.disk.external_entries().take(500 * KIB, Box::new(|| {})).await;
     assert!(matches!(full, Err(Error::Full { .. })) && count(&told) == 0, "{full:?}");
     drop(last);
     let (_other, _) = store.add_external(500 * KIB).await;
@@ -106,11 +106,11 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     }
     let gone = Arc::new(Mutex::new(Some(pins)));
     let leave = Arc::clone(&gone);
-    let lodging = store.disk.lodging();
+    let external_entries = store.disk.external_entries();
     let leave = Box::new(move || drop(leave.lock().unwrap().take()));
-    let lodger = lodging.take(4 * KIB, leave).await.unwrap();
+    let external_entry = external_entries.take(4 * KIB, leave).await.unwrap();
     let newer = store.put(100 * KIB as usize).await;
-    let kept = lodger.keep().unwrap();
+    let kept = external_entry.keep().unwrap();
     let reserved = store.disk.reserve(500 * KIB).await.unwrap();
     assert!(!store.is_there(newer).await, "all that is older is in use");
     assert!(store.disk.reserve(100 * KIB).await.is_err());
@@ -131,14 +131,16 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
 async fn removal_callback_may_panic_or_use_the_store() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    let lodging = store.disk.lodging();
+    let external_entries = store.disk.external_entries();
     let panics = Box::new(|| panic!("told to leave"));
-    let _panics = lodging.take(400 * KIB, panics).await.unwrap();
+    let _panics = external_entries.take(400 * KIB, panics).await.unwrap();
     let (other, told) = store.add_external(100 * KIB).await;
-    // This callback locks the index, both directly and by dropping a `Lodger`.
+    // This callback locks the index, both directly and by dropping a `ExternalEntry`.
     let disk = Arc::clone(&store.disk);
-    let _uses =
-        lodging.take(400 * KIB, Box::new(move || drop((disk.stats(), other)))).await.unwrap();
+    let _uses = external_entries
+        .take(400 * KIB, Box::new(move || drop((disk.stats(), other))))
+        .await
+        .unwrap();
     let reserved = store.disk.reserve(1000 * KIB).await.unwrap();
     assert_eq!(store.disk.stats().taken_bytes, 1000 * KIB);
     assert_eq!(count(&told), 1);
@@ -152,9 +154,10 @@ async fn dropping_an_external_entry_releases_its_pins() {
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let digest = store.put(100 * KIB as usize).await;
     let pin = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
-    let lodger = store.disk.lodging().take(1, Box::new(move || drop(pin))).await.unwrap();
-    let kept = lodger.keep().unwrap();
-    drop(lodger);
+    let external_entry =
+        store.disk.external_entries().take(1, Box::new(move || drop(pin))).await.unwrap();
+    let kept = external_entry.keep().unwrap();
+    drop(external_entry);
     drop(kept);
     store.disk.reserve(1000 * KIB).await.unwrap();
     assert!(!store.is_there(digest).await, "its pin is gone");
@@ -166,7 +169,7 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
     let store = Arc::new(Store::open(dir.path(), 2000 * KIB));
     let there = Arc::new(AtomicU64::default());
     let gone = Arc::new(AtomicU64::default());
-    let lodgers = (0..8u64).map(|number| {
+    let externals = (0..8u64).map(|number| {
         let store = Arc::clone(&store);
         let there = Arc::clone(&there);
         let gone = Arc::clone(&gone);
@@ -177,34 +180,34 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
                 let leave = move || {
                     gone.fetch_add(1, Ordering::Relaxed);
                 };
-                let taken = store.disk.lodging().take(64 * KIB, Box::new(leave)).await;
-                let lodger = taken.unwrap();
+                let taken = store.disk.external_entries().take(64 * KIB, Box::new(leave)).await;
+                let external_entry = taken.unwrap();
                 there.fetch_add(1, Ordering::Relaxed);
-                let kept = lodger.keep();
+                let kept = external_entry.keep();
                 store.put(((number + round) % 10 * 10 * KIB) as usize + 1).await;
                 drop(kept);
-                lodger.used();
+                external_entry.used();
                 // Some entries are dropped by their owner, and others stay until they are evicted.
                 if round % 2 == 0 {
-                    before = Some(lodger);
+                    before = Some(external_entry);
                 } else {
-                    std::mem::forget(lodger);
+                    std::mem::forget(external_entry);
                 }
                 assert!(store.disk.stats().taken_bytes <= 2000 * KIB);
             }
             drop(before);
         }
     });
-    futures::future::join_all(lodgers).await;
+    futures::future::join_all(externals).await;
     until(|| {
         let stats = store.disk.stats();
-        stats.lodged_bytes == stats.lodgers * 64 * KIB && stats.lodgers <= 31
+        stats.external_bytes == stats.externals * 64 * KIB && stats.externals <= 31
     })
     .await;
     assert!(gone.load(Ordering::Relaxed) > 0);
     drop(store.disk.reserve(2000 * KIB).await.unwrap());
     let stats = store.disk.stats();
-    assert_eq!((stats.lodgers, stats.lodged_bytes, stats.taken_bytes), (0, 0, 0));
+    assert_eq!((stats.externals, stats.external_bytes, stats.taken_bytes), (0, 0, 0));
 }
 
 /// Staging holds one pin per file of a tree. The size includes the two counts of its `Arc`.
@@ -218,18 +221,18 @@ fn a_pinned_file_takes_little_memory() {
 async fn reservation_grows_and_shrinks() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    let lodging = store.disk.lodging();
-    assert_eq!(lodging.limit_bytes(), 1000 * KIB);
+    let external_entries = store.disk.external_entries();
+    assert_eq!(external_entries.limit_bytes(), 1000 * KIB);
     let blob = store.put(300 * KIB as usize).await;
-    let mut held = lodging.reserve(600 * KIB).await.unwrap();
-    held.absorb(lodging.reserve(100 * KIB).await.unwrap());
+    let mut held = external_entries.reserve(600 * KIB).await.unwrap();
+    held.absorb(external_entries.reserve(100 * KIB).await.unwrap());
     assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (700 * KIB, 1000 * KIB));
     assert!(store.is_there(blob).await);
     held.give_back(200 * KIB);
     assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
-    held.absorb(lodging.reserve(500 * KIB).await.unwrap());
+    held.absorb(external_entries.reserve(500 * KIB).await.unwrap());
     assert!(!store.is_there(blob).await, "it has made room");
-    assert!(matches!(lodging.reserve(1).await, Err(Error::Full { .. })));
+    assert!(matches!(external_entries.reserve(1).await, Err(Error::Full { .. })));
     held.give_back(u64::MAX);
     assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (0, 0));
     drop(held);
@@ -248,7 +251,8 @@ async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
         leaves.send(()).unwrap();
         may_go.recv().unwrap();
     };
-    let _lodger = store.disk.lodging().take(800 * KIB, Box::new(leave)).await.unwrap();
+    let _external_entry =
+        store.disk.external_entries().take(800 * KIB, Box::new(leave)).await.unwrap();
     tokio::select! {
         given_up = store.disk.reserve(500 * KIB) => panic!("{given_up:?}"),
         told = leaving.recv() => told.unwrap(),

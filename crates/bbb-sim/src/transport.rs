@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bbb_cluster::MemberId;
-use bbb_peer::work::{Answer, Ends, FromScheduler, Question, Reach, ToScheduler, Work, WorkError};
+use bbb_peer::work::{
+    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+};
 use bbb_scheduler::{FromWorker, Holding, ToWorker, WorkerOffer};
 use tokio::sync::oneshot;
 
@@ -29,7 +31,7 @@ struct RemoteWork {
     to: Option<Host>,
 }
 
-impl Reach for Connector {
+impl Transport for Connector {
     fn to(&self, member: &MemberId) -> Arc<dyn Work> {
         let cluster = Arc::clone(&self.cluster);
         Arc::new(RemoteWork { cluster, from: self.from, to: views::host_of(member) })

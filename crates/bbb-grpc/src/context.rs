@@ -26,7 +26,7 @@ pub(crate) fn check_parts(shape: &parts::Shape, message: &[u8]) -> Result<(), St
 
 /// The dependencies of a cache service: request reader, reply budget and stores.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct ServiceContext {
     /// How requests are read.
     pub wire: Wire,
     /// The budget that large replies hold until they are sent.
@@ -37,7 +37,7 @@ pub struct Door {
     pub max_blob_bytes: u64,
 }
 
-impl Door {
+impl ServiceContext {
     /// The instance that a message names.
     pub(crate) fn instance(&self, name: &str) -> Result<InstanceName, Status> {
         let parsed: Result<InstanceName, InstanceNameError> = name.parse();

@@ -1,6 +1,6 @@
 //! Assembles gRPC services and HTTP pages into routers, which the node passes to a port.
 //!
-//! [`Doors::new`] builds the router for clients and [`Doors::for_nodes`] the one for other nodes.
+//! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
 //! Neither can reach the other's services. All routers of a process share one [`Budgets`].
 
 use std::{convert::Infallible, sync::Arc};
@@ -20,7 +20,7 @@ use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
 use crate::{
-    Budget, Door, RequiredHeader, action_cache,
+    Budget, RequiredHeader, ServiceContext, action_cache,
     asset::Asset,
     bytestream::{self, Uploads},
     capabilities, cas,
@@ -78,7 +78,7 @@ impl Budgets {
 }
 
 /// The services and pages for one kind of caller.
-pub struct Doors {
+pub struct Services {
     router: Router,
     gzip: Budget,
     required_header: Option<RequiredHeader>,
@@ -88,13 +88,13 @@ pub struct Doors {
     grpc_health: Option<GrpcHealth>,
 }
 
-impl Doors {
+impl Services {
     /// The router for clients: the cache services, health and reflection.
     pub fn new(settings: Settings, budgets: &Budgets, instances: Arc<Instances>) -> Self {
         Self::for_clients(settings, budgets, instances, None)
     }
 
-    /// Like [`Doors::new`], and also serves log streams.
+    /// Like [`Services::new`], and also serves log streams.
     pub fn with_logs(
         settings: Settings,
         budgets: &Budgets,
@@ -111,24 +111,24 @@ impl Doors {
         instances: Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let doors = Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs);
-        let door = |max_message_bytes| Door {
+        let served = Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs);
+        let context = |max_message_bytes| ServiceContext {
             wire: Wire::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
             instances: Arc::clone(&instances),
             max_blob_bytes: settings.max_blob_bytes,
         };
-        let router = (doors.router)
-            .merge(capabilities::routes(door(MAX_SMALL_MESSAGE_BYTES), &settings))
-            .merge(action_cache::routes(door(MAX_MESSAGE_BYTES), settings.client_results));
+        let router = (served.router)
+            .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
+            .merge(action_cache::routes(context(MAX_MESSAGE_BYTES), settings.client_results));
         let (reporter, health_service) = tonic_health::server::health_reporter();
         let services = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
         Self {
             router,
             gzip: budgets.gzip.clone(),
             required_header: settings.required_header,
-            uploads: doors.uploads,
-            health: doors.health,
+            uploads: served.uploads,
+            health: served.health,
             grpc_health: Some(GrpcHealth { reporter, services }),
         }
         .with_reflection()
@@ -150,16 +150,16 @@ impl Doors {
         instances: Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let mut doors = Self::over_blobs(max_blob_bytes, budgets, &instances, logs);
+        let mut served = Self::over_blobs(max_blob_bytes, budgets, &instances, logs);
         let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
-        let door = Door { wire, replies, instances, max_blob_bytes };
-        doors.router = doors.router.merge(action_cache::routes(door, true));
-        doors
+        let context = ServiceContext { wire, replies, instances, max_blob_bytes };
+        served.router = served.router.merge(action_cache::routes(context, true));
+        served
     }
 
     /// A router for other nodes that serves only blobs.
-    pub fn for_nodes_near(
+    pub fn for_nodes_local(
         max_blob_bytes: u64,
         budgets: &Budgets,
         instances: Arc<Instances>,
@@ -173,7 +173,7 @@ impl Doors {
         instances: &Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let door = || Door {
+        let context = || ServiceContext {
             wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
             replies: budgets.replies.clone(),
             instances: Arc::clone(instances),
@@ -181,8 +181,8 @@ impl Doors {
         };
         let uploads = Arc::new(Uploads::new(budgets.uploads.clone()));
         let router = Router::new()
-            .merge(bytestream::routes(door(), Arc::clone(&uploads), logs))
-            .merge(cas::routes(door()));
+            .merge(bytestream::routes(context(), Arc::clone(&uploads), logs))
+            .merge(cas::routes(context()));
         Self {
             router,
             gzip: budgets.gzip.clone(),
@@ -239,7 +239,7 @@ impl Doors {
 
     /// Nests `others` under a prefix such as `/near`. Only the required header of `self` applies.
     #[must_use]
-    pub fn with_doors_under(mut self, prefix: &str, others: Self) -> Self {
+    pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
         self.uploads.extend(others.uploads);
         self

@@ -10,7 +10,7 @@ use url::Url;
 
 use crate::{
     Bounds, Origins,
-    failure::{Failed, Failure, story},
+    failure::{Failed, Failure, error_chain},
     origin::{Answer, HopError},
     uri::shown,
 };
@@ -47,7 +47,7 @@ impl From<Error> for Trouble {
 
 impl From<HopError> for Trouble {
     fn from(error: HopError) -> Self {
-        let text = story(&error);
+        let text = error_chain(&error);
         match error {
             HopError::Refused(_) => Self::last(Failed::Denied, text),
             HopError::Proxy(status) => of_status(status, text, None),

@@ -17,7 +17,7 @@ use bbb_cas::{
     Source, SourceContent, Stores, TreeCache, Trees, Wanted, zstd,
 };
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
-use bbb_grpc::{Budgets, Doors, Port, Settings};
+use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -93,7 +93,7 @@ impl Cas for Memory {
         let stream = match source.content {
             SourceContent::Bytes(bytes) => stream::once(async { Ok(bytes) }).boxed(),
             SourceContent::Stream(stream) => stream,
-            SourceContent::File(_) => unreachable!("doors have no files"),
+            SourceContent::File(_) => unreachable!("services have no files"),
         };
         let mut stream = match source.encoding {
             Encoding::Identity => stream,
@@ -212,8 +212,8 @@ pub(crate) fn memories() -> (Memories, Arc<Instances>) {
 pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<Memory>) {
     let (memories, instances) = memories();
     let memory = Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
-    let doors = Doors::new(settings(), &Budgets::new(request_bytes, 1 << 20), instances);
-    (doors.into_router(TaskGroup::new("services").stop()), memory)
+    let served = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), instances);
+    (served.into_router(TaskGroup::new("services").stop()), memory)
 }
 
 impl Server {
@@ -229,10 +229,10 @@ impl Server {
         let (memories, instances) = memories();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let tasks = TaskGroup::new("doors");
+        let tasks = TaskGroup::new("services");
         let budgets = Budgets::new(room.requests, room.uploads);
-        let doors = Doors::new(settings, &budgets, Arc::clone(&instances));
-        Port::new(room.windows, doors).serve(listener, &tasks);
+        let served = Services::new(settings, &budgets, Arc::clone(&instances));
+        Port::new(room.windows, served).serve(listener, &tasks);
         let channel = Endpoint::new(format!("http://{address}")).unwrap();
         let channel = channel.timeout(Duration::from_secs(30)).connect().await.unwrap();
         Self { address, channel, tasks, instances: memories, _known: instances }

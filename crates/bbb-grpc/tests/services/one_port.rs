@@ -6,7 +6,7 @@ use std::{
 
 use axum::{body::Body, response::IntoResponse as _};
 use bbb_digest::{Digest, InstanceName};
-use bbb_grpc::{Budgets, ClientTls, Doors, Port, Settings, TlsFiles};
+use bbb_grpc::{Budgets, ClientTls, Port, Services, Settings, TlsFiles};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{
     ToProto as _,
@@ -79,11 +79,11 @@ impl Rig {
         let stores: [_; 3] = std::array::from_fn(|_| memories());
         let [long, short, near] = [0, 1, 2].map(|stack: usize| Arc::clone(&stores[stack].1));
         let max = settings.max_blob_bytes;
-        let nodes = Doors::for_nodes(max, &budgets, short, None)
+        let nodes = Services::for_nodes(max, &budgets, short, None)
             .with_service(Echo)
-            .with_doors_under("/near", Doors::for_nodes_near(max, &budgets, near));
+            .with_services_under("/near", Services::for_nodes_local(max, &budgets, near));
         let (refused, refusals) = watch::channel(Vec::new());
-        let mut port = Port::new(WINDOW_BYTES, Doors::new(settings, &budgets, long))
+        let mut port = Port::new(WINDOW_BYTES, Services::new(settings, &budgets, long))
             .with_nodes(nodes, of_nodes.server(&of_nodes.leaf(), NODE))
             .on_refused_node(move |_, error| {
                 refused.send_modify(|all| all.push(error.to_string()));
@@ -96,7 +96,7 @@ impl Rig {
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let tasks = TaskGroup::new("doors");
+        let tasks = TaskGroup::new("services");
         port.serve(listener, &tasks);
         let [long, short, near] = stores.map(|(memories, _)| {
             let mut memories = memories.lock().unwrap();

@@ -119,7 +119,7 @@ impl World {
             Step::Ready(which) => {
                 let Some(id) = self.run(which) else { return };
                 self.executions.get_mut(&id).unwrap().is_ready = true;
-                self.table.said(self.now, id, Said::Ready);
+                self.table.said(self.now, id, TaskUpdate::Ready);
             }
             Step::Progress(which, progress) => {
                 let Some(id) = self.run(which) else { return };
@@ -128,7 +128,7 @@ impl World {
                     return;
                 }
                 execution.has_left |= progress == Progress::Uploading;
-                self.table.said(self.now, id, Said::Progress(progress));
+                self.table.said(self.now, id, TaskUpdate::Progress(progress));
             }
             Step::End(which, good) => {
                 let Some(id) = self.run(which) else { return };

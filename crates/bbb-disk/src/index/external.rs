@@ -1,4 +1,4 @@
-//! The index's records of external entries (lodgers): files of other components that share the
+//! The index's records of external entries: files of other components that share the
 //! store's limit and LRU order.
 //!
 //! There are few of them, so the records need not be compact.
@@ -52,10 +52,10 @@ impl ExternalEntries {
     }
 
     fn remove(&mut self, number: ExternalId) -> Option<ExternalEntry> {
-        let lodged = self.all.remove(&number)?;
-        self.idle.remove(&lodged.stamp);
-        self.bytes -= lodged.bytes;
-        Some(lodged)
+        let external = self.all.remove(&number)?;
+        self.idle.remove(&external.stamp);
+        self.bytes -= external.bytes;
+        Some(external)
     }
 }
 
@@ -69,21 +69,21 @@ impl Index {
     pub(crate) fn add_external(&mut self, bytes: u64, leave: RemoveCallback) -> ExternalId {
         self.clock += 1;
         self.used_bytes += bytes;
-        let lodgers = &mut self.lodgers;
-        lodgers.last += 1;
-        lodgers.bytes += bytes;
-        let lodged = ExternalEntry { bytes, stamp: self.clock, keeps: 0, is_gone: false, leave };
-        lodgers.all.insert(lodgers.last, lodged);
-        lodgers.idle.insert(self.clock, lodgers.last);
-        lodgers.last
+        let externals = &mut self.externals;
+        externals.last += 1;
+        externals.bytes += bytes;
+        let external = ExternalEntry { bytes, stamp: self.clock, keeps: 0, is_gone: false, leave };
+        externals.all.insert(externals.last, external);
+        externals.idle.insert(self.clock, externals.last);
+        externals.last
     }
 
     /// Marks an external entry as used. Returns `false` if it was evicted.
     pub(crate) fn touch_external(&mut self, number: ExternalId) -> bool {
-        let ExternalEntries { all, idle, .. } = &mut self.lodgers;
-        let Some(lodged) = all.get_mut(&number) else { return false };
+        let ExternalEntries { all, idle, .. } = &mut self.externals;
+        let Some(external) = all.get_mut(&number) else { return false };
         self.clock += 1;
-        let before = std::mem::replace(&mut lodged.stamp, self.clock);
+        let before = std::mem::replace(&mut external.stamp, self.clock);
         if idle.remove(&before).is_some() {
             idle.insert(self.clock, number);
         }
@@ -94,10 +94,10 @@ impl Index {
     /// if it was evicted.
     pub(crate) fn pin_external(&mut self, number: ExternalId) -> bool {
         let is_there = self.touch_external(number);
-        let ExternalEntries { all, idle, .. } = &mut self.lodgers;
-        if let Some(lodged) = all.get_mut(&number) {
-            lodged.keeps += 1;
-            idle.remove(&lodged.stamp);
+        let ExternalEntries { all, idle, .. } = &mut self.externals;
+        if let Some(external) = all.get_mut(&number) {
+            external.keeps += 1;
+            idle.remove(&external.stamp);
         }
         is_there
     }
@@ -106,14 +106,14 @@ impl Index {
     /// lock.
     pub(crate) fn unpin_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
         self.touch_external(number);
-        let ExternalEntries { all, idle, .. } = &mut self.lodgers;
-        let lodged = all.get_mut(&number)?;
-        lodged.keeps = lodged.keeps.saturating_sub(1);
-        if lodged.keeps > 0 {
+        let ExternalEntries { all, idle, .. } = &mut self.externals;
+        let external = all.get_mut(&number)?;
+        external.keeps = external.keeps.saturating_sub(1);
+        if external.keeps > 0 {
             return None;
         }
-        if !lodged.is_gone {
-            idle.insert(lodged.stamp, number);
+        if !external.is_gone {
+            idle.insert(external.stamp, number);
             return None;
         }
         self.forget_external(number)
@@ -122,9 +122,9 @@ impl Index {
     /// Removes an external entry, at once or with its last pin. Drop the returned callback outside
     /// the index lock.
     pub(crate) fn remove_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        let lodged = self.lodgers.all.get_mut(&number)?;
-        if lodged.keeps > 0 {
-            lodged.is_gone = true;
+        let external = self.externals.all.get_mut(&number)?;
+        if external.keeps > 0 {
+            external.is_gone = true;
             return None;
         }
         self.forget_external(number)
@@ -133,20 +133,20 @@ impl Index {
     /// Removes the least recently used unpinned external entry. Its bytes stay reserved until
     /// [`Self::release`].
     pub(super) fn take_external(&mut self) -> Option<(RemoveCallback, u64)> {
-        let (_, number) = self.lodgers.idle.first_key_value()?;
-        let ExternalEntry { bytes, leave, .. } = self.lodgers.remove(*number)?;
+        let (_, number) = self.externals.idle.first_key_value()?;
+        let ExternalEntry { bytes, leave, .. } = self.externals.remove(*number)?;
         self.used_bytes -= bytes;
         self.reserved_bytes += bytes;
         Some((leave, bytes))
     }
 
     /// The count and total size of the external entries.
-    pub(crate) fn lodgers(&self) -> (u64, u64) {
-        (self.lodgers.count(), self.lodgers.bytes())
+    pub(crate) fn externals(&self) -> (u64, u64) {
+        (self.externals.count(), self.externals.bytes())
     }
 
     fn forget_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        let ExternalEntry { bytes, leave, .. } = self.lodgers.remove(number)?;
+        let ExternalEntry { bytes, leave, .. } = self.externals.remove(number)?;
         self.used_bytes -= bytes;
         Some(leave)
     }
@@ -155,7 +155,7 @@ impl Index {
 impl fmt::Debug for ExternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bytes, stamp, keeps, is_gone, leave: _ } = self;
-        f.debug_struct("Lodged")
+        f.debug_struct("ExternalRecord")
             .field("bytes", bytes)
             .field("stamp", stamp)
             .field("keeps", keeps)

@@ -6,13 +6,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_asset::{Assets, Kind, Origins, Reach, system_lookup};
+use bbb_asset::{Assets, FetchPolicy, Kind, Origins, system_lookup};
 use bbb_cas::{CasExt as _, Instances, Stores, TreeCache, Trees};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
-    Budgets, Doors, Port,
-    asset::{Asset, Elsewhere},
+    Budgets, Port, Services,
+    asset::{Asset, AssetForwarder},
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{
@@ -50,7 +50,7 @@ impl Rig {
         Self::beside(takes_pushes, None).await
     }
 
-    async fn beside(takes_pushes: bool, elsewhere: Option<Arc<dyn Elsewhere>>) -> Self {
+    async fn beside(takes_pushes: bool, forwarder: Option<Arc<dyn AssetForwarder>>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("asset");
         let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
@@ -62,8 +62,11 @@ impl Rig {
             Stores { cas, action_cache: near.action_cache(name), trees }
         }));
         let stores = instances.get(&InstanceName::default());
-        let reach =
-            Reach::new(vec!["127.0.0.1".parse().unwrap()], Vec::new(), Arc::new(|_: IpAddr| false));
+        let reach = FetchPolicy::new(
+            vec!["127.0.0.1".parse().unwrap()],
+            Vec::new(),
+            Arc::new(|_: IpAddr| false),
+        );
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -75,14 +78,14 @@ impl Rig {
         let records = Box::new(move |name: &InstanceName| near.assets(name));
         let assets = Assets::new(Arc::clone(&instances), records, disk, origins, 1 << 20, &tasks);
         let mut asset = Asset::new(assets, takes_pushes);
-        if let Some(elsewhere) = elsewhere {
-            asset = asset.with_elsewhere(elsewhere);
+        if let Some(forwarder) = forwarder {
+            asset = asset.with_forwarder(forwarder);
         }
-        let doors =
-            Doors::new(settings(), &Budgets::new(64 << 20, 32 << 20), instances).with_assets(asset);
+        let served = Services::new(settings(), &Budgets::new(64 << 20, 32 << 20), instances)
+            .with_assets(asset);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        Port::new(32 << 20, doors).serve(listener, &tasks);
+        Port::new(32 << 20, served).serve(listener, &tasks);
         Self {
             fetch: FetchClient::connect(address.clone()).await.unwrap(),
             push: PushClient::connect(address).await.unwrap(),
@@ -318,7 +321,7 @@ struct Owner {
 }
 
 #[tonic::async_trait]
-impl Elsewhere for Owner {
+impl AssetForwarder for Owner {
     async fn fetch(
         &self,
         kind: Kind,

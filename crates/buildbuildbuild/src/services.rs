@@ -8,14 +8,14 @@ use axum::Router;
 use bbb_asset::Assets;
 use bbb_digest::InstanceName;
 use bbb_grpc::{
-    Budgets, ClientTls, Doors, Port, RequiredHeader, TlsFiles,
+    Budgets, ClientTls, Port, RequiredHeader, Services, TlsFiles,
     asset::Asset,
     execution::{Execution, ExecutionSettings},
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::WorkService;
-use bbb_storage::{Bucket, Disk, Far, Instances, Stores, Tiered, TreeCache, Trees};
+use bbb_storage::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
 
 use crate::{
     cluster_page::ClusterPage,
@@ -33,7 +33,7 @@ const MAX_BUCKET_BLOB_BYTES: u64 = 64 << 30;
 
 /// The dependencies of the services.
 #[derive(Clone, Copy)]
-pub(crate) struct Behind<'a> {
+pub(crate) struct Dependencies<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) memory: MemorySplit,
     pub(crate) disk: &'a Arc<Disk>,
@@ -48,7 +48,7 @@ pub(crate) struct Behind<'a> {
     pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiered>)>,
 }
 
-impl Behind<'_> {
+impl Dependencies<'_> {
     /// Builds the port with all its services. Peers' scheduler calls run in `scheduler`.
     ///
     /// # Errors
@@ -68,20 +68,20 @@ impl Behind<'_> {
         if let Some((membership, tiered)) = self.cluster {
             // Other nodes upload nothing.
             let budgets = Budgets::new(memory.node_requests_bytes, 0);
-            let mut doors = self.nodes(&budgets, membership, tiered);
+            let mut services = self.nodes(&budgets, membership, tiered);
             if let Work::Shared(dispatch) = self.work {
                 let work = Arc::clone(dispatch) as Arc<dyn bbb_peer::work::Work>;
-                doors = doors.with_service(WorkService::new(work, scheduler));
+                services = services.with_service(WorkService::new(work, scheduler));
             }
             port = port
-                .with_nodes(doors, membership.server_tls())
+                .with_nodes(services, membership.server_tls())
                 .on_refused_node(membership.refusals_of_nodes());
         }
         Ok(port)
     }
 
     /// All services for clients.
-    fn clients(&self, budgets: &Budgets) -> anyhow::Result<Doors> {
+    fn clients(&self, budgets: &Budgets) -> anyhow::Result<Services> {
         let Self { settings, instances, work, logs, .. } = *self;
         let dispatch = work.dispatch();
         let required_header = settings.required_header.as_ref();
@@ -103,7 +103,7 @@ impl Behind<'_> {
             max_blob_bytes: max_blob_bytes(settings),
         };
         let all = Arc::clone(&logs.all);
-        Ok(Doors::with_logs(for_clients, budgets, Arc::clone(instances), all)
+        Ok(Services::with_logs(for_clients, budgets, Arc::clone(instances), all)
             .with_service(
                 Execution::new(Arc::clone(instances), Arc::clone(&dispatch), execution)
                     .into_server(),
@@ -116,29 +116,29 @@ impl Behind<'_> {
     fn asset(&self) -> Asset {
         let asset = Asset::new(self.assets.clone(), self.settings.client_results);
         match self.cluster {
-            Some((membership, _)) => asset.with_elsewhere(Arc::new(membership.share_assets())),
+            Some((membership, _)) => asset.with_forwarder(Arc::new(membership.share_assets())),
             None => asset,
         }
     }
 
     /// All services for peers, including introductions and, under `/near`, reads from the local
     /// cache only.
-    fn nodes(&self, budgets: &Budgets, membership: &Membership, tiered: &Arc<Tiered>) -> Doors {
+    fn nodes(&self, budgets: &Budgets, membership: &Membership, tiered: &Arc<Tiered>) -> Services {
         let Self { settings, disk, logs, .. } = *self;
         let max_blob_bytes = max_blob_bytes(settings);
-        let stores = |far: Far, name: &InstanceName| {
+        let stores = |backing: BackingStore, name: &InstanceName| {
             let trees = Arc::new(TreeCache::new(0));
-            let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&far.cas), trees));
-            Stores { cas: far.cas, action_cache: far.results, trees }
+            let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&backing.cas), trees));
+            Stores { cas: backing.cas, action_cache: backing.results, trees }
         };
         let tiered = Arc::clone(tiered);
         let shared = Instances::new(move |name| stores(tiered.for_peers(name), name));
         let near = Arc::clone(disk);
         let near = Instances::new(move |name| {
-            let far = Far { cas: near.cas(name), results: near.action_cache(name) };
-            stores(far, name)
+            let backing = BackingStore { cas: near.cas(name), results: near.action_cache(name) };
+            stores(backing, name)
         });
-        Doors::for_nodes(
+        Services::for_nodes(
             max_blob_bytes,
             budgets,
             Arc::new(shared),
@@ -146,7 +146,10 @@ impl Behind<'_> {
         )
         .with_service(Asset::new(self.assets.clone(), false).into_fetch_server())
         .with_service(membership.service(disk))
-        .with_doors_under("/near", Doors::for_nodes_near(max_blob_bytes, budgets, Arc::new(near)))
+        .with_services_under(
+            "/near",
+            Services::for_nodes_local(max_blob_bytes, budgets, Arc::new(near)),
+        )
     }
 
     /// The pages of the node.

@@ -101,7 +101,7 @@ impl Eq for ByNodeCount<'_> {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seeds::Seed;
+    use crate::test_trees::Seed;
 
     /// A directory of so many files.
     fn files(of: &str, count: usize) -> Seed {

@@ -18,10 +18,10 @@ use tokio_rustls::{
 
 use super::{
     connection::Version,
-    opening::{Opening, Rewound, opening},
+    sniff::{Opening, Rewound, opening},
     windows::Side,
 };
-use crate::{doors::is_grpc, status, tls::ClientTls, wire::refuse};
+use crate::{services::is_grpc, status, tls::ClientTls, wire::refuse};
 
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
 const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
@@ -41,7 +41,7 @@ pub(super) struct Routers {
 pub(super) struct Identified {
     pub(super) side: Side,
     pub(super) version: Version,
-    pub(super) doors: Router,
+    pub(super) served: Router,
     pub(super) io: Io,
 }
 
@@ -117,8 +117,8 @@ impl Routers {
             Opening::Http1 => Version::Http1,
             Opening::Http2 => Version::Http2,
         };
-        let doors = self.plain.clone();
-        Ok(Identified { side: Side::Clients, version, doors, io: Io::Plain(stream) })
+        let served = self.plain.clone();
+        Ok(Identified { side: Side::Clients, version, served, io: Io::Plain(stream) })
     }
 
     async fn identify_tls(&self, stream: Rewound<TcpStream>) -> Result<Identified, Refused> {
@@ -130,10 +130,12 @@ impl Routers {
             tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
         };
         type Failed = fn(io::Error) -> Refused;
-        let (side, doors, tls, failed): (_, _, _, Failed) =
+        let (side, served, tls, failed): (_, _, _, Failed) =
             match (self.nodes.as_ref().filter(of_nodes), &self.clients) {
-                (Some((doors, tls)), _) => (Side::Nodes, doors, Arc::clone(tls), Refused::Node),
-                (None, Some((doors, tls))) => (Side::Clients, doors, tls.config(), Refused::Client),
+                (Some((served, tls)), _) => (Side::Nodes, served, Arc::clone(tls), Refused::Node),
+                (None, Some((served, tls))) => {
+                    (Side::Clients, served, tls.config(), Refused::Client)
+                }
                 (None, None) => {
                     // Best effort: the client may be gone.
                     let _ = hello.io.write_all(&ALERT).await;
@@ -148,7 +150,7 @@ impl Routers {
             Opening::Http1 | Opening::Tls => Version::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { side, version, doors: doors.clone(), io })
+        Ok(Identified { side, version, served: served.clone(), io })
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::arrival::Refused;
+use super::handshake::Refused;
 use crate::causes::with_causes;
 
 /// The minimum interval between two lines of one kind.

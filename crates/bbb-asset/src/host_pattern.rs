@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 /// A host with an optional port, or a network: `files.corp`, `files.corp:8080`, `10.1.2.3`,
 /// `10.0.0.0/8`, `[fd00::1]:80`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct HostPattern {
     host: Host,
     port: Option<u16>,
 }
@@ -20,21 +20,21 @@ enum Host {
     },
 }
 
-/// The text is not a valid [`Place`].
+/// The text is not a valid [`HostPattern`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("use a host, host:port, address or network such as 10.0.0.0/8")]
-pub struct PlaceError;
+pub struct HostPatternError;
 
-impl FromStr for Place {
-    type Err = PlaceError;
+impl FromStr for HostPattern {
+    type Err = HostPatternError;
 
-    fn from_str(text: &str) -> Result<Self, PlaceError> {
+    fn from_str(text: &str) -> Result<Self, HostPatternError> {
         if let Some((address, prefix)) = text.split_once('/') {
-            let address = canonical(bare(address).parse().map_err(|_| PlaceError)?);
+            let address = canonical(bare(address).parse().map_err(|_| HostPatternError)?);
             let longest = if address.is_ipv4() { 32 } else { 128 };
             let prefix = prefix.parse().ok().filter(|prefix| *prefix <= longest);
             return Ok(Self {
-                host: Host::Network { address, prefix: prefix.ok_or(PlaceError)? },
+                host: Host::Network { address, prefix: prefix.ok_or(HostPatternError)? },
                 port: None,
             });
         }
@@ -42,7 +42,7 @@ impl FromStr for Place {
             return Ok(Self { host: Host::of(address), port: None });
         }
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port.parse().map_err(|_| PlaceError)?)),
+            Some((host, port)) => (host, Some(port.parse().map_err(|_| HostPatternError)?)),
             None => (text, None),
         };
         if let Ok(address) = bare(host).parse::<IpAddr>() {
@@ -53,12 +53,12 @@ impl FromStr for Place {
         if is_name {
             Ok(Self { host: Host::Name(normal(host).into()), port })
         } else {
-            Err(PlaceError)
+            Err(HostPatternError)
         }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for HostPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
             Host::Name(name) => f.write_str(name)?,
@@ -75,7 +75,7 @@ impl Host {
     }
 }
 
-impl Place {
+impl HostPattern {
     /// Whether a connection matches this pattern's port and its name or network.
     pub(crate) fn holds(&self, host: &str, port: u16, address: Option<IpAddr>) -> bool {
         if self.port.is_some_and(|own| own != port) {
@@ -139,7 +139,7 @@ mod tests {
             ("[::1]:80", "::1/128:80"),
             ("fd00::/8", "fd00::/8"),
         ] {
-            assert_eq!(text.parse::<Place>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<HostPattern>().unwrap().to_string(), shown);
         }
         for text in [
             "",
@@ -152,7 +152,7 @@ mod tests {
             "http://a.com",
             "a:99999",
         ] {
-            assert_eq!(text.parse::<Place>(), Err(PlaceError), "{text}");
+            assert_eq!(text.parse::<HostPattern>(), Err(HostPatternError), "{text}");
         }
     }
 }

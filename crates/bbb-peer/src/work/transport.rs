@@ -15,7 +15,7 @@ use bbb_scheduler::{
 use tokio::sync::mpsc;
 
 /// Provides [`Work`] clients for other nodes.
-pub trait Reach: Send + Sync + fmt::Debug + 'static {
+pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Returns the client for a member, without sending anything.
     fn to(&self, member: &MemberId) -> Arc<dyn Work>;
 }

@@ -6,7 +6,7 @@
 use std::{path::Path, process::Command};
 
 use bbb_sandbox::Mode;
-use bbb_worker::Rung;
+use bbb_worker::StagingMethod;
 
 use super::{
     cases::{CHANGES, REFUSED_CHANGES},
@@ -20,16 +20,16 @@ const CHILD: &str = "BBB_WORKER_REFLINKS_TEST";
 #[tokio::test(flavor = "multi_thread")]
 async fn over_inputs_without_overlays() {
     let rig = Rig::without_overlays().await;
-    let ladder = rig.local.ladder();
-    let line = ladder.to_string();
+    let staging_choice = rig.local.staging_choice();
+    let line = staging_choice.to_string();
     assert!(line.contains("; no overlays: they are not wanted"), "{line}");
     // Only root can give files to a separate keeper UID.
     let is_root = rustix::process::geteuid().is_root();
-    match ladder.best() {
-        Rung::HardLinks if is_root => {
+    match staging_choice.best() {
+        StagingMethod::HardLinks if is_root => {
             try_inputs(rig, REFUSED_CHANGES).await;
         }
-        Rung::Copies if !is_root => {
+        StagingMethod::Copies if !is_root => {
             assert!(
                 line.contains("; no hard links: actions are who the files belong to"),
                 "{line}"
@@ -37,7 +37,7 @@ async fn over_inputs_without_overlays() {
             try_inputs(rig, CHANGES).await;
         }
         // The test's file system supports reflinks.
-        Rung::Reflinks => try_inputs(rig, CHANGES).await,
+        StagingMethod::Reflinks => try_inputs(rig, CHANGES).await,
         other => panic!("{other:?}: {line}"),
     }
 }
@@ -45,10 +45,16 @@ async fn over_inputs_without_overlays() {
 #[tokio::test]
 async fn staging_method_follows_sandbox_mode() {
     let overlays = Rig::new(Mode::Namespaces).await;
-    assert_eq!(overlays.local.ladder().best(), Rung::Overlays);
+    assert_eq!(overlays.local.staging_choice().best(), StagingMethod::Overlays);
     let bare = Rig::new(Mode::None).await;
-    let line = bare.local.ladder().to_string();
-    assert!(matches!(bare.local.ladder().best(), Rung::Copies | Rung::Reflinks), "{line}");
+    let line = bare.local.staging_choice().to_string();
+    assert!(
+        matches!(
+            bare.local.staging_choice().best(),
+            StagingMethod::Copies | StagingMethod::Reflinks
+        ),
+        "{line}"
+    );
     assert!(line.contains("; no overlays: there are no namespaces to mount them in"), "{line}");
 }
 
@@ -58,8 +64,8 @@ async fn staging_method_follows_sandbox_mode() {
 async fn child_with_reflinks() {
     let Some(kind) = std::env::var_os(CHILD) else { return };
     let rig = Rig::without_overlays().await;
-    let line = rig.local.ladder().to_string();
-    assert_eq!(rig.local.ladder().best(), Rung::Reflinks, "{line}");
+    let line = rig.local.staging_choice().to_string();
+    assert_eq!(rig.local.staging_choice().best(), StagingMethod::Reflinks, "{line}");
     // Large enough not to be kept in memory, so that it is cloned: the store and the folder hold its blocks once.
     let large = vec![7; 32 << 20];
     let script =
@@ -84,7 +90,12 @@ async fn child_with_reflinks() {
     try_inputs(rig, CHANGES).await;
     // Where overlays are available, plain staging also uses reflinks.
     let rig = Rig::new(Mode::Namespaces).await;
-    assert_eq!(rig.local.ladder().best(), Rung::Overlays, "{}", rig.local.ladder());
+    assert_eq!(
+        rig.local.staging_choice().best(),
+        StagingMethod::Overlays,
+        "{}",
+        rig.local.staging_choice()
+    );
     try_inputs(rig, CHANGES).await;
     println!("all went well");
 }
@@ -108,7 +119,12 @@ fn over_inputs_that_share_their_blocks() {
             .args(["--mount", "sh", "-ec", &script])
             .arg(folder.path())
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "hostile::rungs::child_with_reflinks", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "hostile::staging_methods::child_with_reflinks",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(CHILD, program)
             .output()
             .unwrap();

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, process::Command};
 
 use serde_json::Value;
 
-const FLOORS: [(&str, u8); 32] = [
+const LAYERS: [(&str, u8); 32] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -45,33 +45,33 @@ const FLOORS: [(&str, u8); 32] = [
 
 /// External crates that a crate must not depend on, with the reason.
 const UNKNOWN_TO: [(&str, &[&str], &str); 6] = [
-    ("bbb-asset", &["tonic"], "RPC stops at the doors; only stored messages go lower"),
+    ("bbb-asset", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
     ("bbb-cluster", &["tonic", "prost"], "membership speaks by gossip; calls are bbb-peer's"),
     ("bbb-digest", &["tokio"], "digests are values; nothing in them waits"),
     ("bbb-scheduler", &["tonic", "prost"], "a result is bytes to the scheduler"),
-    ("bbb-storage", &["tonic"], "RPC stops at the doors; only stored messages go lower"),
-    ("bbb-worker", &["tonic"], "RPC stops at the doors; only stored messages go lower"),
+    ("bbb-storage", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
+    ("bbb-worker", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
 ];
 
 #[test]
-fn arrows_point_down() {
-    let floors = BTreeMap::from(FLOORS);
+fn crates_depend_only_on_lower_layers() {
+    let layers = BTreeMap::from(LAYERS);
     let crates = dependencies();
-    let mut arrows = 0;
+    let mut edges = 0;
     for (name, dependencies) in &crates {
-        let floor = floors.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no floor"));
+        let layer = layers.get(name.as_str()).unwrap_or_else(|| panic!("{name} has no layer"));
         for dependency in dependencies.iter().filter(|dependency| crates.contains_key(*dependency))
         {
-            let below = floors[dependency.as_str()];
+            let below = layers[dependency.as_str()];
             assert!(
-                below < *floor,
-                "{name} (floor {floor}) depends on {dependency} (floor {below})"
+                below < *layer,
+                "{name} (layer {layer}) depends on {dependency} (layer {below})"
             );
-            arrows += 1;
+            edges += 1;
         }
     }
-    assert_eq!(crates.len(), floors.len(), "FLOORS names a crate that is gone");
-    assert!(arrows > 10, "only {arrows} arrows were seen: cargo metadata was not understood");
+    assert_eq!(crates.len(), layers.len(), "FLOORS names a crate that is gone");
+    assert!(edges > 10, "only {edges} arrows were seen: cargo metadata was not understood");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn rooms_do_not_know_what_they_must_not() {
 fn only_the_sandbox_may_be_unsafe() {
     // The fuzz crate is exempt: libFuzzer calls it from C, and it is not part of any shipped
     // binary.
-    for (name, _) in FLOORS.into_iter().filter(|(name, _)| *name != "bbb-fuzz") {
+    for (name, _) in LAYERS.into_iter().filter(|(name, _)| *name != "bbb-fuzz") {
         let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
         let manifest = std::fs::read_to_string(&path).expect("every crate has a manifest");
         let inherits = manifest.contains("[lints]\nworkspace = true");

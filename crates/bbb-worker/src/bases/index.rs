@@ -11,7 +11,7 @@ use std::{
 use bbb_cas::Subtree;
 use bbb_digest::{Digest, InstanceName};
 
-use super::landmarks::TreeSummary;
+use super::similarity::TreeSummary;
 
 /// The maximum number of bases. Every miss scans them all.
 pub(super) const MAX_BASES: usize = 256;
@@ -161,7 +161,7 @@ impl<B: Clone> BaseIndex<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seeds::Seed;
+    use crate::test_trees::Seed;
 
     /// A tree with `files` common files and one unique file.
     async fn tree(own: &str, files: usize) -> Arc<Subtree> {
@@ -170,37 +170,39 @@ mod tests {
         Seed::directory(files.chain([("own", Seed::file(own))])).grow().await
     }
 
-    fn add(shelf: &mut BaseIndex<u32>, tree: &Arc<Subtree>, base: u32) -> Vec<u32> {
-        let (there, gone) = shelf.add(&InstanceName::default(), tree, TreeSummary::of(tree), base);
+    fn add(base_index: &mut BaseIndex<u32>, tree: &Arc<Subtree>, base: u32) -> Vec<u32> {
+        let (there, gone) =
+            base_index.add(&InstanceName::default(), tree, TreeSummary::of(tree), base);
         assert_eq!(there, base);
         gone
     }
 
     #[tokio::test]
     async fn evicts_least_recently_used_base() {
-        let mut shelf = BaseIndex::new(1 << 20);
+        let mut base_index = BaseIndex::new(1 << 20);
         let instance = InstanceName::default();
         let mut trees = Vec::new();
         for number in 0..MAX_BASES as u32 {
             trees.push(tree(&number.to_string(), 1).await);
-            assert!(add(&mut shelf, &trees[number as usize], number).is_empty());
+            assert!(add(&mut base_index, &trees[number as usize], number).is_empty());
         }
-        assert_eq!(shelf.of(&instance, &trees[0]), Some(0));
-        assert!(shelf.prefers_layer(&instance, &trees[1], &trees[0], 1));
-        assert_eq!(add(&mut shelf, &tree("new", 1).await, 1000), [2]);
-        assert_eq!(add(&mut shelf, &tree("newer", 1).await, 1001), [3]);
-        let (there, gone) = shelf.add(&instance, &trees[0], TreeSummary::of(&trees[0]), 7);
+        assert_eq!(base_index.of(&instance, &trees[0]), Some(0));
+        assert!(base_index.prefers_layer(&instance, &trees[1], &trees[0], 1));
+        assert_eq!(add(&mut base_index, &tree("new", 1).await, 1000), [2]);
+        assert_eq!(add(&mut base_index, &tree("newer", 1).await, 1001), [3]);
+        let (there, gone) = base_index.add(&instance, &trees[0], TreeSummary::of(&trees[0]), 7);
         assert_eq!((there, gone), (0, Vec::new()), "it is there");
     }
 
     #[tokio::test]
     async fn requests_new_base_once_layers_cost_as_much() {
-        let mut shelf = BaseIndex::new(1 << 20);
+        let mut base_index = BaseIndex::new(1 << 20);
         let instance = InstanceName::default();
         let base = tree("base", 99).await;
         let tree = tree("tree", 99).await;
-        add(&mut shelf, &base, 1);
-        let mut prefers_layer = |entries| shelf.prefers_layer(&instance, &base, &tree, entries);
+        add(&mut base_index, &base, 1);
+        let mut prefers_layer =
+            |entries| base_index.prefers_layer(&instance, &base, &tree, entries);
         assert!((0..1000).all(|_| prefers_layer(3)), "they are cheap");
         for _ in 0..3 {
             assert!(prefers_layer(40) && prefers_layer(60) && !prefers_layer(4));
@@ -209,37 +211,37 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_are_bounded_and_given_back() {
-        let mut shelf = BaseIndex::new(1 << 20);
+        let mut base_index = BaseIndex::new(1 << 20);
         let instance = InstanceName::default();
         let one = tree("one", 10).await;
         let other = tree("other", 10).await;
-        add(&mut shelf, &one, 1);
+        add(&mut base_index, &one, 1);
         // As if there were many more.
-        shelf.nodes = shelf.max_nodes() - 5;
-        assert_eq!(add(&mut shelf, &other, 2), [1]);
+        base_index.nodes = base_index.max_nodes() - 5;
+        assert_eq!(add(&mut base_index, &other, 2), [1]);
         let key = (instance, other.digest());
-        assert_eq!(shelf.remove(&key, |_| false), None);
-        assert_eq!(shelf.remove(&key, |base| *base == 2), Some(2));
-        assert_eq!(shelf.nodes, shelf.max_nodes() - 5 - 11);
+        assert_eq!(base_index.remove(&key, |_| false), None);
+        assert_eq!(base_index.remove(&key, |base| *base == 2), Some(2));
+        assert_eq!(base_index.nodes, base_index.max_nodes() - 5 - 11);
     }
 
     #[tokio::test]
     async fn only_trees_of_the_same_instance_that_are_known_are_compared() {
-        let mut shelf = BaseIndex::new(1 << 20);
+        let mut base_index = BaseIndex::new(1 << 20);
         let instance = InstanceName::default();
         let mut trees = Vec::new();
         for number in 0..10 {
             trees.push(tree(&number.to_string(), number * 10).await);
-            add(&mut shelf, &trees[number], number as u32);
+            add(&mut base_index, &trees[number], number as u32);
         }
         let landmarks = TreeSummary::of(&trees[9]);
-        let like = |shelf: &BaseIndex<u32>, instance: &InstanceName| {
-            let like = shelf.like(instance, &landmarks);
+        let like = |base_index: &BaseIndex<u32>, instance: &InstanceName| {
+            let like = base_index.like(instance, &landmarks);
             like.into_iter().map(|(_, base)| base).collect::<Vec<_>>()
         };
-        assert_eq!(like(&shelf, &instance), [9, 8, 7, 6]);
-        assert!(like(&shelf, &"other".parse::<InstanceName>().unwrap()).is_empty());
+        assert_eq!(like(&base_index, &instance), [9, 8, 7, 6]);
+        assert!(like(&base_index, &"other".parse::<InstanceName>().unwrap()).is_empty());
         trees.remove(8);
-        assert_eq!(like(&shelf, &instance), [9, 7, 6, 5]);
+        assert_eq!(like(&base_index, &instance), [9, 7, 6, 5]);
     }
 }

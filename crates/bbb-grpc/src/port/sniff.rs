@@ -1,5 +1,5 @@
 //! Detects TLS, HTTP/2 or HTTP/1 from a connection's first bytes, without consuming them. Used by
-//! `arrival`.
+//! `handshake`.
 
 use std::{
     io,

@@ -361,8 +361,8 @@ async fn every_function_and_instance_has_its_own_blobs() {
         assert_eq!(write(&mut client, messages(&name, b"hello", 5)).await.unwrap(), 5);
         let there = read(&mut client, format!("some/team/blobs/{digest}"), 0, 0).await;
         assert_eq!(there.unwrap(), b"hello");
-        let elsewhere = read(&mut client, format!("some/blobs/{digest}"), 0, 0).await;
-        assert_eq!(elsewhere.unwrap_err().code(), Code::NotFound);
+        let forwarder = read(&mut client, format!("some/blobs/{digest}"), 0, 0).await;
+        assert_eq!(forwarder.unwrap_err().code(), Code::NotFound);
     }
 }
 

@@ -27,7 +27,7 @@ const COPIED_BYTES: u64 = 64 << 10;
 
 /// A method for staging inputs into an exec root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rung {
+pub enum StagingMethod {
     /// A plain folder of copies.
     Copies,
     /// A plain folder of hard links to the store's files.
@@ -40,10 +40,10 @@ pub enum Rung {
 
 /// The best available staging method, and why better ones are unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ladder {
-    best: Rung,
+pub struct StagingChoice {
+    best: StagingMethod,
     /// Each better method, with the reason why it is unavailable.
-    refused: Vec<(Rung, String)>,
+    refused: Vec<(StagingMethod, String)>,
     means: FileOptions,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct FileOptions {
     pub(crate) shares_blocks: bool,
 }
 
-impl Ladder {
+impl StagingChoice {
     /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
     pub(crate) fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
         let mut probe = probe.clone();
@@ -76,23 +76,23 @@ impl Ladder {
         };
         let keeper = probe.keeper.clone();
         let tried = [
-            (Rung::Overlays, overlays),
-            (Rung::Reflinks, reflinks),
-            (Rung::HardLinks, keeper.as_ref().map(drop).map_err(String::clone)),
+            (StagingMethod::Overlays, overlays),
+            (StagingMethod::Reflinks, reflinks),
+            (StagingMethod::HardLinks, keeper.as_ref().map(drop).map_err(String::clone)),
         ];
         let mut refused = Vec::new();
-        let mut best = Rung::Copies;
-        for (rung, is_there) in tried {
+        let mut best = StagingMethod::Copies;
+        for (method, is_there) in tried {
             match is_there {
                 Ok(()) => {
-                    best = rung;
+                    best = method;
                     break;
                 }
-                Err(reason) => refused.push((rung, reason)),
+                Err(reason) => refused.push((method, reason)),
             }
         }
         let owner = match (best, keeper, probe.actor) {
-            (Rung::HardLinks, Ok(keeper), _) => Some(keeper),
+            (StagingMethod::HardLinks, Ok(keeper), _) => Some(keeper),
             // An earlier run with hard links may have left files owned by the keeper UID.
             (_, _, Actor::Stranger(_)) => Some(rustix::process::geteuid().as_raw()),
             _ => None,
@@ -101,7 +101,7 @@ impl Ladder {
     }
 
     /// The best available method.
-    pub fn best(&self) -> Rung {
+    pub fn best(&self) -> StagingMethod {
         self.best
     }
 
@@ -111,14 +111,19 @@ impl Ladder {
 
     /// Chooses the cheapest method that `options` allow. A small tree of up to `copied_files` files
     /// is copied, because an overlay would gain little.
-    pub(crate) fn choose(&self, options: &Options, tree: Totals, copied_files: usize) -> Rung {
+    pub(crate) fn choose(
+        &self,
+        options: &Options,
+        tree: Totals,
+        copied_files: usize,
+    ) -> StagingMethod {
         let is_small = tree.files <= copied_files as u64 && tree.bytes <= COPIED_BYTES;
         match self.best {
-            Rung::Overlays if is_small || options.plain_staging => {
+            StagingMethod::Overlays if is_small || options.plain_staging => {
                 if self.means.shares_blocks {
-                    Rung::Reflinks
+                    StagingMethod::Reflinks
                 } else {
-                    Rung::Copies
+                    StagingMethod::Copies
                 }
             }
             best => best,
@@ -126,22 +131,22 @@ impl Ladder {
     }
 }
 
-impl fmt::Display for Ladder {
+impl fmt::Display for StagingChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.best {
-            Rung::Overlays => {
+            StagingMethod::Overlays => {
                 "inputs are seen through overlays, above trees of hard links that actions share"
             }
-            Rung::Reflinks => "inputs are copies that share their blocks with the store",
-            Rung::HardLinks => "inputs are hard links to files that actions cannot change",
-            Rung::Copies => "inputs are copies",
+            StagingMethod::Reflinks => "inputs are copies that share their blocks with the store",
+            StagingMethod::HardLinks => "inputs are hard links to files that actions cannot change",
+            StagingMethod::Copies => "inputs are copies",
         })?;
-        for (rung, reason) in &self.refused {
-            let what = match rung {
-                Rung::Overlays => "overlays",
-                Rung::Reflinks => "reflinks",
-                Rung::HardLinks => "hard links",
-                Rung::Copies => "copies",
+        for (method, reason) in &self.refused {
+            let what = match method {
+                StagingMethod::Overlays => "overlays",
+                StagingMethod::Reflinks => "reflinks",
+                StagingMethod::HardLinks => "hard links",
+                StagingMethod::Copies => "copies",
             };
             write!(f, "; no {what}: {reason}")?;
         }
@@ -190,9 +195,13 @@ mod tests {
         }
     }
 
-    fn ladder(overlay: Result<(), &str>, reflinks: bool, keeper: Result<u32, &str>) -> Ladder {
+    fn staging_choice(
+        overlay: Result<(), &str>,
+        reflinks: bool,
+        keeper: Result<u32, &str>,
+    ) -> StagingChoice {
         let reflinks = if reflinks { Ok(()) } else { Err("not this file system".to_owned()) };
-        Ladder::of(&probe(overlay, keeper, Actor::Stranger(7)), reflinks)
+        StagingChoice::of(&probe(overlay, keeper, Actor::Stranger(7)), reflinks)
     }
 
     fn asks(value: Option<&str>) -> Options {
@@ -207,30 +216,30 @@ mod tests {
         let yes = Ok(8);
         let own_files = Err("it owns them");
         let cases = [
-            (ladder(Ok(()), true, own_files), Rung::Overlays, own, ""),
-            (ladder(no, true, yes), Rung::Reflinks, own, "; no overlays: too old"),
+            (staging_choice(Ok(()), true, own_files), StagingMethod::Overlays, own, ""),
+            (staging_choice(no, true, yes), StagingMethod::Reflinks, own, "; no overlays: too old"),
             (
-                ladder(no, false, yes),
-                Rung::HardLinks,
+                staging_choice(no, false, yes),
+                StagingMethod::HardLinks,
                 Some(8),
                 "; no overlays: too old; no reflinks: not this file system",
             ),
             (
-                ladder(no, false, own_files),
-                Rung::Copies,
+                staging_choice(no, false, own_files),
+                StagingMethod::Copies,
                 own,
                 "; no overlays: too old; no reflinks: not this file system; no hard links: it owns them",
             ),
         ];
-        for (ladder, best, owner, told) in cases {
-            assert_eq!((ladder.best(), ladder.means().owner), (best, owner));
-            let line = ladder.to_string();
+        for (staging_choice, best, owner, told) in cases {
+            assert_eq!((staging_choice.best(), staging_choice.means().owner), (best, owner));
+            let line = staging_choice.to_string();
             assert_eq!(
                 line.split_once(';').map_or("", |(_, told)| told),
                 told.trim_start_matches(';')
             );
         }
-        let alone = Ladder::of(&probe(Ok(()), own_files, Actor::Node(7)), Ok(()));
+        let alone = StagingChoice::of(&probe(Ok(()), own_files, Actor::Node(7)), Ok(()));
         assert_eq!(alone.means(), FileOptions { owner: None, shares_blocks: true });
     }
 
@@ -239,15 +248,19 @@ mod tests {
         let small = Totals { files: 8, bytes: COPIED_BYTES, ..Totals::default() };
         let many = Totals { files: 9, ..small };
         let heavy = Totals { bytes: COPIED_BYTES + 1, ..small };
-        for (reflinks, copies) in [(false, Rung::Copies), (true, Rung::Reflinks)] {
-            let ladder = ladder(Ok(()), reflinks, Err("no"));
+        for (reflinks, copies) in [(false, StagingMethod::Copies), (true, StagingMethod::Reflinks)]
+        {
+            let staging_choice = staging_choice(Ok(()), reflinks, Err("no"));
             for tree in [many, heavy] {
                 for value in [None, Some("auto")] {
-                    assert_eq!(ladder.choose(&asks(value), tree, 8), Rung::Overlays);
+                    assert_eq!(
+                        staging_choice.choose(&asks(value), tree, 8),
+                        StagingMethod::Overlays
+                    );
                 }
-                assert_eq!(ladder.choose(&asks(Some(PLAIN)), tree, 8), copies);
+                assert_eq!(staging_choice.choose(&asks(Some(PLAIN)), tree, 8), copies);
             }
-            assert_eq!(ladder.choose(&asks(None), small, 8), copies);
+            assert_eq!(staging_choice.choose(&asks(None), small, 8), copies);
         }
     }
 
@@ -255,15 +268,15 @@ mod tests {
     fn without_overlays_all_trees_use_the_same_method() {
         let small = Totals { files: 1, bytes: 1, ..Totals::default() };
         let large = Totals { files: 1000, bytes: 1 << 30, ..Totals::default() };
-        for (reflinks, keeper, rung) in [
-            (true, Ok(8), Rung::Reflinks),
-            (false, Ok(8), Rung::HardLinks),
-            (false, Err("no"), Rung::Copies),
+        for (reflinks, keeper, method) in [
+            (true, Ok(8), StagingMethod::Reflinks),
+            (false, Ok(8), StagingMethod::HardLinks),
+            (false, Err("no"), StagingMethod::Copies),
         ] {
-            let ladder = ladder(Err("no"), reflinks, keeper);
+            let staging_choice = staging_choice(Err("no"), reflinks, keeper);
             for tree in [small, large] {
                 for value in [None, Some(PLAIN)] {
-                    assert_eq!(ladder.choose(&asks(value), tree, 8), rung);
+                    assert_eq!(staging_choice.choose(&asks(value), tree, 8), method);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! External entries (lodgers): files that other components keep in the store's folder, such as a
+//! External entries: files that other components keep in the store's folder, such as a
 //! worker's staged trees. They are counted and evicted together with blobs.
 
 use std::{
@@ -9,27 +9,27 @@ use std::{
 use async_trait::async_trait;
 use bbb_cas::Result;
 
-use crate::local::Lodging;
+use crate::local::ExternalEntries;
 
 use super::{
     Disk, Reservation,
     index::{ExternalId, charge},
 };
 
-/// Implements [`Lodging`] for a [`Disk`].
+/// Implements [`ExternalEntries`] for a [`Disk`].
 #[derive(Debug)]
-pub(super) struct DiskLodging(pub(super) Arc<Disk>);
+pub(super) struct DiskExternalEntries(pub(super) Arc<Disk>);
 
 #[async_trait]
-impl Lodging for DiskLodging {
-    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<Lodger> {
+impl ExternalEntries for DiskExternalEntries {
+    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
         let reservation = self.0.reserve(charge(bytes)).await?;
         let bytes = reservation.bytes();
         let mut index = self.0.index();
         reservation.settle(&mut index);
         let number = index.add_external(bytes, leave);
         drop(index);
-        Ok(Lodger { disk: Arc::clone(&self.0), number, incidents: incidents(&self.0) })
+        Ok(ExternalEntry { disk: Arc::clone(&self.0), number, incidents: incidents(&self.0) })
     }
 
     async fn reserve(&self, bytes: u64) -> Result<Reservation> {
@@ -59,7 +59,7 @@ impl Lodging for DiskLodging {
 }
 
 /// An external entry. It occupies space in the store until it is evicted or this handle is dropped.
-pub struct Lodger {
+pub struct ExternalEntry {
     disk: Arc<Disk>,
     number: ExternalId,
     /// The count of [`incidents`] when the entry was created.
@@ -71,7 +71,7 @@ fn incidents(disk: &Disk) -> u64 {
     disk.write_out.failures() + disk.counters.damaged.load(Ordering::Relaxed)
 }
 
-impl Lodger {
+impl ExternalEntry {
     /// Whether the disk has lost data since the entry was created. Its files, and the blobs that it
     /// links to, may then be damaged.
     pub fn is_suspect(&self) -> bool {
@@ -84,13 +84,13 @@ impl Lodger {
     }
 
     /// Pins the entry until the returned guard is dropped. Returns `None` if it was evicted.
-    pub fn keep(&self) -> Option<Kept> {
+    pub fn keep(&self) -> Option<ExternalPin> {
         let is_there = self.disk.index().pin_external(self.number);
-        is_there.then(|| Kept { disk: Arc::clone(&self.disk), number: self.number })
+        is_there.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
     }
 }
 
-impl Drop for Lodger {
+impl Drop for ExternalEntry {
     fn drop(&mut self) {
         let left = self.disk.index().remove_external(self.number);
         // The callback may own pins of this store, so it must be dropped outside the index lock.
@@ -98,28 +98,28 @@ impl Drop for Lodger {
     }
 }
 
-/// Protects a [`Lodger`] from eviction. Its space stays occupied even if the `Lodger` is dropped
+/// Protects a [`ExternalEntry`] from eviction. Its space stays occupied even if the `ExternalEntry` is dropped
 /// first.
-pub struct Kept {
+pub struct ExternalPin {
     disk: Arc<Disk>,
     number: ExternalId,
 }
 
-impl Drop for Kept {
+impl Drop for ExternalPin {
     fn drop(&mut self) {
         let left = self.disk.index().unpin_external(self.number);
         drop(left);
     }
 }
 
-impl fmt::Debug for Lodger {
+impl fmt::Debug for ExternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Lodger").field(&self.number).finish()
+        f.debug_tuple("ExternalEntry").field(&self.number).finish()
     }
 }
 
-impl fmt::Debug for Kept {
+impl fmt::Debug for ExternalPin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Kept").field(&self.number).finish()
+        f.debug_tuple("ExternalPin").field(&self.number).finish()
     }
 }

@@ -186,10 +186,10 @@ impl Disk {
         let mut victims: Vec<Victim> = Vec::new();
         // An external entry ends the batch. Its removal unpins blobs that may be older than the
         // next victims.
-        let is_lodger = |victim: &Victim| matches!(victim.what, VictimKind::Lodger(_));
+        let is_external = |victim: &Victim| matches!(victim.what, VictimKind::ExternalEntry(_));
         while taken > target_bytes
             && victims.len() < VICTIMS_AT_ONCE
-            && !victims.last().is_some_and(is_lodger)
+            && !victims.last().is_some_and(is_external)
         {
             match index.take_victim() {
                 Some(victim) => {
@@ -212,7 +212,7 @@ impl Disk {
                     self.remove_evicted(&key, bytes);
                     instances.insert(key.instance);
                 }
-                VictimKind::Lodger(leave) => self.evict_external(leave, bytes),
+                VictimKind::ExternalEntry(leave) => self.evict_external(leave, bytes),
             }
             self.counters.evictions.fetch_add(1, Ordering::Relaxed);
         }

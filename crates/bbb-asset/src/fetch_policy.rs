@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::place::{Place, bare, canonical, is_within, normal};
+use crate::host_pattern::{HostPattern, bare, canonical, is_within, normal};
 
 /// Why the policy refuses a destination.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,16 +28,16 @@ pub type IsOwn = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 /// The policy for outgoing fetch connections.
 #[derive(Clone)]
-pub struct Reach {
-    allow: Vec<Place>,
-    only: Vec<Place>,
+pub struct FetchPolicy {
+    allow: Vec<HostPattern>,
+    only: Vec<HostPattern>,
     is_own: IsOwn,
 }
 
-impl Reach {
+impl FetchPolicy {
     /// Permits public addresses, restricted to `only` if that is not empty, except the cluster's
     /// own (`is_own`). Destinations in `allow` are always permitted.
-    pub fn new(allow: Vec<Place>, only: Vec<Place>, is_own: IsOwn) -> Self {
+    pub fn new(allow: Vec<HostPattern>, only: Vec<HostPattern>, is_own: IsOwn) -> Self {
         Self { allow, only, is_own }
     }
 
@@ -75,7 +75,7 @@ impl Reach {
         if self.allows(host, port, address) {
             return Ok(true);
         }
-        let holds = |place: &Place| place.holds(host, port, address);
+        let holds = |place: &HostPattern| place.holds(host, port, address);
         if self.only.is_empty() || self.only.iter().any(holds) {
             Ok(false)
         } else {
@@ -107,9 +107,9 @@ fn named(host: &str, port: u16) -> String {
     format!("{host}:{port}")
 }
 
-impl fmt::Debug for Reach {
+impl fmt::Debug for FetchPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reach")
+        f.debug_struct("FetchPolicy")
             .field("allow", &self.allow)
             .field("only", &self.only)
             .finish_non_exhaustive()
@@ -172,13 +172,13 @@ fn is_public(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn reach(allow: &[&str], only: &[&str]) -> Reach {
+    fn reach(allow: &[&str], only: &[&str]) -> FetchPolicy {
         let places = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
         let own: IpAddr = "8.8.4.4".parse().unwrap();
-        Reach::new(places(allow), places(only), Arc::new(move |address| address == own))
+        FetchPolicy::new(places(allow), places(only), Arc::new(move |address| address == own))
     }
 
-    fn judge(reach: &Reach, host: &str, port: u16, address: &str) -> Result<(), Refused> {
+    fn judge(reach: &FetchPolicy, host: &str, port: u16, address: &str) -> Result<(), Refused> {
         reach.judge(host, port, address.parse().unwrap())
     }
 

@@ -6,13 +6,13 @@ mod actions;
 
 use std::net::SocketAddr;
 
-pub use actions::Workplace;
+pub use actions::WorkerCapabilities;
 
 use crate::flags::{BucketFlags, ClusterFlags, Settings, format_bytes, format_duration};
 
 /// Lines for the terminal or the log, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Greeting {
+pub struct Summary {
     /// Informational lines.
     pub lines: Vec<String>,
     /// Warnings about unsafe or unusable settings.
@@ -28,8 +28,12 @@ pub struct Bound {
     pub gossip: Option<SocketAddr>,
 }
 
-/// Builds the startup summary. `workplace` is set if the node runs actions.
-pub fn greeting(settings: &Settings, bound: Bound, workplace: Option<&Workplace>) -> Greeting {
+/// Builds the startup summary. `capabilities` is set if the node runs actions.
+pub fn summary(
+    settings: &Settings,
+    bound: Bound,
+    capabilities: Option<&WorkerCapabilities>,
+) -> Summary {
     let slots = settings.worker_slots;
     let work = match slots {
         0 => "runs no actions".to_owned(),
@@ -50,7 +54,7 @@ pub fn greeting(settings: &Settings, bound: Bound, workplace: Option<&Workplace>
         ),
     ];
     lines.extend(settings.bucket.as_ref().map(bucket_line));
-    lines.extend(workplace.into_iter().flat_map(|workplace| workplace.lines(settings)));
+    lines.extend(capabilities.into_iter().flat_map(|capabilities| capabilities.lines(settings)));
     let cluster = settings.cluster.as_ref().zip(bound.gossip);
     lines.extend(cluster.map(|(cluster, gossip)| cluster_line(cluster, gossip, bound.port)));
     lines.push(client_line(settings, bound.port));
@@ -64,7 +68,7 @@ pub fn greeting(settings: &Settings, bound: Bound, workplace: Option<&Workplace>
     let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
     warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
     warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port(cluster, bound.port)));
-    Greeting { lines, warnings }
+    Summary { lines, warnings }
 }
 
 /// Where clients find the node, and what they need.
@@ -170,7 +174,7 @@ mod tests {
     use super::*;
     use crate::flags::{Flags, Machine};
 
-    fn greet(flags: Flags, bound: &str) -> Greeting {
+    fn summarize(flags: Flags, bound: &str) -> Summary {
         let machine = Machine {
             host_name: "builder".to_owned(),
             unique: "0f3a".to_owned(),
@@ -186,7 +190,7 @@ mod tests {
         };
         let gossip = flags.bucket.as_ref().map(|_| "10.1.2.3:7946".parse().unwrap());
         let bound = Bound { port: bound.parse().unwrap(), gossip };
-        greeting(&Settings::resolve(&flags, &machine).unwrap(), bound, None)
+        summary(&Settings::resolve(&flags, &machine).unwrap(), bound, None)
     }
 
     fn slots(count: &str) -> Flags {
@@ -195,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_cache_says_how_it_can_run_actions() {
-        let Greeting { lines, warnings } = greet(Flags::default(), "10.1.2.3:1234");
+        let Summary { lines, warnings } = summarize(Flags::default(), "10.1.2.3:1234");
         assert!(lines[0].ends_with("node builder-0f3a: runs no actions"), "{lines:?}");
         assert_eq!(lines[1], "keeps up to 12.5 GiB in /var/cache/b, and 2 GiB in memory");
         assert!(lines[2].contains("--remote_cache=grpc://10.1.2.3:1234 //..."), "{lines:?}");
@@ -205,31 +209,32 @@ mod tests {
 
     #[test]
     fn an_open_executor_warns_unless_it_is_on_loopback() {
-        let open = greet(slots("4"), "10.1.2.3:1234");
+        let open = summarize(slots("4"), "10.1.2.3:1234");
         assert!(open.lines[0].ends_with("runs 4 actions at a time"), "{open:?}");
         assert!(open.lines[2].contains("--remote_executor=grpc://10.1.2.3:1234"), "{open:?}");
         assert!(open.warnings[0].contains("10.1.2.3:1234 can run commands"), "{open:?}");
-        assert!(greet(slots("4"), "127.0.0.1:1234").warnings.is_empty());
-        assert!(greet(slots("4"), "[::1]:1234").warnings.is_empty());
-        assert_eq!(greet(slots("4"), "0.0.0.0:1234").warnings.len(), 1);
+        assert!(summarize(slots("4"), "127.0.0.1:1234").warnings.is_empty());
+        assert!(summarize(slots("4"), "[::1]:1234").warnings.is_empty());
+        assert_eq!(summarize(slots("4"), "0.0.0.0:1234").warnings.len(), 1);
     }
 
     #[test]
     fn a_required_header_is_named_but_not_shown() {
         let header = Some("X-Key=topsecret".to_owned());
-        let greeting = greet(Flags { required_header: header, ..slots("1") }, "10.1.2.3:1234");
-        assert!(greeting.lines[2].contains("--remote_header=x-key=<the value of"), "{greeting:?}");
-        assert!(greeting.warnings.is_empty());
-        assert!(!format!("{greeting:?}").contains("topsecret"));
+        let summary = summarize(Flags { required_header: header, ..slots("1") }, "10.1.2.3:1234");
+        assert!(summary.lines[2].contains("--remote_header=x-key=<the value of"), "{summary:?}");
+        assert!(summary.warnings.is_empty());
+        assert!(!format!("{summary:?}").contains("topsecret"));
     }
 
     #[test]
     fn listening_everywhere_gives_an_address_that_clients_can_use() {
         let flags = Flags { listen: Some("0.0.0.0".to_owned()), ..Flags::default() };
-        let greeting = greet(flags, "0.0.0.0:80");
+        let summary = summarize(flags, "0.0.0.0:80");
         // The fake machine has no private address.
-        assert!(greeting.lines[2].contains("grpc://127.0.0.1:80"), "{greeting:?}");
-        let v6 = greet(Flags { listen: Some("::1".to_owned()), ..Flags::default() }, "[::1]:80");
+        assert!(summary.lines[2].contains("grpc://127.0.0.1:80"), "{summary:?}");
+        let v6 =
+            summarize(Flags { listen: Some("::1".to_owned()), ..Flags::default() }, "[::1]:80");
         assert!(v6.lines[2].contains("grpc://[::1]:80"), "{v6:?}");
     }
 
@@ -241,10 +246,10 @@ mod tests {
             tls_client_ca: client_ca.map(str::to_owned),
             ..slots("1")
         };
-        let open = greet(tls(None), "10.1.2.3:1234");
+        let open = summarize(tls(None), "10.1.2.3:1234");
         assert!(open.lines[2].contains("=grpcs://10.1.2.3:1234 //..."), "{open:?}");
         assert_eq!(open.warnings.len(), 1);
-        let guarded = greet(tls(Some("a")), "10.1.2.3:1234");
+        let guarded = summarize(tls(Some("a")), "10.1.2.3:1234");
         assert!(guarded.lines[2].contains("--tls_client_certificate=<one of"), "{guarded:?}");
         assert!(guarded.warnings.is_empty());
     }
@@ -259,7 +264,7 @@ mod tests {
             secret_key: key.map(str::to_owned),
             ..Flags::default()
         };
-        let open = greet(cluster(None), "10.1.2.3:1234");
+        let open = summarize(cluster(None), "10.1.2.3:1234");
         let line = "part of the cluster default_cluster, which is open; other nodes reach it at 192.0.2.1:7946 (gossip, \
                     UDP) and 192.0.2.1:1234 (TCP)";
         assert_eq!(open.lines[3], line);
@@ -274,13 +279,13 @@ mod tests {
         assert!(!open.warnings[1].contains("asked of clients"), "{open:?}");
         assert!(open.lines[4].contains("--remote_executor=grpc://"), "{open:?}");
         let required_header = Some("x-key=v".to_owned());
-        let guarded = greet(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
+        let guarded = summarize(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
         assert!(guarded.warnings[0].ends_with(", without what is asked of clients"), "{guarded:?}");
-        let sealed = greet(cluster(Some(KEY)), "10.1.2.3:1234");
+        let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");
         assert!(sealed.lines[3].contains("which is sealed with its key;"), "{sealed:?}");
         assert_eq!(sealed.warnings.len(), 1, "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));
-        let deaf = greet(cluster(Some(KEY)), "127.0.0.1:1234");
+        let deaf = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
         assert!(
             deaf.warnings[0].starts_with("other nodes are told 192.0.2.1:1234, but"),
             "{deaf:?}"

@@ -6,27 +6,27 @@
 use std::path::PathBuf;
 
 use bbb_sandbox::{Enforced, Enforcement, Mode, Probe};
-use bbb_worker::Ladder;
+use bbb_worker::StagingChoice;
 
 use crate::flags::{KeepExecRoot, SandboxChoice, Settings};
 
 /// The machine's capabilities for running actions, probed at startup.
 #[derive(Clone, Debug)]
-pub struct Workplace {
+pub struct WorkerCapabilities {
     /// The sandbox's capabilities.
     pub probe: Probe,
     /// How inputs are staged.
-    pub ladder: Ladder,
+    pub staging_choice: StagingChoice,
     /// Where actions' folders are.
     pub folder: PathBuf,
 }
 
-impl Workplace {
+impl WorkerCapabilities {
     pub(super) fn lines(&self, settings: &Settings) -> [String; 4] {
         [
             self.walls(settings),
             self.limits(settings),
-            self.ladder.to_string(),
+            self.staging_choice.to_string(),
             self.folders(settings),
         ]
     }
