@@ -117,6 +117,13 @@ impl Build {
         &'a self,
         groups: impl IntoIterator<Item = &'a OutputGroup>,
     ) -> impl Iterator<Item = &'a File> {
+        self.sets(groups).flat_map(|set| &set.files)
+    }
+
+    pub(crate) fn sets<'a>(
+        &'a self,
+        groups: impl IntoIterator<Item = &'a OutputGroup>,
+    ) -> impl Iterator<Item = &'a FileSet> {
         let mut roots = groups.into_iter().flat_map(|group| &group.file_sets);
         let mut pending = Vec::new();
         let mut seen = HashSet::new();
@@ -125,11 +132,10 @@ impl Build {
                 let id: &String = pending.pop().or_else(|| roots.next())?;
                 if let Some(set) = self.file_sets.get(id).filter(|_| seen.insert(id)) {
                     pending.extend(set.file_sets.iter().rev());
-                    return Some(&set.files);
+                    return Some(set);
                 }
             }
         })
-        .flatten()
     }
 
     /// The files that explain the build: failed actions' output, tool logs and test outputs.

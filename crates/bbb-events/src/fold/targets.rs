@@ -1,0 +1,152 @@
+//! Folds the events of targets and tests, which arrive in several steps each.
+
+use std::collections::HashMap;
+
+use super::convert::{self, millis};
+use crate::{
+    model::{Build, OutputGroup, Problem, Target, TargetStatus, Test, TestStatus},
+    proto::{self, Id, TargetId, aborted::Reason, event::Payload, event_id::Kind},
+};
+
+/// One broken package can fail every target.
+const MAX_PROBLEMS: usize = 200;
+
+/// Where a build's targets and tests are in its lists.
+#[derive(Default)]
+pub(super) struct TargetIndex {
+    /// The latest entry for each label and aspect.
+    targets: HashMap<(String, String), usize>,
+    /// By label and configuration.
+    tests: HashMap<(String, String), usize>,
+    /// By label. A test that is only built has a timeout, but no entry.
+    timeouts_ms: HashMap<String, u64>,
+}
+
+impl TargetIndex {
+    pub(super) fn apply(&mut self, build: &mut Build, id: Option<Kind>, payload: Payload) {
+        match (payload, id) {
+            (Payload::Configured(configured), Some(Kind::TargetConfigured(id))) => {
+                let target = self.target(build, id);
+                target.kind = configured.kind.trim_end_matches(" rule").to_owned();
+                target.tags = configured.tags;
+            }
+            (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {
+                self.complete(build, id, completed);
+            }
+            (Payload::TestResult(result), Some(Kind::TestResult(id))) => {
+                let attempt = convert::test_attempt(&id, result);
+                let test = self.test(build, id.label, id.configuration);
+                test.runs = test.runs.max(attempt.run);
+                test.shards = test.shards.max(attempt.shard);
+                test.duration_ms = test.duration_ms.saturating_add(attempt.duration_ms);
+                test.attempts.push(attempt);
+            }
+            (Payload::TestSummary(summary), Some(Kind::TestSummary(id))) => {
+                let test = self.test(build, id.label, id.configuration);
+                test.status = convert::test_status(summary.status());
+                test.attempts.sort_by_key(|attempt| (attempt.run, attempt.shard, attempt.attempt));
+            }
+            (Payload::Aborted(aborted), id) => self.abort(build, id, aborted),
+            _ => {}
+        }
+    }
+
+    fn complete(&mut self, build: &mut Build, id: TargetId, completed: proto::TargetComplete) {
+        let old_timeout_ms = completed.test_timeout_seconds.saturating_mul(1000);
+        let timeout_ms = millis(completed.test_timeout, old_timeout_ms);
+        if timeout_ms > 0 {
+            self.timeouts_ms.insert(id.label.clone(), timeout_ms);
+        }
+        let mut outputs = Vec::with_capacity(completed.output_groups.len());
+        for group in completed.output_groups {
+            let inline = proto::FileSet { files: group.inline_files, file_sets: group.file_sets };
+            let set = convert::file_set(inline);
+            let mut file_sets = set.file_sets.clone();
+            if file_sets.is_empty() && !set.files.is_empty() {
+                let id = format!("inline {}", build.file_sets.len());
+                build.file_sets.insert(id.clone(), set);
+                file_sets.push(id);
+            }
+            outputs.push(OutputGroup { name: group.name, file_sets });
+        }
+        let target = self.target(build, id);
+        target.status = if completed.success { TargetStatus::Built } else { TargetStatus::Failed };
+        target.failure = completed.failure.unwrap_or_default().message;
+        target.outputs = outputs;
+    }
+
+    fn abort(&mut self, build: &mut Build, id: Option<Kind>, aborted: proto::Aborted) {
+        let reason = aborted.reason();
+        let is_own_failure = matches!(reason, Reason::LoadingFailure | Reason::AnalysisFailure);
+        let is_crash = matches!(
+            reason,
+            Reason::TimeOut
+                | Reason::RemoteEnvironmentFailure
+                | Reason::Internal
+                | Reason::OutOfMemory
+        );
+        let label = match id {
+            Some(Kind::TargetConfigured(id) | Kind::TargetCompleted(id)) => {
+                let target = self.target(build, id);
+                target.status =
+                    if is_own_failure { TargetStatus::Failed } else { TargetStatus::Skipped };
+                target.failure.clone_from(&aborted.description);
+                target.label.clone()
+            }
+            Some(Kind::TestSummary(id)) => {
+                self.test(build, id.label, id.configuration).status = TestStatus::Incomplete;
+                return;
+            }
+            Some(Kind::UnconfiguredLabel(id) | Kind::ConfiguredLabel(id)) => id.label,
+            Some(Kind::Pattern(id) | Kind::PatternSkipped(id)) => id.patterns.join(" "),
+            _ => String::new(),
+        };
+        // Bazel repeats the reason for every event that it announced and will not send.
+        let label = if is_crash { String::new() } else { label };
+        if is_crash || is_own_failure && !label.is_empty() {
+            let reason = reason.as_str_name().to_lowercase();
+            let problem = Problem { label, reason, message: aborted.description };
+            if build.problems.len() < MAX_PROBLEMS && !build.problems.contains(&problem) {
+                build.problems.push(problem);
+            }
+        }
+    }
+
+    /// The entry of a target. A target is announced once, without a configuration.
+    fn target<'a>(&mut self, build: &'a mut Build, id: TargetId) -> &'a mut Target {
+        let TargetId { label, aspect, configuration } = id;
+        let configuration = configuration.unwrap_or_default().id;
+        let next = build.targets.len();
+        let index = self.targets.entry((label.clone(), aspect.clone())).or_insert(next);
+        match build.targets.get_mut(*index) {
+            Some(known) if known.configuration.is_empty() => known.configuration = configuration,
+            Some(known) if configuration.is_empty() || known.configuration == configuration => {}
+            other => {
+                let kind = other.map_or("", |other| &other.kind).chars().take(100).collect();
+                *index = next;
+                build.targets.push(Target {
+                    label,
+                    aspect,
+                    configuration,
+                    kind,
+                    ..Target::default()
+                });
+            }
+        }
+        &mut build.targets[*index]
+    }
+
+    fn test<'a>(&mut self, build: &'a mut Build, label: String, id: Option<Id>) -> &'a mut Test {
+        let configuration = id.unwrap_or_default().id;
+        let timeout_ms = self.timeouts_ms.get(&label).copied().unwrap_or(0);
+        let index =
+            *self.tests.entry((label.clone(), configuration.clone())).or_insert_with(|| {
+                let attempts = Vec::with_capacity(1);
+                build.tests.push(Test { label, configuration, attempts, ..Test::default() });
+                build.tests.len() - 1
+            });
+        let test = &mut build.tests[index];
+        test.timeout_ms = timeout_ms;
+        test
+    }
+}

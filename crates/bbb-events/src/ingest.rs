@@ -1,0 +1,128 @@
+//! Receives event streams.
+//!
+//! Bazel sends again what was not acknowledged, to whichever node it reaches. So an event is
+//! acknowledged once it is durable, and a node needs to know nothing of a stream's past.
+//! An error here would replace the exit code of the build: events that cannot be parsed or stored
+//! are counted and acknowledged.
+
+mod reader;
+mod stats;
+mod writer;
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_sync::{Budget, lock};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use self::{
+    reader::Reader,
+    writer::{Destination, Writer},
+};
+pub use self::{
+    reader::{Piece, StreamError},
+    stats::{ACK_LAG_BOUNDS, IngestStats},
+    writer::Acks,
+};
+use crate::{redact::Redaction, upkeep::Upkeep};
+
+/// How many chunks' acknowledgements wait for a client that does not read them.
+const MAX_UNREAD_ACKS: usize = 4096;
+/// How long a stream that holds shared memory collects events.
+const BUSY_LINGER: Duration = Duration::from_millis(250);
+
+/// The receiving side of the Build Event Service, without its transport.
+#[derive(Clone)]
+pub struct Ingest {
+    destination: Arc<Destination>,
+    memory: Budget,
+    tasks: TaskGroup,
+}
+
+impl Ingest {
+    /// Stores events among the builds of `upkeep`. Busy streams share `memory_bytes`. Streams run in
+    /// `tasks`, and end with [`StreamError::Stopping`] when that group stops.
+    pub fn new(upkeep: Upkeep, redaction: Redaction, memory_bytes: u64, tasks: &TaskGroup) -> Self {
+        Self {
+            destination: Arc::new(Destination::new(upkeep, redaction)),
+            memory: Budget::new(memory_bytes.max(2 * reader::BUSY_STREAM_BYTES)),
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Serves one `PublishBuildToolEventStream` call. Every event is acknowledged, in order, unless
+    /// the answer ends with an error.
+    pub fn receive(
+        &self,
+        requests: BoxStream<'static, Result<Piece, StreamError>>,
+    ) -> BoxStream<'static, Result<Acks, StreamError>> {
+        let (acks, mut answer) = mpsc::channel(MAX_UNREAD_ACKS);
+        let ingest = self.clone();
+        // As a task, the stream stores its last events even if the client is gone.
+        self.tasks.spawn("build events", async move {
+            lock(&ingest.destination.stats).open_streams += 1;
+            let result = ingest.run(Reader::new(requests, ingest.memory.clone()), &acks).await;
+            lock(&ingest.destination.stats).open_streams -= 1;
+            if let Err(error) = result {
+                ingest.tasks.stop().until_requested(acks.send(Err(error))).await;
+            }
+        });
+        stream::poll_fn(move |context| answer.poll_recv(context)).boxed()
+    }
+
+    /// The counters since the start.
+    pub fn stats(&self) -> IngestStats {
+        lock(&self.destination.stats).clone()
+    }
+
+    async fn run(
+        &self,
+        mut reader: Reader,
+        acks: &mpsc::Sender<Result<Acks, StreamError>>,
+    ) -> Result<(), StreamError> {
+        let stop = self.tasks.stop();
+        let first = stop.until_requested(reader.next()).await.ok_or(StreamError::Stopping)?;
+        let Some(first) = first? else { return Ok(()) };
+        let mut writer = Writer::new(&self.destination, first)?;
+        loop {
+            let ended = tokio::select! {
+                biased;
+                () = stop.requested() => Err(StreamError::Stopping),
+                ended = collect(&mut reader, &mut writer) => ended,
+            };
+            let stored = writer.flush().await;
+            reader.release();
+            if let Some(stored) = stored {
+                stop.until_requested(acks.send(Ok(stored))).await;
+            }
+            if ended != Ok(false) {
+                writer.close();
+                return ended.map(drop);
+            }
+        }
+    }
+}
+
+/// Moves events to `writer` until it is time to flush. Returns whether the stream has ended.
+async fn collect(reader: &mut Reader, writer: &mut Writer<'_>) -> Result<bool, StreamError> {
+    let started = Instant::now();
+    while !writer.must_flush() {
+        let mut due = writer.due();
+        if let Some(since) = reader.busy_since().filter(|_| writer.has_events()) {
+            due = due.min(since.max(started) + BUSY_LINGER);
+        }
+        tokio::select! {
+            biased;
+            event = reader.next() => match event? {
+                Some(event) => writer.push(event),
+                None => return Ok(true),
+            },
+            () = sleep_until(due) => break,
+        }
+    }
+    Ok(false)
+}

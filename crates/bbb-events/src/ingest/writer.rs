@@ -1,0 +1,238 @@
+//! Collects the events of one stream into chunks, and stores them.
+
+use std::{
+    io,
+    ops::Range,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bbb_sync::{Throttle, lock, with_causes};
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::{task::spawn_blocking, time::Instant};
+
+use super::{
+    reader::{Received, StreamError},
+    stats::IngestStats,
+};
+use crate::{
+    builds::ABANDONED_AFTER,
+    chunk,
+    filter::Filtered,
+    keys::{BuildKey, OPEN, stream_tag},
+    proto::{Chunk, Response, StreamId},
+    redact::{Redaction, Redactor},
+    upkeep::Upkeep,
+};
+
+/// The size at which a chunk is stored at once.
+const CHUNK_BYTES: usize = 1 << 20;
+/// How long the first events of a stream wait for more. The link that Bazel prints works from then.
+const FIRST_LINGER: Duration = Duration::from_millis(250);
+/// Later events wait for a tenth of the stream's age, within these bounds, to save requests.
+const LINGER: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(4);
+/// How often a silent stream shows that it is open.
+const HEARTBEAT: Duration = Duration::from_secs(30);
+/// The longest invocation id, build id and project id.
+const MAX_ID_BYTES: usize = 256;
+
+/// Consecutive events that are durable.
+#[derive(Clone, Debug)]
+pub struct Acks {
+    stream: StreamId,
+    sequences: Range<u64>,
+}
+
+impl Acks {
+    /// One encoded `PublishBuildToolEventStreamResponse` for each event. Bazel accepts no
+    /// cumulative acknowledgement.
+    pub fn responses(self) -> impl Iterator<Item = Vec<u8>> {
+        let mut response = Response { stream: Some(self.stream), sequence: 0 };
+        self.sequences.map(move |sequence| {
+            response.sequence = sequence;
+            response.encode_to_vec()
+        })
+    }
+}
+
+/// What the writers of a node share.
+pub(super) struct Destination {
+    upkeep: Upkeep,
+    redaction: Arc<Redaction>,
+    warnings: Throttle,
+    pub stats: Mutex<IngestStats>,
+}
+
+impl Destination {
+    pub(super) fn new(upkeep: Upkeep, redaction: Redaction) -> Self {
+        let redaction = Arc::new(redaction);
+        Self { upkeep, redaction, warnings: Throttle::default(), stats: Mutex::default() }
+    }
+}
+
+pub(super) struct Writer<'a> {
+    destination: &'a Destination,
+    key: BuildKey,
+    stream: StreamId,
+    project_id: String,
+    redactor: Redactor,
+    opened: Instant,
+    flushed: Option<Instant>,
+    batch: Option<Batch>,
+    /// An event that does not continue the batch, and starts the next one.
+    out_of_order: Option<Received>,
+    has_marker: bool,
+    finished: bool,
+}
+
+struct Batch {
+    sequences: Range<u64>,
+    requests: Vec<Filtered>,
+    bytes: usize,
+    started: Instant,
+    ends_stream: bool,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(destination: &'a Destination, first: Received) -> Result<Self, StreamError> {
+        let stream = first.stream.clone();
+        if stream.invocation_id.trim().is_empty() {
+            return Err(StreamError::Invalid("stream_id.invocation_id is empty"));
+        }
+        let ids = [&stream.invocation_id, &stream.build_id, &first.project_id];
+        if ids.iter().any(|id| id.len() > MAX_ID_BYTES) {
+            return Err(StreamError::Invalid(
+                "an invocation, build or project id exceeds 256 bytes",
+            ));
+        }
+        let mut writer = Self {
+            destination,
+            key: BuildKey::new(&stream.invocation_id),
+            stream,
+            project_id: first.project_id.clone(),
+            redactor: Redactor::new(&destination.redaction),
+            opened: Instant::now(),
+            flushed: None,
+            batch: None,
+            out_of_order: None,
+            has_marker: false,
+            finished: false,
+        };
+        writer.push(first);
+        Ok(writer)
+    }
+
+    /// Adds an event. Not to be called while [`Self::must_flush`] holds.
+    pub(super) fn push(&mut self, event: Received) {
+        let batch = self.batch.get_or_insert_with(|| Batch {
+            sequences: event.sequence..event.sequence,
+            requests: Vec::new(),
+            bytes: 0,
+            started: Instant::now(),
+            ends_stream: false,
+        });
+        if event.sequence != batch.sequences.end {
+            self.out_of_order = Some(event);
+            return;
+        }
+        if event.request.malformed || event.request.shortened {
+            let mut stats = lock(&self.destination.stats);
+            stats.malformed_events += u64::from(event.request.malformed);
+            stats.shortened_events += u64::from(event.request.shortened);
+        }
+        batch.sequences.end += 1;
+        batch.bytes += event.memory_bytes();
+        batch.ends_stream = event.ends_stream;
+        batch.requests.push(event.request);
+    }
+
+    pub(super) fn has_events(&self) -> bool {
+        self.batch.is_some()
+    }
+
+    pub(super) fn must_flush(&self) -> bool {
+        let is_full = |batch: &Batch| batch.bytes >= CHUNK_BYTES || batch.ends_stream;
+        self.out_of_order.is_some() || self.batch.as_ref().is_some_and(is_full)
+    }
+
+    /// When to flush at the latest.
+    pub(super) fn due(&self) -> Instant {
+        match (&self.batch, self.flushed) {
+            (_, None) => self.opened + FIRST_LINGER,
+            (None, Some(flushed)) => flushed + HEARTBEAT,
+            (Some(Batch { started, .. }), Some(_)) => {
+                *started + ((*started - self.opened) / 10).clamp(LINGER.start, LINGER.end)
+            }
+        }
+    }
+
+    /// Stores the collected events, or else a heartbeat if one is due.
+    pub(super) async fn flush(&mut self) -> Option<Acks> {
+        let Destination { upkeep, warnings, stats, .. } = self.destination;
+        let store = &upkeep.builds().store;
+        let Some(Batch { sequences, requests, started, ends_stream, .. }) = self.batch.take()
+        else {
+            if self.due() <= Instant::now() {
+                // At worst the build shows as abandoned until its next event.
+                let _ = store.put_or_spool(&self.key.heartbeat(), Bytes::new()).await;
+                self.flushed = Some(Instant::now());
+            }
+            return None;
+        };
+        let events = requests.len() as u64;
+        if let Err(error) = self.store(&sequences, requests).await {
+            store.dropped_events.fetch_add(events, Relaxed);
+            if warnings.admit().is_some() {
+                let error = with_causes(&error);
+                tracing::warn!(error, events, "Failed to store build events; dropping them");
+            }
+        }
+        lock(stats).count_chunk(events, started.elapsed());
+        if ends_stream {
+            self.finished = true;
+            upkeep.settle_after(&self.key, Duration::ZERO);
+        } else if sequences.start == 1 {
+            upkeep.announce(&self.key);
+        }
+        self.flushed = Some(Instant::now());
+        if let Some(event) = self.out_of_order.take() {
+            self.push(event);
+        }
+        Some(Acks { stream: self.stream.clone(), sequences })
+    }
+
+    /// Ends the stream. An unfinished build is abandoned unless the client resumes it.
+    pub(super) fn close(self) {
+        if !self.finished {
+            self.destination.upkeep.settle_after(&self.key, ABANDONED_AFTER + LINGER.end);
+        }
+    }
+
+    async fn store(&mut self, sequences: &Range<u64>, requests: Vec<Filtered>) -> io::Result<()> {
+        let mut chunk = Chunk {
+            stream: Some(self.stream.clone()),
+            project_id: self.project_id.clone(),
+            received_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            first_sequence: sequences.start,
+            events: Vec::new(),
+        };
+        let mut redactor = self.redactor.clone();
+        let (bytes, redactor) = spawn_blocking(move || {
+            chunk.events = chunk::redact(requests, &mut redactor);
+            (chunk::encode(&chunk), redactor)
+        })
+        .await?;
+        self.redactor = redactor;
+        let store = &self.destination.upkeep.builds().store;
+        // Upkeep finds builds by their markers, so no chunk may precede the marker.
+        if !self.has_marker {
+            let marker = self.key.marker(OPEN);
+            store.put_or_spool(&marker, Bytes::new()).await.map_err(io::Error::other)?;
+            self.has_marker = true;
+        }
+        let stream = stream_tag(&self.stream.build_id);
+        let path = self.key.chunk(&stream, sequences.start, sequences.end - 1);
+        store.put_or_spool(&path, bytes?.into()).await.map_err(io::Error::other)
+    }
+}

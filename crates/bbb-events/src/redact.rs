@@ -1,0 +1,266 @@
+//! Removes secrets from events before they are stored. `docs/build-events.md` states the rules.
+//!
+//! [`Redactor::structure`] handles options and metadata, where names and values are known.
+//! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
+
+mod assignment;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    borrow::Cow,
+    ops::Range,
+    str::FromStr,
+    sync::{Arc, LazyLock},
+};
+
+use bbb_digest::{Digest, Function};
+use regex::bytes::{Regex, RegexBuilder};
+
+use self::assignment::{Assignment, Context, is_secret_name};
+use crate::{
+    origin,
+    proto::{CommandLine, event::Payload},
+};
+
+/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:1a2b>` with a
+/// fingerprint that shows whether an environment variable differs between builds.
+pub const REDACTED: &str = "<redacted";
+const MASK: &str = "<redacted>";
+
+/// Variables whose values are kept, beside those that describe a build's origin.
+const KEPT_ENV: [&str; 10] =
+    ["PATH", "PWD", "HOME", "SHELL", "LANG", "LC_ALL", "TZ", "CC", "CXX", "JAVA_HOME"];
+
+/// Fields that identify things. A password such as `postgres` must not change a label.
+const IDENTIFIERS: [&str; 6] = ["id", "label", "patterns", "name", "uri", "primary_output"];
+
+/// How many secrets of a stream are looked for in its text.
+const MAX_KNOWN_SECRETS: usize = 64;
+/// Their lengths. Shorter values would match ordinary words.
+const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
+
+#[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
+static BUILT_IN: LazyLock<[(SecretPattern, &str); 3]> = LazyLock::new(|| {
+    let tokens = concat!(
+        r"\b(?:gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
+        r"|A[KS]IA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)",
+        r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*",
+    );
+    let header = r#"(?i)(?:authorization|api-key|-token)"?: *"?(?P<secret>[^\r\n'"]+)"#;
+    // Without a mask, a repository has the same URL with and without credentials.
+    [(r#"://(?P<secret>[^/\s"]+@)"#, ""), (header, MASK), (tokens, MASK)]
+        .map(|(pattern, mask)| (pattern.parse().expect("a valid pattern"), mask))
+});
+
+/// What an operator adds to the built-in rules.
+#[derive(Clone, Default)]
+pub struct Redaction {
+    /// Further patterns to remove (`--redact`).
+    pub patterns: Vec<SecretPattern>,
+    /// Further environment variables to keep, in any case; a final `*` matches the rest of a name
+    /// (`--keep_env`).
+    pub keep_env: Vec<String>,
+    /// The node's own secrets.
+    pub secrets: Vec<String>,
+}
+
+/// A regular expression. Its group named `secret` is removed, or else the whole match.
+#[derive(Clone, Debug)]
+pub struct SecretPattern(Regex);
+
+impl FromStr for SecretPattern {
+    type Err = String;
+
+    fn from_str(pattern: &str) -> Result<Self, String> {
+        let regex = RegexBuilder::new(pattern).unicode(false).multi_line(true).build();
+        let regex = regex.map_err(|error| error.to_string())?;
+        if regex.is_match(b"") {
+            return Err("the pattern matches empty text".into());
+        }
+        Ok(Self(regex))
+    }
+}
+
+impl PartialEq for SecretPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
+impl Eq for SecretPattern {}
+
+impl SecretPattern {
+    fn find(&self, text: &str) -> Vec<Range<usize>> {
+        if !self.0.is_match(text.as_bytes()) {
+            return Vec::new();
+        }
+        let matches = self.0.captures_iter(text.as_bytes());
+        matches
+            .filter_map(|groups| Some(groups.name("secret").or(groups.get(0))?.range()))
+            .collect()
+    }
+}
+
+/// Redacts the events of one stream.
+#[derive(Clone)]
+pub(crate) struct Redactor {
+    rules: Arc<Redaction>,
+    /// Secrets seen in options, longest first, to be removed wherever an action prints them.
+    known: Vec<String>,
+}
+
+impl Redactor {
+    pub(crate) fn new(rules: &Arc<Redaction>) -> Self {
+        let mut redactor = Self { rules: Arc::clone(rules), known: Vec::new() };
+        rules.secrets.iter().for_each(|secret| redactor.learn(secret));
+        redactor
+    }
+
+    /// Redacts the options, metadata or arguments in an event.
+    pub(crate) fn structure(&mut self, payload: &mut Payload) {
+        match payload {
+            Payload::CommandLine(line) => self.command_line(line),
+            Payload::OptionsParsed(options) => {
+                options.explicit.iter_mut().for_each(|option| self.option(option));
+            }
+            Payload::Metadata(list) | Payload::WorkspaceStatus(list) => {
+                for pair in list.pairs.iter_mut().filter(|pair| is_secret_name(&pair.key)) {
+                    self.learn(&pair.value);
+                    pair.value = MASK.into();
+                }
+            }
+            Payload::Action(action) if action.success => action.command.clear(),
+            Payload::Action(action) => {
+                for index in 1..action.command.len() {
+                    let flag = &action.command[index - 1];
+                    let takes_next = flag.starts_with("--") && !flag.contains('=');
+                    if takes_next && is_secret_name(flag) {
+                        action.command[index] = MASK.into();
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the text of `field` without its secrets, or `None` if it has none.
+    pub(crate) fn text(&self, field: &str, text: &str) -> Option<String> {
+        let mut text = Cow::Borrowed(text);
+        let is_identifier = IDENTIFIERS.contains(&field);
+        for secret in self.known.iter().filter(|_| !is_identifier) {
+            if text.contains(secret) {
+                text = text.replace(secret, MASK).into();
+            }
+        }
+        let own = self.rules.patterns.iter().map(|pattern| (pattern, MASK));
+        for (pattern, mask) in own.chain(BUILT_IN.iter().map(|(pattern, mask)| (pattern, *mask))) {
+            let ranges = pattern.find(&text);
+            replace(&mut text, &ranges, mask);
+        }
+        if !is_identifier || field == "uri" {
+            let ranges = self.secret_values(&text);
+            replace(&mut text, &ranges, MASK);
+        }
+        match text {
+            Cow::Owned(text) => Some(text),
+            Cow::Borrowed(_) => None,
+        }
+    }
+
+    fn command_line(&mut self, line: &mut CommandLine) {
+        for list in line.sections.iter_mut().filter_map(|section| section.flags.as_mut()) {
+            // These are the words of all rc files, where a value can stand apart from its option.
+            list.flags.retain(|flag| flag.name != "default_override");
+            for flag in &mut list.flags {
+                let mut option = format!("--{}={}", flag.name, flag.value);
+                self.option(&mut option);
+                flag.value = option.split_once('=').unwrap_or_default().1.to_owned();
+            }
+        }
+        if line.label != "canonical" {
+            line.sections.clear();
+        }
+    }
+
+    /// Redacts `--option=value`, where a secret reaches to the end.
+    fn option(&mut self, option: &mut String) {
+        let named = Assignment::in_option(option).into_iter();
+        let found = named.chain(Assignment::all(option)).find(|found| self.is_secret(found));
+        let Some(found) = found else { return };
+        let mask = if found.context == Context::Environment && !is_secret_name(found.name) {
+            // 16 bits tell values apart, and are too few to identify one.
+            let digest = Digest::of(Function::Blake3, found.rest.as_bytes());
+            format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
+        } else {
+            // Other headers can hold a user or branch, which must stay readable elsewhere.
+            if is_secret_name(found.name) {
+                self.learn(found.rest);
+            }
+            MASK.to_owned()
+        };
+        option.replace_range(option.len() - found.rest.len().., &mask);
+    }
+
+    fn secret_values(&self, text: &str) -> Vec<Range<usize>> {
+        let mut ranges = Vec::new();
+        let mut end = 0;
+        for found in Assignment::all(text) {
+            let start = text.len() - found.rest.len();
+            if start > end && self.is_secret(&found) && !found.rest.starts_with(REDACTED) {
+                end = start + found.value_bytes();
+                ranges.extend((end > start).then_some(start..end));
+            }
+        }
+        ranges
+    }
+
+    fn is_secret(&self, found: &Assignment<'_>) -> bool {
+        match found.context {
+            Context::Header => true,
+            Context::Environment => !self.keeps(found.name),
+            Context::Other => {
+                is_secret_name(found.name) && !found.is_trivial() && !self.keeps(found.name)
+            }
+        }
+    }
+
+    fn keeps(&self, name: &str) -> bool {
+        let matches = |kept: &String| match kept.strip_suffix('*') {
+            Some(prefix) => {
+                let start = name.get(..prefix.len());
+                start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+                    && !is_secret_name(name)
+            }
+            None => kept.eq_ignore_ascii_case(name),
+        };
+        KEPT_ENV.contains(&name) || origin::reads(name) || self.rules.keep_env.iter().any(matches)
+    }
+
+    fn learn(&mut self, secret: &str) {
+        let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
+        if KNOWN_SECRET_BYTES.contains(&secret.len())
+            && self.known.len() < MAX_KNOWN_SECRETS
+            && !self.known.iter().any(|known| known == secret)
+        {
+            let position = self.known.partition_point(|known| known.len() > secret.len());
+            self.known.insert(position, secret.to_owned());
+        }
+    }
+}
+
+/// Replaces ascending `ranges`, which need not end at character boundaries.
+fn replace(text: &mut Cow<'_, str>, ranges: &[Range<usize>], mask: &str) {
+    if ranges.is_empty() {
+        return;
+    }
+    let mut output = String::with_capacity(text.len());
+    let mut end = 0;
+    for range in ranges {
+        output.push_str(&text[end..text.floor_char_boundary(range.start).max(end)]);
+        output.push_str(mask);
+        end = text.ceil_char_boundary(range.end);
+    }
+    output.push_str(&text[end..]);
+    *text = output.into();
+}

@@ -1,0 +1,78 @@
+use proptest::prelude::*;
+
+use super::*;
+
+fn redactor() -> Redactor {
+    Redactor::new(&Arc::new(Redaction {
+        patterns: vec![r"pin (?P<secret>\d+)".parse().unwrap(), "¤.".parse().unwrap()],
+        keep_env: vec!["my_*".into(), "CACHE_KEY".into()],
+        secrets: vec!["open-sesame".into()],
+    }))
+}
+
+fn option(redactor: &mut Redactor, option: &str) -> String {
+    let mut option = option.to_owned();
+    redactor.option(&mut option);
+    redactor.text("explicit", &option).unwrap_or(option)
+}
+
+#[test]
+fn removes_secrets_from_output() {
+    let redactor = redactor();
+    for (text, expected) in [
+        ("get https://ci:p@ss@host/a@b", "get https://host/a@b"),
+        ("--remote_header=x-id=a b --jobs=2", "--remote_header=x-id=# --jobs=2"),
+        ("--bes_header x-id=a\nnext", "--bes_header x-id=#\nnext"),
+        ("--test_env='A=b -c' //x", "--test_env='A=#' //x"),
+        (
+            "env - \\\n  A='b\nc' \\\n  PATH=/bin \\\n  cc",
+            "env - \\\n  A=# \\\n  PATH=/bin \\\n  cc",
+        ),
+        ("DB_PASSWORD=\"a\\\" b\" run --api-key=c d", "DB_PASSWORD=# run --api-key=# d"),
+        ("curl -H 'Authorization: Bearer abc' url", "curl -H 'Authorization: #' url"),
+        ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
+        (&format!("use ghp_{}.", "a".repeat(36)), "use #."),
+    ] {
+        assert_eq!(redactor.text("stderr", text), Some(expected.replace('#', MASK)));
+    }
+}
+
+#[test]
+fn leaves_ordinary_output_alone() {
+    for text in ["if (token==x) author=me", "@repo//pkg:a http://host/@b", "--use_auth=true -DA=b"]
+    {
+        assert_eq!(redactor().text("stderr", text), None);
+    }
+}
+
+#[test]
+fn keeps_only_listed_variables_and_fingerprints_the_harmless_rest() {
+    let redactor = &mut redactor();
+    for kept in ["--action_env=PATH=/bin", "--test_env=MY_A=b", "--repo_env=CACHE_KEY=c"] {
+        assert_eq!(option(redactor, kept), kept);
+    }
+    assert_eq!(option(redactor, "--test_env=MY_TOKEN=a -b"), "--test_env=MY_TOKEN=<redacted>");
+    let [one, two] =
+        ["--client_env=f%%=1", "--client_env=f%%=2"].map(|text| option(redactor, text));
+    assert!(one.starts_with("--client_env=f%%=<redacted:") && one != two, "{one} {two}");
+}
+
+#[test]
+fn a_secret_from_an_option_is_removed_from_output_but_not_from_labels() {
+    let redactor = &mut redactor();
+    option(redactor, "--client_env=DB_PASSWORD=postgres");
+    assert_eq!(redactor.text("stderr", "as postgres").unwrap(), "as <redacted>");
+    assert_eq!(redactor.text("label", "//postgres:client"), None);
+}
+
+proptest! {
+    #[test]
+    fn no_surrounding_lines_hide_a_secret(
+        before in "([a=é \\\\\n-]|--test_env|KEY){0,20}",
+        after in "[a=é'\" \\\\\n-]{0,20}",
+        form in "--remote_header[= ]x=|--action_env[= ]'?A=|A_TOKEN='?",
+    ) {
+        let text = format!("{before}.\n{form}hunter2{after}");
+        prop_assert!(!redactor().text("stderr", &text).unwrap().contains("hunter2"));
+    }
+}

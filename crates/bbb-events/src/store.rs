@@ -1,0 +1,230 @@
+//! The shared object store, with deadlines, and with a local spool for the time when it is away.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bbb_sync::{Backoff, with_causes};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
+use serde::Serialize;
+use tokio::{
+    sync::{Notify, RwLock},
+    time::{sleep, timeout},
+};
+
+use crate::error::Error;
+
+/// How long a build waits for the bucket before its events go to the spool.
+const SPOOL_AFTER: Duration = Duration::from_secs(3);
+/// The deadline of other requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRIES: u32 = 2;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+/// How many requests one operation makes at once.
+pub(crate) const CONCURRENT_REQUESTS: usize = 8;
+/// What a spooled file takes beside its content.
+const FILE_BYTES: u64 = 4096;
+
+/// A local store that takes events while the bucket does not.
+#[derive(Clone, Debug)]
+pub struct Spool {
+    /// The store. Its writes must be durable.
+    pub objects: Arc<dyn ObjectStore>,
+    /// The most that it holds.
+    pub max_bytes: u64,
+}
+
+/// Events that this node has acknowledged and the shared store does not have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Backlog {
+    /// The size of the spool.
+    pub spooled_bytes: u64,
+    /// Events lost since the node started, because they could not be spooled either.
+    pub dropped_events: u64,
+}
+
+pub(crate) struct Store {
+    shared: Arc<dyn ObjectStore>,
+    spool: Option<Spool>,
+    /// Set from a failed write until an upload from the spool succeeds.
+    is_away: AtomicBool,
+    spooled_bytes: AtomicU64,
+    /// Held exclusively to count the spool, and shared to write to it.
+    counting: RwLock<()>,
+    spool_written: Notify,
+    pub dropped_events: AtomicU64,
+}
+
+impl Store {
+    pub(crate) fn new(shared: Arc<dyn ObjectStore>, spool: Option<Spool>) -> Self {
+        Self {
+            shared,
+            spool,
+            is_away: AtomicBool::new(false),
+            spooled_bytes: AtomicU64::new(0),
+            counting: RwLock::new(()),
+            spool_written: Notify::new(),
+            dropped_events: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> Backlog {
+        Backlog {
+            spooled_bytes: self.spooled_bytes.load(Relaxed),
+            dropped_events: self.dropped_events.load(Relaxed),
+        }
+    }
+
+    /// Writes to the shared store.
+    pub(crate) async fn put(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
+        retried(|| self.shared.put(path, bytes.clone().into())).await.map(drop)
+    }
+
+    /// Writes to the shared store if it answers soon, or else to the spool.
+    pub(crate) async fn put_or_spool(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
+        let Some(spool) = &self.spool else { return self.put(path, bytes).await };
+        if !self.is_away.load(Relaxed) {
+            let written = timeout(SPOOL_AFTER, self.put(path, bytes.clone())).await;
+            let Err(error) = written.map_err(Error::from).flatten() else { return Ok(()) };
+            if !self.is_away.swap(true, Relaxed) {
+                let error = with_causes(&error);
+                tracing::warn!(error, "Failed to write build events to the bucket; spooling them");
+            }
+        }
+        let _writing = self.counting.read().await;
+        // The uploader's count waits for this write, and corrects the size if the write fails.
+        self.spool_written.notify_one();
+        let size = bytes.len() as u64 + FILE_BYTES;
+        let grown = |total| Some(total + size).filter(|total| *total <= spool.max_bytes);
+        if self.spooled_bytes.fetch_update(Relaxed, Relaxed, grown).is_err() {
+            let source = "it is full".into();
+            return Err(object_store::Error::Generic { store: "spool", source }.into());
+        }
+        retried(|| spool.objects.put(path, bytes.clone().into())).await.map(drop)
+    }
+
+    pub(crate) async fn get(&self, path: &Path) -> Result<Bytes, Error> {
+        if let Some(spool) = self.spool_in_use()
+            && let Ok(bytes) = read(spool, path).await
+        {
+            return Ok(bytes);
+        }
+        retried(|| read(&*self.shared, path)).await
+    }
+
+    /// Lists both stores. While the shared store is away, spooled objects alone will do.
+    pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
+        let mut objects = Vec::new();
+        if let Some(spool) = self.spool_in_use() {
+            objects = list(spool, folder).await?;
+        }
+        if objects.is_empty() || !self.is_away.load(Relaxed) {
+            objects.extend(list(&*self.shared, folder).await?);
+        }
+        Ok(objects)
+    }
+
+    /// Lists a folder of the shared store that can be large.
+    pub(crate) fn scan(
+        &self,
+        folder: &str,
+    ) -> stream::BoxStream<'static, Result<ObjectMeta, Error>> {
+        let objects = self.shared.list(Some(&folder.into()));
+        stream::try_unfold(objects, |mut objects| async {
+            let next = timeout(REQUEST_TIMEOUT, objects.try_next()).await??;
+            Ok(next.map(|meta| (meta, objects)))
+        })
+        .boxed()
+    }
+
+    /// Deletes from both stores. An absent object is no error.
+    pub(crate) async fn delete(&self, paths: Vec<Path>) -> Result<(), Error> {
+        if let Some(spool) = self.spool_in_use() {
+            delete(spool, &paths).await?;
+        }
+        delete(&*self.shared, &paths).await
+    }
+
+    /// Moves spooled objects to the shared store, those of an earlier run too. Never returns if
+    /// there is a spool.
+    pub(crate) async fn run_uploader(&self) {
+        let Some(spool) = &self.spool else { return };
+        let mut failures = 0;
+        loop {
+            match self.upload_all(&*spool.objects).await {
+                Ok(0) => {
+                    failures = 0;
+                    self.is_away.store(false, Relaxed);
+                    self.spool_written.notified().await;
+                }
+                Ok(objects) => tracing::info!(objects, "Uploaded spooled build events"),
+                Err(error) => {
+                    tracing::debug!(error = with_causes(&error), "Failed to upload the spool");
+                    sleep(BACKOFF.jittered(failures)).await;
+                    failures += 1;
+                }
+            }
+        }
+    }
+
+    async fn upload_all(&self, spool: &dyn ObjectStore) -> Result<usize, Error> {
+        let counting = self.counting.write().await;
+        let listed = list(spool, &Path::default()).await;
+        // A spool that cannot be read must not keep events from the bucket.
+        let objects = listed.inspect_err(|_| self.is_away.store(false, Relaxed))?;
+        self.spooled_bytes.store(objects.iter().map(|meta| meta.size + FILE_BYTES).sum(), Relaxed);
+        drop(counting);
+        let count = objects.len();
+        let upload = |meta: ObjectMeta| async move {
+            self.put(&meta.location, read(spool, &meta.location).await?).await?;
+            self.is_away.store(false, Relaxed);
+            delete(spool, &[meta.location]).await
+        };
+        stream::iter(objects).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, upload).await?;
+        Ok(count)
+    }
+
+    fn spool_in_use(&self) -> Option<&dyn ObjectStore> {
+        let spool = self.spool.as_ref().filter(|_| self.spooled_bytes.load(Relaxed) > 0)?;
+        Some(&*spool.objects)
+    }
+}
+
+async fn read(objects: &dyn ObjectStore, path: &Path) -> object_store::Result<Bytes> {
+    objects.get(path).await?.bytes().await
+}
+
+async fn list(objects: &dyn ObjectStore, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
+    retried(|| objects.list(Some(folder)).try_collect()).await
+}
+
+async fn delete(objects: &dyn ObjectStore, paths: &[Path]) -> Result<(), Error> {
+    let mut results = objects.delete_stream(stream::iter(paths.to_vec()).map(Ok).boxed());
+    while let Some(result) = timeout(REQUEST_TIMEOUT, results.next()).await? {
+        if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+            result?;
+        }
+    }
+    Ok(())
+}
+
+async fn retried<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = object_store::Result<T>>,
+{
+    let mut retries = 0;
+    loop {
+        match timeout(REQUEST_TIMEOUT, request()).await?.map_err(Error::from) {
+            Err(error) if retries < RETRIES && !error.is_not_found() => {}
+            result => return result,
+        }
+        sleep(BACKOFF.jittered(retries)).await;
+        retries += 1;
+    }
+}

@@ -1,0 +1,149 @@
+//! The background work on stored builds.
+//!
+//! The node that saw a stream end settles its build: it records the rows and merges the chunks.
+//! One node of the cluster also sweeps: it settles what a dead node left, deletes old builds and
+//! renews the blobs of the others. Every step can be repeated.
+
+mod host;
+mod rows;
+mod settle;
+mod summary;
+mod sweep;
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bbb_facts::Recorder;
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_sync::{lock, with_causes};
+use futures::{StreamExt as _, stream};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout_at},
+};
+
+use self::settle::Settler;
+pub use self::{host::Host, sweep::Retention};
+use crate::{builds::Builds, keys::BuildKey};
+
+/// The most jobs that wait. Further builds are left to the sweep.
+const MAX_JOBS: usize = 10_000;
+const CONCURRENT_JOBS: usize = 4;
+/// When a running build gets its row. By then its options and workspace status are usually stored.
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// How long due jobs continue when the node stops.
+const STOP_GRACE: Duration = Duration::from_millis(500);
+
+/// A handle to the background work.
+#[derive(Clone)]
+pub struct Upkeep(Arc<Shared>);
+
+struct Shared {
+    settler: Settler,
+    jobs: Mutex<BTreeSet<(Instant, Job, BuildKey)>>,
+    job_added: Notify,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Announce,
+    Settle,
+}
+
+impl Upkeep {
+    /// Starts the work in `tasks`. It makes no request to the shared store in the first minutes,
+    /// unless there are events.
+    pub fn start(
+        builds: Builds,
+        recorder: Recorder,
+        host: Arc<dyn Host>,
+        retention: Retention,
+        tasks: &TaskGroup,
+    ) -> Self {
+        let store = Arc::clone(&builds.store);
+        let stop = tasks.stop();
+        tasks.spawn("event spool", async move {
+            stop.until_requested(store.run_uploader()).await;
+        });
+        let settler = Settler::new(builds, recorder, host);
+        let shared = Arc::new(Shared { settler, jobs: Mutex::default(), job_added: Notify::new() });
+        tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
+        let upkeep = Self(Arc::clone(&shared));
+        let stop = tasks.stop();
+        tasks.spawn("old builds", async move {
+            stop.until_requested(sweep::run(&shared.settler, retention)).await;
+        });
+        upkeep
+    }
+
+    pub(crate) fn builds(&self) -> &Builds {
+        &self.0.settler.builds
+    }
+
+    /// Has a build that just started listed as running.
+    pub(crate) fn announce(&self, key: &BuildKey) {
+        self.0.schedule(Job::Announce, key.clone(), ANNOUNCE_AFTER);
+    }
+
+    /// Has a build settled after `delay`, if it has ended by then.
+    pub(crate) fn settle_after(&self, key: &BuildKey, delay: Duration) {
+        self.0.schedule(Job::Settle, key.clone(), delay);
+    }
+}
+
+impl Shared {
+    fn schedule(&self, job: Job, key: BuildKey, delay: Duration) {
+        let mut jobs = lock(&self.jobs);
+        if jobs.len() < MAX_JOBS {
+            jobs.insert((Instant::now() + delay, job, key));
+            self.job_added.notify_one();
+        }
+    }
+
+    async fn run_jobs(self: Arc<Self>, stop: Stop) {
+        let jobs = stream::unfold((), |()| async {
+            Some((stop.until_requested(self.next_job()).await?, ()))
+        });
+        tokio::select! {
+            () = jobs.for_each_concurrent(CONCURRENT_JOBS, |(job, key)| self.run_job(job, key)) => {}
+            () = async { stop.requested().await; sleep(STOP_GRACE).await } => {}
+        }
+    }
+
+    async fn next_job(&self) -> (Job, BuildKey) {
+        loop {
+            let due = lock(&self.jobs).first().map(|(due, ..)| *due);
+            match due {
+                Some(due) if due <= Instant::now() => {
+                    if let Some((_, job, key)) = lock(&self.jobs).pop_first() {
+                        return (job, key);
+                    }
+                }
+                Some(due) => _ = timeout_at(due, self.job_added.notified()).await,
+                None => self.job_added.notified().await,
+            }
+        }
+    }
+
+    async fn run_job(&self, job: Job, key: BuildKey) {
+        if self.settler.builds.backlog().spooled_bytes > 0 {
+            return self.schedule(job, key, RETRY_AFTER);
+        }
+        let result = match job {
+            Job::Announce => self.settler.announce(&key).await,
+            Job::Settle => self.settler.settle(&key).await,
+        };
+        if let Err(error) = result {
+            tracing::debug!(
+                ?key,
+                error = with_causes(&error),
+                "Failed to record a build; retrying"
+            );
+            self.schedule(job, key, RETRY_AFTER);
+        }
+    }
+}

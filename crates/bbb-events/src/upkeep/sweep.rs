@@ -1,0 +1,105 @@
+//! The periodic work of one node for the whole cluster.
+
+use std::time::Duration;
+
+use bbb_sync::with_causes;
+use futures::StreamExt as _;
+use object_store::ObjectMeta;
+use tokio::time::sleep;
+
+use super::{
+    settle::{CLOSE_AFTER, Settler},
+    summary::Summary,
+};
+use crate::{
+    builds::ABANDONED_AFTER,
+    error::Error,
+    keys::{BuildKey, KEPT, OPEN, age},
+    store::CONCURRENT_REQUESTS,
+};
+
+/// How often open builds are checked, and how soon any sweep follows the start or a failure.
+const SHORT_INTERVAL: Duration = Duration::from_secs(120);
+/// How often expired builds are deleted.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// How many blobs are renewed in one call.
+const RENEWAL_BATCH: usize = 1000;
+
+/// How long builds and their blobs are kept.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// The time from the end of a build to its deletion.
+    pub keep: Duration,
+    /// How often the blobs of kept builds are renewed, if they need it.
+    pub renew_every: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Sweep {
+    Settle,
+    Expire { keep: Duration },
+    Renew,
+}
+
+pub(super) async fn run(settler: &Settler, Retention { keep, renew_every }: Retention) {
+    let expiry_interval = (keep / 4).clamp(Duration::from_secs(1), EXPIRY_INTERVAL);
+    tokio::join!(
+        Sweep::Settle.repeat(settler, Some(SHORT_INTERVAL)),
+        Sweep::Expire { keep }.repeat(settler, Some(expiry_interval)),
+        Sweep::Renew.repeat(settler, renew_every),
+    );
+}
+
+impl Sweep {
+    async fn repeat(self, settler: &Settler, interval: Option<Duration>) {
+        let Some(interval) = interval else { return };
+        let mut succeeded = false;
+        loop {
+            let pause = if succeeded { interval } else { interval.min(SHORT_INTERVAL) };
+            sleep(pause).await;
+            // With a backlog the bucket was just away, and running builds can look silent.
+            let is_due = settler.host.sweeps() && settler.builds.backlog().spooled_bytes == 0;
+            succeeded = is_due && self.visit_all(settler).await;
+        }
+    }
+
+    /// Returns whether every build was visited. One that fails does not hold up the others.
+    async fn visit_all(self, settler: &Settler) -> bool {
+        let folder = if matches!(self, Self::Settle) { OPEN } else { KEPT };
+        let markers = settler.builds.store.scan(folder);
+        let visits = markers.map(|marker| async move { self.visit(settler, marker?).await });
+        let mut visits = visits.buffer_unordered(CONCURRENT_REQUESTS);
+        let mut succeeded = true;
+        while let Some(result) = visits.next().await {
+            if let (Err(error), true) = (&result, succeeded) {
+                let error = with_causes(error);
+                tracing::info!(sweep = ?self, error, "Failed to sweep stored builds; retrying later");
+            }
+            succeeded &= result.is_ok();
+        }
+        succeeded
+    }
+
+    async fn visit(self, settler: &Settler, marker: ObjectMeta) -> Result<(), Error> {
+        let builds = &settler.builds;
+        let key = BuildKey::of_marker(&marker);
+        match self {
+            Self::Settle => match builds.list(&key).await? {
+                Some(listing) if listing.silence >= ABANDONED_AFTER => settler.settle(&key).await,
+                None if age(&marker) >= CLOSE_AFTER => builds.delete(&key).await,
+                _ => Ok(()),
+            },
+            Self::Expire { keep } if age(&marker) >= keep => builds.delete(&key).await,
+            Self::Expire { .. } => Ok(()),
+            Self::Renew => {
+                let summary = Summary::read(&builds.store, &key).await?.unwrap_or_default();
+                for (instance, digests) in summary.into_blobs() {
+                    for digests in digests.chunks(RENEWAL_BATCH) {
+                        settler.host.renew(&instance, digests).await.map_err(Error::Renewal)?;
+                    }
+                }
+                Ok(())
+            }
+        }
+    }
+}
