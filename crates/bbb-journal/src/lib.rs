@@ -1,1 +1,33 @@
 //! Recorded rows in the bucket: the journal and its compaction into Parquet tables.
+//!
+//! ```text
+//! journal/<segment>.jsonl.zst                  new rows, written by every node
+//! tables/<table>/dt=<date>/day.parquet         compacted rows, replaced as a whole
+//! forgotten/<tombstone>                        builds and users to leave out
+//! compactor                                    rewritten at the start of each compaction
+//! ```
+//!
+//! A day file lists the segments that it contains. So the rows of a table are those of its day files, plus those of
+//! the segments that the files do not list, at every moment. ADR 34 has the reasons.
+
+mod compactor;
+mod day;
+mod day_file;
+mod error;
+mod keys;
+mod segment;
+mod segment_set;
+mod store;
+mod tombstone;
+mod writer;
+
+pub use compactor::{Compactor, Schedule};
+pub use day::Day;
+pub use day_file::{Block, DayFile, Footer, GroupLayout, Summary};
+pub use error::{Error, Result, blocking};
+pub use keys::{FILTER_PAGE_BYTES, Key, PartKeys, invocation_of};
+pub use segment::{Segment, decode_rows, encode_rows, schema_version};
+pub use segment_set::SegmentSet;
+pub use store::Store;
+pub use tombstone::{Subject, Tombstone, Tombstones};
+pub use writer::Journal;

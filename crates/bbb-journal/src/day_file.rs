@@ -1,0 +1,13 @@
+//! Day files: the rows of one table and day, as Parquet.
+//!
+//! Between the row groups lie [blocks](Block) with all that an index needs, which other Parquet readers never visit.
+//! The footer lists the blocks and the compacted segments. One write thus replaces rows, totals and that list together.
+
+mod columns;
+mod read;
+mod write;
+
+pub use columns::GroupLayout;
+pub use read::{Block, DayFile, Footer};
+pub(crate) use write::DayWriter;
+pub use write::Summary;

@@ -1,0 +1,178 @@
+//! Requests to the object store, with timeouts and retries.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use object_store::{
+    GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::error::{Error, Result};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pauses between the attempts of one request. Callers retry longer outages on their own schedule.
+const RETRY_PAUSES: [Duration; 3] =
+    [Duration::from_millis(20), Duration::from_millis(100), Duration::from_millis(400)];
+
+/// The size of each part of a large upload. Some servers require equal parts.
+const PART_BYTES: usize = 8 << 20;
+
+/// The objects below `insight/v1`.
+#[derive(Clone, Debug)]
+pub struct Store(Arc<dyn ObjectStore>);
+
+impl Store {
+    /// Wraps a client that is rooted at `insight/v1`.
+    pub fn new(objects: Arc<dyn ObjectStore>) -> Self {
+        Self(objects)
+    }
+
+    /// Lists the objects of a folder that `parse` accepts, in no particular order.
+    pub(crate) async fn list<T>(
+        &self,
+        folder: &str,
+        after: Option<&Path>,
+        parse: fn(&ObjectMeta) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let folder = Path::from(folder);
+        retried(|| async {
+            let mut listing = match after {
+                Some(after) => self.0.list_with_offset(Some(&folder), after),
+                None => self.0.list(Some(&folder)),
+            };
+            let mut found = Vec::new();
+            while let Some(meta) = once(listing.try_next()).await? {
+                found.extend(parse(&meta));
+            }
+            Ok(found)
+        })
+        .await
+    }
+
+    pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
+        if_present(retried(|| once(self.0.head(key))).await)
+    }
+
+    pub(crate) async fn get(&self, key: &Path) -> Result<Bytes> {
+        retried(|| once(async { self.0.get(key).await?.bytes().await })).await
+    }
+
+    /// Reads a part of one version of an object.
+    pub(crate) async fn get_range(&self, key: &Path, version: &str, range: Range<u64>) -> Result<Bytes> {
+        retried(|| async {
+            let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
+            let answer = once(self.0.get_opts(key, options)).await?;
+            if version_of(&answer.meta) != version {
+                return Err(Error::Changed(key.to_string()));
+            }
+            let bytes = once(answer.bytes()).await?;
+            if bytes.len() as u64 != range.end - range.start {
+                return Err(Error::Unavailable(format!("{key} arrived truncated")));
+            }
+            Ok(bytes)
+        })
+        .await
+    }
+
+    pub(crate) async fn put(&self, key: &Path, bytes: Bytes) -> Result<()> {
+        retried(|| once(self.0.put(key, bytes.clone().into()))).await.map(drop)
+    }
+
+    pub(crate) async fn delete(&self, key: &Path) -> Result<()> {
+        if_present(retried(|| once(self.0.delete(key))).await).map(drop)
+    }
+
+    /// Starts to write the successor of the version `old`, or a new object.
+    pub(crate) fn replace(&self, key: Path, old: Option<String>) -> Replacement {
+        Replacement { store: self.clone(), key, old, buffer: Vec::new(), parts: None }
+    }
+
+    async fn expect_version(&self, key: &Path, version: Option<&str>) -> Result<()> {
+        if self.head(key).await?.as_ref().map(version_of).as_deref() == version {
+            Ok(())
+        } else {
+            Err(Error::Changed(key.to_string()))
+        }
+    }
+}
+
+/// An object that is being written. Readers see the old version until the commit.
+pub(crate) struct Replacement {
+    store: Store,
+    key: Path,
+    old: Option<String>,
+    buffer: Vec<u8>,
+    parts: Option<Box<dyn MultipartUpload>>,
+}
+
+impl Replacement {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        let Self { store, key, buffer, parts, .. } = self;
+        buffer.extend_from_slice(bytes);
+        while buffer.len() > PART_BYTES {
+            let upload = match parts {
+                Some(upload) => upload,
+                None => parts.insert(retried(|| once(store.0.put_multipart(key))).await?),
+            };
+            let rest = buffer.split_off(PART_BYTES);
+            once(upload.put_part(std::mem::replace(buffer, rest).into())).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the object unless another writer has replaced the old version. The check and the write are two
+    /// requests, so of two writers that commit at the same moment either may win.
+    pub(crate) async fn commit(&mut self) -> Result<()> {
+        let Self { store, key, old, buffer, parts } = self;
+        let rest = Bytes::from(std::mem::take(buffer));
+        if let Some(upload) = parts {
+            once(upload.put_part(rest.into())).await?;
+            store.expect_version(key, old.as_deref()).await?;
+            return once(upload.complete()).await.map(drop);
+        }
+        retried(|| async {
+            store.expect_version(key, old.as_deref()).await?;
+            once(store.0.put(key, rest.clone().into())).await.map(drop)
+        })
+        .await
+    }
+
+    pub(crate) async fn abort(&mut self) {
+        if let Some(mut upload) = self.parts.take()
+            && let Err(error) = once(upload.abort()).await
+        {
+            tracing::debug!(key = %self.key, %error, "Failed to abort an upload");
+        }
+    }
+}
+
+/// Identifies the content of an object. Servers differ in whether listings quote the ETag.
+pub(crate) fn version_of(meta: &ObjectMeta) -> String {
+    format!("{}/{}", meta.e_tag.as_deref().unwrap_or_default().trim_matches('"'), meta.size)
+}
+
+fn if_present<T>(answer: Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(Error::Changed(_)) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+async fn once<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T> {
+    let answer = timeout(REQUEST_TIMEOUT, request).await;
+    Ok(answer.map_err(|_| Error::Unavailable(format!("no answer in {REQUEST_TIMEOUT:?}")))??)
+}
+
+async fn retried<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
+    for pause in RETRY_PAUSES {
+        match attempt().await {
+            Err(Error::Unavailable(_)) => {}
+            answer => return answer,
+        }
+        sleep(pause).await;
+    }
+    attempt().await
+}
