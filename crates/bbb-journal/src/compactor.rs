@@ -93,7 +93,9 @@ impl<S: Summary> Compactor<S> {
                     Err(error @ Error::Damaged(_)) => {
                         tracing::warn!(%error, "Failed to compact recorded rows; they stay in the journal");
                     }
-                    Err(error) => tracing::info!(%error, "Compaction of recorded rows is postponed"),
+                    Err(error) => {
+                        tracing::info!(%error, "Compaction of recorded rows is postponed")
+                    }
                 }
             }
         };
@@ -116,12 +118,14 @@ impl<S: Summary> Compactor<S> {
             if files.iter().any(|file| file.modified > before(now, schedule.settle_after)) {
                 continue;
             }
-            let is_ours = |segment: &Segment| segment.day == day && segment.schema <= schema_version();
+            let is_ours =
+                |segment: &Segment| segment.day == day && segment.schema <= schema_version();
             let segments = segments.iter().copied().filter(is_ours).collect();
             let due = before(now, schedule.compact_after);
             outcome = outcome.and(self.compact_day(day, files, segments, due, &tombstones).await);
         }
-        outcome.and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
+        outcome
+            .and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
     }
 
     /// Stores a tombstone and removes its subject from the journal and the day files. It can be repeated after an error.
@@ -129,7 +133,9 @@ impl<S: Summary> Compactor<S> {
         self.store.put(&tombstone.key(), Bytes::new()).await?;
         let tombstones = Arc::new(Tombstones::list(&self.store).await?);
         let mut segments = Segment::list(&self.store, None).await?;
-        segments.retain(|&segment| tables_of(segment).any(|table| tombstone.affects(table, segment.day)));
+        segments.retain(|&segment| {
+            tables_of(segment).any(|table| tombstone.affects(table, segment.day))
+        });
         for segment in segments {
             match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
                 Err(Error::Changed(_)) => {}
@@ -138,7 +144,9 @@ impl<S: Summary> Compactor<S> {
         }
         let files = DayFile::list(&self.store).await?;
         match self.scrub_files(&files, &tombstones, tombstone.written).await {
-            Err(Error::Changed(_)) => self.scrub_files(&files, &tombstones, tombstone.written).await,
+            Err(Error::Changed(_)) => {
+                self.scrub_files(&files, &tombstones, tombstone.written).await
+            }
             other => other,
         }
     }
@@ -150,7 +158,8 @@ impl<S: Summary> Compactor<S> {
             let (writer, batch) = match tables.entry(row.table()) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    let writer = DayWriter::<S>::new(&self.store, row.table(), day, None, &Arc::default())?;
+                    let writer =
+                        DayWriter::<S>::new(&self.store, row.table(), day, None, &Arc::default())?;
                     entry.insert((writer, Vec::new()))
                 }
             };
@@ -181,49 +190,86 @@ impl<S: Summary> Compactor<S> {
         self.pass(schedule, marked_at().await?.min(Timestamp::now())).await
     }
 
-    async fn expire(&self, first_day: Day, segments: &[Segment], files: &[DayFile], tombstones: &Tombstones) -> Result<()> {
+    async fn expire(
+        &self,
+        first_day: Day,
+        segments: &[Segment],
+        files: &[DayFile],
+        tombstones: &Tombstones,
+    ) -> Result<()> {
         let mut keys = Vec::new();
         keys.extend(segments.iter().filter(|one| one.day < first_day).map(|one| one.key()));
         keys.extend(files.iter().filter(|file| file.day < first_day).map(DayFile::key));
-        keys.extend(tombstones.all.iter().filter(|one| Day::of(one.written) < first_day).map(Tombstone::key));
+        keys.extend(
+            tombstones
+                .all
+                .iter()
+                .filter(|one| Day::of(one.written) < first_day)
+                .map(Tombstone::key),
+        );
         self.delete(keys).await
     }
 
     /// Deletes the segments that the settled `files` contain, and adds the others if one was written before `due`.
-    async fn compact_day(&self, day: Day, files: Vec<DayFile>, segments: Vec<Segment>, due: Timestamp, tombstones: &Arc<Tombstones>) -> Result<()> {
+    async fn compact_day(
+        &self,
+        day: Day,
+        files: Vec<DayFile>,
+        segments: Vec<Segment>,
+        due: Timestamp,
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<()> {
         let mut footers = BTreeMap::new();
         for file in files {
             footers.insert(file.table, file.footer(&self.store).await?);
         }
         let lacks = |table, segment: Segment| {
-            segment.has(table) && footers.get(&table).is_none_or(|old| !old.segments().contains(segment))
+            segment.has(table)
+                && footers.get(&table).is_none_or(|old| !old.segments().contains(segment))
         };
-        let (pending, compacted): (Vec<_>, Vec<_>) =
-            segments.into_iter().partition(|&segment| tables_of(segment).any(|table| lacks(table, segment)));
+        let (pending, compacted): (Vec<_>, Vec<_>) = segments
+            .into_iter()
+            .partition(|&segment| tables_of(segment).any(|table| lacks(table, segment)));
         let mut outcome = self.delete(compacted.into_iter().map(Segment::key).collect()).await;
         if pending.iter().all(|segment| segment.written > due) {
             return outcome;
         }
         for &table in Table::ALL {
             if pending.iter().any(|&segment| lacks(table, segment)) {
-                outcome = outcome.and(self.write(table, day, footers.get(&table), &pending, tombstones).await);
+                outcome = outcome
+                    .and(self.write(table, day, footers.get(&table), &pending, tombstones).await);
             }
         }
         outcome
     }
 
     /// Writes the successor of `old`, with the rows of those `segments` that it lacks.
-    async fn write(&self, table: Table, day: Day, old: Option<&Footer>, segments: &[Segment], tombstones: &Arc<Tombstones>) -> Result<()> {
-        let mut writer = DayWriter::<S>::new(&self.store, table, day, old.map(|old| &old.file), tombstones)?;
+    async fn write(
+        &self,
+        table: Table,
+        day: Day,
+        old: Option<&Footer>,
+        segments: &[Segment],
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<()> {
+        let mut writer =
+            DayWriter::<S>::new(&self.store, table, day, old.map(|old| &old.file), tombstones)?;
         let written = timeout(WRITE_TIMEOUT, self.fill(&mut writer, table, old, segments)).await;
-        let written = written.unwrap_or_else(|_| Err(Error::Unavailable("writing a day file took too long".into())));
+        let written = written
+            .unwrap_or_else(|_| Err(Error::Unavailable("writing a day file took too long".into())));
         if written.is_err() {
             writer.abort().await;
         }
         written
     }
 
-    async fn fill(&self, writer: &mut DayWriter<S>, table: Table, old: Option<&Footer>, segments: &[Segment]) -> Result<()> {
+    async fn fill(
+        &self,
+        writer: &mut DayWriter<S>,
+        table: Table,
+        old: Option<&Footer>,
+        segments: &[Segment],
+    ) -> Result<()> {
         let started = Instant::now();
         let mut contained = old.map(|old| old.segments().clone()).unwrap_or_default();
         if let Some(old) = old {
@@ -233,7 +279,9 @@ impl<S: Summary> Compactor<S> {
         let (needed, unrelated): (Vec<_>, Vec<_>) = lacking.partition(|segment| segment.has(table));
         // Listing these too keeps the runs of the set long.
         unrelated.into_iter().for_each(|segment| contained.insert(segment));
-        let fetch = |segment: Segment| async move { segment.fetch(&self.store).await.map(|content| (segment, content)) };
+        let fetch = |segment: Segment| async move {
+            segment.fetch(&self.store).await.map(|content| (segment, content))
+        };
         let mut fetched = stream::iter(needed).map(fetch).buffered(CONCURRENT_REQUESTS);
         while let Some((segment, content)) = fetched.try_next().await? {
             match blocking(move || decode_rows(&content, table, None)).await {
@@ -241,7 +289,9 @@ impl<S: Summary> Compactor<S> {
                     writer.add(segment.to_string().into(), rows).await?;
                     contained.insert(segment);
                 }
-                Err(error) => tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal"),
+                Err(error) => {
+                    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal")
+                }
             }
             // A long backlog takes several passes.
             if started.elapsed() > WRITE_TIMEOUT / 2 {
@@ -252,7 +302,12 @@ impl<S: Summary> Compactor<S> {
     }
 
     /// Rewrites the files that have not applied a tombstone written at or after `since`.
-    async fn scrub_files(&self, files: &[DayFile], tombstones: &Arc<Tombstones>, since: Timestamp) -> Result<()> {
+    async fn scrub_files(
+        &self,
+        files: &[DayFile],
+        tombstones: &Arc<Tombstones>,
+        since: Timestamp,
+    ) -> Result<()> {
         for &DayFile { table, day, .. } in files {
             if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day))
                 && let Some(current) = DayFile::find(&self.store, table, day).await?

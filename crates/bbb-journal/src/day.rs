@@ -12,7 +12,9 @@ const DAY_SECONDS: i64 = 86_400;
 const LAST_DAY: i64 = 2_932_896;
 
 /// A UTC day, counted from 1970-01-01. It is displayed as a date.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Day(pub i64);
 
 impl Day {

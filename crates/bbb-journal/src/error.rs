@@ -23,7 +23,8 @@ pub enum Error {
 }
 
 impl Error {
-    pub(crate) fn damaged(cause: impl Display) -> Self {
+    /// Wraps the error of a decoder.
+    pub fn damaged(cause: impl Display) -> Self {
         Self::Damaged(cause.to_string())
     }
 }

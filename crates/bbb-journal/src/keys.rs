@@ -96,7 +96,8 @@ pub struct PartKeys {
 impl PartKeys {
     /// Describes rows of one table.
     pub fn of(table: Table, rows: &[Fact]) -> Result<Self> {
-        let values = |column: Option<usize>| rows.iter().filter_map(move |row| Some(row.get(column?)));
+        let values =
+            |column: Option<usize>| rows.iter().filter_map(move |row| Some(row.get(column?)));
         let shapes: Vec<_> = values(table.column("shape")).filter_map(shape_bytes).collect();
         let mut keys: HashSet<&[u8]> = HashSet::with_capacity(2 * rows.len());
         keys.extend(shapes.iter().map(|shape| &shape[..]));

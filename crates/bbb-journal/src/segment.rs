@@ -49,8 +49,9 @@ impl Segment {
     /// Lists the journal, or the part of it written after a time, oldest first.
     pub async fn list(store: &Store, after: Option<Timestamp>) -> Result<Vec<Self>> {
         let after = after.map(|time| Path::from(format!("{FOLDER}/{:016}", time.0)));
-        let mut segments =
-            store.list(FOLDER, after.as_ref(), |meta| Self::parse(meta.location.filename()?)).await?;
+        let mut segments = store
+            .list(FOLDER, after.as_ref(), |meta| Self::parse(meta.location.filename()?))
+            .await?;
         segments.sort_unstable();
         segments.dedup();
         Ok(segments)

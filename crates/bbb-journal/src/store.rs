@@ -2,6 +2,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use bbb_sync::Backoff;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{
@@ -14,8 +15,8 @@ use crate::error::{Error, Result};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pauses between the attempts of one request. Callers retry longer outages on their own schedule.
-const RETRY_PAUSES: [Duration; 3] =
-    [Duration::from_millis(20), Duration::from_millis(100), Duration::from_millis(400)];
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const RETRIES: u32 = 3;
 
 /// The size of each part of a large upload. Some servers require equal parts.
 const PART_BYTES: usize = 8 << 20;
@@ -61,7 +62,12 @@ impl Store {
     }
 
     /// Reads a part of one version of an object.
-    pub(crate) async fn get_range(&self, key: &Path, version: &str, range: Range<u64>) -> Result<Bytes> {
+    pub(crate) async fn get_range(
+        &self,
+        key: &Path,
+        version: &str,
+        range: Range<u64>,
+    ) -> Result<Bytes> {
         retried(|| async {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
             let answer = once(self.0.get_opts(key, options)).await?;
@@ -167,12 +173,12 @@ async fn once<T>(request: impl Future<Output = object_store::Result<T>>) -> Resu
 }
 
 async fn retried<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
-    for pause in RETRY_PAUSES {
+    for retries in 0..RETRIES {
         match attempt().await {
             Err(Error::Unavailable(_)) => {}
             answer => return answer,
         }
-        sleep(pause).await;
+        sleep(BACKOFF.jittered(retries)).await;
     }
     attempt().await
 }

@@ -1,6 +1,10 @@
 //! Records of what was forgotten. Every reader applies them, so rows that arrive late are forgotten too.
 
-use std::{collections::{BTreeSet, HashMap}, fmt, ops::RangeInclusive};
+use std::{
+    collections::{BTreeSet, HashMap},
+    fmt,
+    ops::RangeInclusive,
+};
 
 use bbb_facts::{Fact, InvocationRow, Table, TestRow, Timestamp};
 use object_store::path::Path;
@@ -92,10 +96,16 @@ pub struct Tombstones {
 impl Tombstones {
     /// Reads them with one listing.
     pub async fn list(store: &Store) -> Result<Self> {
-        let mut all = store.list(FOLDER, None, |meta| Tombstone::parse(meta.location.filename()?)).await?;
+        let mut all =
+            store.list(FOLDER, None, |meta| Tombstone::parse(meta.location.filename()?)).await?;
         all.sort_by_key(|tombstone| tombstone.written);
         let latest = all.iter().map(|tombstone| (tombstone.subject, tombstone.written)).collect();
         Ok(Self { all, latest })
+    }
+
+    /// The earlier requests to forget `subject`.
+    pub fn of(&self, subject: Subject) -> impl Iterator<Item = &Tombstone> {
+        self.all.iter().filter(move |one| one.subject == subject)
     }
 
     /// Changes when a tombstone is added or removed; 0 without any.
@@ -124,17 +134,27 @@ impl Tombstones {
             return false;
         }
         let (started, texts) = match row {
-            Fact::Invocation(InvocationRow { started, user_name, host, repo, branch, build_group, pattern, flags, .. }) => {
-                (*started, vec![user_name, host, repo, branch, build_group, pattern, flags])
-            }
+            Fact::Invocation(InvocationRow {
+                started,
+                user_name,
+                host,
+                repo,
+                branch,
+                build_group,
+                pattern,
+                flags,
+                ..
+            }) => (*started, vec![user_name, host, repo, branch, build_group, pattern, flags]),
             Fact::Test(TestRow { started, repo, branch, .. }) => (*started, vec![repo, branch]),
             _ => return false,
         };
-        let is_forgotten =
-            |name: &str| self.latest.get(&Subject::user(name)).is_some_and(|&asked| started <= asked);
+        let is_forgotten = |name: &str| {
+            self.latest.get(&Subject::user(name)).is_some_and(|&asked| started <= asked)
+        };
         // A name is recognised as a whole value, or as a component of a path such as the branch `dev1/fix`.
         let names = texts.iter().flat_map(|text| text.split('/').chain([text.as_str()]));
-        let names: BTreeSet<_> = names.filter(|name| is_forgotten(name)).map(str::to_owned).collect();
+        let names: BTreeSet<_> =
+            names.filter(|name| is_forgotten(name)).map(str::to_owned).collect();
         for text in texts {
             for name in &names {
                 *text = without_word(text, name.trim());
@@ -159,7 +179,9 @@ fn without_word(text: &str, word: &str) -> String {
     let mut copied = 0;
     for (start, _) in text.to_ascii_lowercase().match_indices(&word.to_ascii_lowercase()) {
         let end = start + word.len();
-        if !text[..start].ends_with(char::is_alphanumeric) && !text[end..].starts_with(char::is_alphanumeric) {
+        if !text[..start].ends_with(char::is_alphanumeric)
+            && !text[end..].starts_with(char::is_alphanumeric)
+        {
             result.extend([&text[copied..start], PLACEHOLDER]);
             copied = end;
         }

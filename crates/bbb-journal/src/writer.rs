@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -102,7 +102,10 @@ impl Journal {
             tokio::join!(journal.collect(&receiver, &stop), stop.until_requested(journal.upload()));
             if !matches!(timeout(SHUTDOWN_TIMEOUT, journal.flush()).await, Ok(Ok(()))) {
                 let rows = journal.queued_rows();
-                tracing::warn!(rows, "Failed to store recorded rows before the exit; pages will lack them");
+                tracing::warn!(
+                    rows,
+                    "Failed to store recorded rows before the exit; pages will lack them"
+                );
             }
         });
     }
@@ -138,7 +141,10 @@ impl Journal {
         let waited = self.queue().segments.front()?.since.elapsed();
         let seconds = waited.as_secs();
         (waited >= BEHIND_AFTER).then(|| {
-            format!("{} recorded rows have waited up to {seconds} s to be stored.", self.queued_rows())
+            format!(
+                "{} recorded rows have waited up to {seconds} s to be stored.",
+                self.queued_rows()
+            )
         })
     }
 
@@ -151,7 +157,9 @@ impl Journal {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => open.add(receiver.take()),
                 () = stop.requested() => {}
             }
-            if open.bytes >= self.0.max_segment_bytes || open.due().is_some_and(|due| due <= Instant::now()) {
+            if open.bytes >= self.0.max_segment_bytes
+                || open.due().is_some_and(|due| due <= Instant::now())
+            {
                 self.append(std::mem::take(&mut open).rows).await;
             }
         }
@@ -190,7 +198,9 @@ impl Journal {
         let mut queue = self.queue();
         if queue.bytes + content.len() > self.0.max_queued_bytes {
             if !std::mem::replace(&mut queue.has_overflowed, true) {
-                tracing::warn!("Recorded rows arrive faster than they are stored; dropping new ones");
+                tracing::warn!(
+                    "Recorded rows arrive faster than they are stored; dropping new ones"
+                );
             }
             rows.iter().for_each(|row| self.0.recorder.count_dropped(row.table(), 1));
             return Ok(());
@@ -211,7 +221,7 @@ impl Journal {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        bbb_sync::lock(&self.0.queue)
     }
 }
 

@@ -53,7 +53,12 @@ pub(super) fn parquet_writer(table: Table) -> Result<ParquetWriter> {
 }
 
 /// Writes one row group. `segments` has an entry for each row.
-pub(super) fn write_group(writer: &mut ParquetWriter, table: Table, rows: &[Fact], segments: &[Arc<str>]) -> Result<()> {
+pub(super) fn write_group(
+    writer: &mut ParquetWriter,
+    table: Table,
+    rows: &[Fact],
+    segments: &[Arc<str>],
+) -> Result<()> {
     let mut group = writer.next_row_group()?;
     for (index, column) in columns(table).enumerate() {
         let values: Vec<_> = if column.name == SEGMENT.name {
@@ -69,9 +74,14 @@ pub(super) fn write_group(writer: &mut ParquetWriter, table: Table, rows: &[Fact
     Ok(())
 }
 
-fn write_column(writer: &mut ColumnWriter<'_>, column: &Column, values: &[Value<'_>]) -> Result<()> {
-    let levels: Option<Vec<_>> =
-        column.nullable.then(|| values.iter().map(|&value| i16::from(value != Value::Null)).collect());
+fn write_column(
+    writer: &mut ColumnWriter<'_>,
+    column: &Column,
+    values: &[Value<'_>],
+) -> Result<()> {
+    let levels: Option<Vec<_>> = column
+        .nullable
+        .then(|| values.iter().map(|&value| i16::from(value != Value::Null)).collect());
     let levels = levels.as_deref();
     let present = values.iter().copied().filter(|value| !matches!(value, Value::Null));
     match writer {
@@ -111,7 +121,8 @@ impl GroupLayout {
         let start = ranges().map(|(start, _)| start).min().unwrap_or(0);
         let end = ranges().map(|(start, length)| start + length).max().unwrap_or(0);
         let chunk = |column: &Column| {
-            let chunk = group.columns().iter().find(|chunk| chunk.column_descr().name() == column.name)?;
+            let chunk =
+                group.columns().iter().find(|chunk| chunk.column_descr().name() == column.name)?;
             let (offset, length) = chunk.byte_range();
             Some((offset - start, length))
         };
@@ -148,17 +159,25 @@ impl GroupLayout {
     }
 
     /// Calls `visit` with the position in `selected` and the value, for each selected row that has one.
-    fn visit(&self, bytes: &Bytes, index: usize, selected: &[usize], visit: &mut dyn FnMut(usize, Value<'_>)) -> Result<()> {
+    fn visit(
+        &self,
+        bytes: &Bytes,
+        index: usize,
+        selected: &[usize],
+        visit: &mut dyn FnMut(usize, Value<'_>),
+    ) -> Result<()> {
         let Some(&Some((offset, length))) = self.chunks.get(index) else { return Ok(()) };
         let column = self.table.columns().get(index).unwrap_or(&SEGMENT);
         let level = i16::from(column.nullable);
-        let descriptor = Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));
+        let descriptor =
+            Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));
         let chunk = ColumnChunkMetaData::builder(Arc::clone(&descriptor))
             .set_compression(Compression::ZSTD(ZstdLevel::default()))
             .set_data_page_offset(offset as i64)
             .set_total_compressed_size(length as i64)
             .build()?;
-        let pages = Box::new(SerializedPageReader::new(Arc::new(bytes.clone()), &chunk, self.rows, None)?);
+        let pages =
+            Box::new(SerializedPageReader::new(Arc::new(bytes.clone()), &chunk, self.rows, None)?);
         match column.kind {
             ColumnType::Bool => {
                 let reader = ColumnReaderImpl::<BoolType>::new(descriptor, pages);
@@ -170,13 +189,19 @@ impl GroupLayout {
             }
             ColumnType::Text => {
                 let reader = ColumnReaderImpl::<ByteArrayType>::new(descriptor, pages);
-                read_column(reader, selected, |row, text| visit(row, text.as_utf8().map_or(Value::Null, Value::Text)))
+                read_column(reader, selected, |row, text| {
+                    visit(row, text.as_utf8().map_or(Value::Null, Value::Text))
+                })
             }
         }
     }
 }
 
-fn read_column<T: DataType>(mut reader: ColumnReaderImpl<T>, selected: &[usize], mut visit: impl FnMut(usize, &T::T)) -> Result<()> {
+fn read_column<T: DataType>(
+    mut reader: ColumnReaderImpl<T>,
+    selected: &[usize],
+    mut visit: impl FnMut(usize, &T::T),
+) -> Result<()> {
     let mut levels = Vec::new();
     let mut values = Vec::new();
     let mut next_row = 0;
@@ -205,7 +230,9 @@ fn field(column: &Column) -> Result<Arc<Type>> {
     let (physical, logical) = match column.kind {
         ColumnType::Bool => (Physical::BOOLEAN, None),
         ColumnType::Int => (Physical::INT64, None),
-        ColumnType::Timestamp => (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS))),
+        ColumnType::Timestamp => {
+            (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
+        }
         ColumnType::Text => (Physical::BYTE_ARRAY, Some(LogicalType::String)),
     };
     let repetition = if column.nullable { Repetition::OPTIONAL } else { Repetition::REQUIRED };

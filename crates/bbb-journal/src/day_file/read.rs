@@ -97,7 +97,9 @@ impl DayFile {
         let last = |bytes| self.fetch(store, self.bytes.saturating_sub(bytes)..self.bytes);
         let mut tail = last(TAIL_BYTES).await?;
         let length = match tail.last_chunk::<TRAILER_BYTES>() {
-            Some(&[a, b, c, d, b'P', b'A', b'R', b'1']) => u32::from_le_bytes([a, b, c, d]) as usize,
+            Some(&[a, b, c, d, b'P', b'A', b'R', b'1']) => {
+                u32::from_le_bytes([a, b, c, d]) as usize
+            }
             _ => return Err(Error::Damaged(format!("{} is not a Parquet file", self.key()))),
         };
         if length + TRAILER_BYTES > tail.len() {
@@ -140,7 +142,8 @@ impl Footer {
 
     /// Where the blocks lie. `None` if they have another version of the summary, or may describe forgotten rows.
     pub fn blocks(&self, summary_version: u32, tombstones: &Tombstones) -> Option<&[Range<u64>]> {
-        let is_usable = self.manifest.summary_version == summary_version && self.has_applied(tombstones);
+        let is_usable =
+            self.manifest.summary_version == summary_version && self.has_applied(tombstones);
         is_usable.then_some(&self.manifest.blocks)
     }
 
@@ -152,7 +155,9 @@ impl Footer {
     fn decode(file: DayFile, bytes: &[u8]) -> Result<Self> {
         let parquet = ParquetMetaDataReader::decode_metadata(bytes)?;
         let mut entries = parquet.file_metadata().key_value_metadata().into_iter().flatten();
-        let json = entries.find(|entry| entry.key == MANIFEST_KEY).and_then(|entry| entry.value.as_deref());
+        let json = entries
+            .find(|entry| entry.key == MANIFEST_KEY)
+            .and_then(|entry| entry.value.as_deref());
         let manifest = serde_json::from_str(json.unwrap_or_default())
             .map_err(|error| Error::Damaged(format!("the manifest of {}: {error}", file.key())))?;
         let groups = parquet.row_groups().iter().map(|group| GroupLayout::of(file.table, group));

@@ -2,7 +2,7 @@
 
 use std::{
     mem::take,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_facts::{Fact, Table};
@@ -56,7 +56,13 @@ pub(crate) struct DayWriter<S> {
 
 impl<S: Summary> DayWriter<S> {
     /// Starts an empty file that will replace `old`.
-    pub(crate) fn new(store: &Store, table: Table, day: Day, old: Option<&DayFile>, tombstones: &Arc<Tombstones>) -> Result<Self> {
+    pub(crate) fn new(
+        store: &Store,
+        table: Table,
+        day: Day,
+        old: Option<&DayFile>,
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<Self> {
         let encoder = Encoder {
             table,
             parquet: parquet_writer(table)?,
@@ -108,7 +114,10 @@ impl<S: Summary> DayWriter<S> {
 
     /// Adds rows that came from the segment with this name.
     pub(crate) async fn add(&mut self, segment: Arc<str>, rows: Vec<Fact>) -> Result<()> {
-        self.encode(move |encoder| rows.into_iter().try_for_each(|row| encoder.add(Arc::clone(&segment), row))).await
+        self.encode(move |encoder| {
+            rows.into_iter().try_for_each(|row| encoder.add(Arc::clone(&segment), row))
+        })
+        .await
     }
 
     /// Publishes the file as one that contains `segments`.
@@ -121,10 +130,13 @@ impl<S: Summary> DayWriter<S> {
         self.upload.abort().await;
     }
 
-    async fn encode(&mut self, step: impl FnOnce(&mut Encoder<S>) -> Result<()> + Send + 'static) -> Result<()> {
+    async fn encode(
+        &mut self,
+        step: impl FnOnce(&mut Encoder<S>) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
         let encoder = Arc::clone(&self.encoder);
         let output = blocking(move || {
-            let mut encoder = encoder.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut encoder = bbb_sync::lock(&encoder);
             step(&mut encoder)?;
             encoder.output().map(take)
         });
@@ -167,7 +179,12 @@ impl<S: Summary> Encoder<S> {
         rows.try_for_each(|(segment, row)| self.add(segment, row))
     }
 
-    fn copy_group(&mut self, old: &RowGroupMetaData, layout: &GroupLayout, bytes: &Bytes) -> Result<()> {
+    fn copy_group(
+        &mut self,
+        old: &RowGroupMetaData,
+        layout: &GroupLayout,
+        bytes: &Bytes,
+    ) -> Result<()> {
         let within_bytes = |offset| offset - layout.range.start as i64;
         let mut group = self.parquet.next_row_group()?;
         for chunk in old.columns() {
@@ -221,10 +238,13 @@ impl<S: Summary> Encoder<S> {
         if self.groups.is_empty() {
             return Ok(());
         }
-        let block = Block { groups: take(&mut self.groups), summary: take(&mut self.summary).encode()? };
+        let block =
+            Block { groups: take(&mut self.groups), summary: take(&mut self.summary).encode()? };
         let encoded = postcard::to_stdvec(&block).map_err(Error::damaged)?;
         let start = self.parquet.bytes_written() as u64;
-        compress(&encoded).and_then(|bytes| self.parquet.write_all(&bytes)).map_err(Error::damaged)?;
+        compress(&encoded)
+            .and_then(|bytes| self.parquet.write_all(&bytes))
+            .map_err(Error::damaged)?;
         self.manifest.blocks.push(start..self.parquet.bytes_written() as u64);
         Ok(())
     }

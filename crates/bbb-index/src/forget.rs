@@ -1,0 +1,53 @@
+//! Forgetting a build or a user's name. The index knows which days must be rewritten.
+
+use bbb_facts::Timestamp;
+use bbb_journal::{Day, Subject, Tombstone, Tombstones};
+
+use crate::{
+    error::{Error, Result},
+    index::Index,
+    parts,
+    summary::Compactor,
+};
+
+impl Index {
+    /// The ids of the builds that are `subject`, or whose user it is.
+    pub async fn builds_of(&self, subject: Subject) -> Result<Vec<String>> {
+        self.sync().await?;
+        if self.progress.borrow().first_day > Day::default() {
+            return Err(Error::Unavailable(self.status().error.unwrap_or_default()));
+        }
+        let (sql, subject_of): (_, fn(&str) -> Subject) = match subject {
+            Subject::Build(_) => {
+                ("SELECT DISTINCT invocation, invocation FROM part_builds", Subject::build)
+            }
+            Subject::User(_) => ("SELECT invocation, user_name FROM builds", Subject::user),
+        };
+        self.read(move |db| {
+            let mut select = db.prepare(sql)?;
+            let ids = select.query_map([], |row| {
+                (subject_of(&row.get::<_, String>(1)?) == subject).then(|| row.get(0)).transpose()
+            })?;
+            ids.filter_map(Result::transpose).collect()
+        })
+        .await
+    }
+
+    /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
+    /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
+    pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
+        let spans =
+            self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());
+        let mut spans: Vec<_> = spans.await?;
+        // After a request that failed halfway, only its tombstone knows the days.
+        let earlier = Tombstones::list(&self.store).await?;
+        spans.extend(earlier.of(subject).map(|one| Some([*one.days.start(), *one.days.end()])));
+        let days: Vec<_> = spans.into_iter().flatten().flatten().collect();
+        let Some((&first, &last)) = days.iter().min().zip(days.iter().max()) else {
+            return Ok(false);
+        };
+        let tombstone = Tombstone { subject, written: Timestamp::now(), days: first..=last };
+        Compactor::new(self.store.clone()).forget(&tombstone).await?;
+        self.sync().await.map(|()| true)
+    }
+}
