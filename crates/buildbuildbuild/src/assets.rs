@@ -30,7 +30,8 @@ pub(crate) fn assets(
     limit_bytes: u64,
     tasks: &TaskGroup,
 ) -> Assets {
-    let (near, far) = (Arc::clone(disk), bucket.cloned());
+    let near = Arc::clone(disk);
+    let far = bucket.cloned();
     let records: RecordsOf = Box::new(move |name: &InstanceName| -> Arc<dyn ActionCache> {
         match &far {
             Some(bucket) => bucket.assets(name),

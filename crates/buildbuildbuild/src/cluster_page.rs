@@ -111,7 +111,7 @@ impl ClusterPage {
         match time::timeout(SCHEDULER_WITHIN, self.work.dispatch().snapshot()).await {
             Ok(Ok(snapshot)) => add_scheduled(&mut work, &snapshot),
             Ok(Err(error)) => work["error"] = error.to_string().into(),
-            Err(_) => work["error"] = "the scheduler gives no answer".into(),
+            Err(_) => work["error"] = "the scheduler does not answer".into(),
         }
         work
     }

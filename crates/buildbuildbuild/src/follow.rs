@@ -28,11 +28,12 @@ enum Broken {
 /// # Errors
 /// If the log is missing or truncated, the node stays unavailable, or writing to `out` fails.
 pub async fn follow(server: &str, name: &str, out: &mut impl Write) -> anyhow::Result<()> {
-    let address = server.strip_prefix("grpc://").context("a node is grpc://HOST:PORT")?;
+    let address = server.strip_prefix("grpc://").context("give the node as grpc://HOST:PORT")?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .with_context(|| format!("{server} is no address"))?;
+        .with_context(|| format!("{server} is not a valid address"))?;
     let mut client = ByteStreamClient::new(endpoint.connect_lazy());
-    let (mut offset, mut failures) = (0, 0);
+    let mut offset = 0;
+    let mut failures = 0;
     loop {
         let before = offset;
         let status = match read(&mut client, name, &mut offset, out).await {

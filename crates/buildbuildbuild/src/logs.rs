@@ -35,7 +35,8 @@ impl NodeLogs {
             Some(bucket) => bucket.log_journals(),
             None => JournalFolder::start(folder.join("journal"), disk.external_entries(), tasks)?,
         };
-        let (near, far) = (Arc::clone(disk), bucket.cloned());
+        let near = Arc::clone(disk);
+        let far = bucket.cloned();
         let pages = move |name: &_| -> Arc<dyn ActionCache> {
             match &far {
                 Some(bucket) => bucket.log_pages(name),
@@ -47,7 +48,8 @@ impl NodeLogs {
             journals,
             external_entries: disk.external_entries(),
         };
-        let (written, instances) = (folder.join("written"), Arc::clone(instances));
+        let written = folder.join("written");
+        let instances = Arc::clone(instances);
         let local = LocalLogs::start(node_name, written, instances, stores, tasks, leaving)?;
         let all: Arc<dyn Logs> = match membership {
             Some(membership) => Arc::new(membership.share_logs(&local)),

@@ -67,7 +67,8 @@ impl About {
             platform: settings.platform.iter().cloned().collect(),
             ..Properties::default()
         };
-        let (load, is_leaving) = (watch::Sender::new(Load::default()), AtomicBool::new(false));
+        let load = watch::Sender::new(Load::default());
+        let is_leaving = AtomicBool::new(false);
         Self { fixed, load, is_leaving }
     }
 
@@ -95,11 +96,11 @@ impl Membership {
         (gossip, peers): (&TaskGroup, &TaskGroup),
     ) -> anyhow::Result<Self> {
         let ring = ring(flags)?;
-        let tls = NodeTls::new(&ring).context("cannot make the certificates of the node")?;
+        let tls = NodeTls::new(&ring).context("cannot generate the node's certificates")?;
         let socket = UdpSocket::bind(flags.bind).await.with_context(|| {
             format!("cannot listen on {} for gossip (--bind_host, --bind_port)", flags.bind)
         })?;
-        let bound = socket.local_addr().context("cannot tell the own address")?;
+        let bound = socket.local_addr().context("cannot get the address of the gossip socket")?;
         let me = MemberId {
             name: settings.node_name.as_str().into(),
             generation: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64),
@@ -111,7 +112,10 @@ impl Membership {
             let about = Arc::clone(&about);
             Arc::new(move || about.properties())
         };
-        let mark = bucket.leave_mark(peers).await.context("cannot leave a mark in the bucket")?;
+        let mark = bucket
+            .leave_mark(peers)
+            .await
+            .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
         let introductions = Introductions::new(
             Arc::clone(bucket),
@@ -197,8 +201,10 @@ impl Membership {
 
     /// Periodically samples the load that this node advertises.
     pub(crate) fn measure(&self, disk: &Arc<Disk>, work: &Work, tasks: &TaskGroup) {
-        let (about, stop) = (Arc::clone(&self.about), tasks.stop());
-        let (disk, work) = (Arc::clone(disk), work.clone());
+        let about = Arc::clone(&self.about);
+        let stop = tasks.stop();
+        let disk = Arc::clone(disk);
+        let work = work.clone();
         tasks.spawn("load", async move {
             let mut ticks = interval(LOAD_EVERY);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -234,7 +240,8 @@ impl Membership {
 
     /// A callback that logs peers that fail authentication.
     pub(crate) fn refusals_of_nodes(&self) -> impl Fn(SocketAddr, &io::Error) + use<> {
-        let (tls, refused) = (self.tls.clone(), RefusalLog::new("node"));
+        let tls = self.tls.clone();
+        let refused = RefusalLog::new("node");
         move |from, error| refused.warn(Instant::now(), from.ip(), &tls.explain(error))
     }
 

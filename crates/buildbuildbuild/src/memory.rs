@@ -113,5 +113,5 @@ impl MemorySplit {
 
 const _: () = assert!(
     EMBEDDED.sum() == PARTS && WITH_BUCKET.sum() == PARTS,
-    "a table gives out all there is, and no more"
+    "the memory shares must add up to the total"
 );

@@ -19,7 +19,8 @@ pub(crate) fn routes(work: Work, slots: u64, tiered: Option<Arc<Tiered>>) -> Rou
         let work = work.clone();
         let write_back = tiered.as_ref().map(|tiered| write_back(tiered.waiting()));
         async move {
-            let (own, scheduled) = (work.own().await, work.scheduled_here().await);
+            let own = work.own().await;
+            let scheduled = work.scheduled_here().await;
             let text = page(slots, own, scheduled.as_ref()) + &write_back.unwrap_or_default();
             let content_type = "text/plain; version=0.0.4; charset=utf-8";
             ([(header::CONTENT_TYPE, content_type)], text).into_response()
@@ -57,7 +58,8 @@ impl Lines {
     ) {
         self.about(name, "gauge", help);
         for pool in pools {
-            let (label, value) = (label(pool), value(pool));
+            let label = label(pool);
+            let value = value(pool);
             let _ = writeln!(self.0, "{name}{{pool=\"{label}\"}} {value}");
         }
     }
@@ -65,12 +67,12 @@ impl Lines {
 
 fn page(slots: u64, own: OwnWork, scheduled: Option<&Snapshot>) -> String {
     let mut lines = Lines::default();
-    lines.gauge("buildbuildbuild_slots", "Slots of this node.", slots);
+    lines.gauge("buildbuildbuild_slots", "Worker slots of this node.", slots);
     let busy = u64::from(own.busy_slots);
-    lines.gauge("buildbuildbuild_busy_slots", "Slots of this node that are busy.", busy);
+    lines.gauge("buildbuildbuild_busy_slots", "Busy worker slots of this node.", busy);
     lines.gauge(
         "buildbuildbuild_accepted_operations",
-        "Operations that were accepted by this node and have not ended.",
+        "Unfinished operations that this node accepted.",
         own.accepted as u64,
     );
     if let Some(snapshot) = scheduled {
@@ -97,31 +99,32 @@ fn write_back(queue: PendingWriteBacks) -> String {
 
 /// The metrics that only the scheduling node exports.
 fn scheduler(lines: &mut Lines, snapshot: &Snapshot) {
-    let (queued, executing) = (snapshot.queued as u64, snapshot.executing as u64);
-    lines.gauge("buildbuildbuild_queued_operations", "Operations that wait for a slot.", queued);
-    let help = "Operations that workers have.";
+    let queued = snapshot.queued as u64;
+    let executing = snapshot.executing as u64;
+    lines.gauge("buildbuildbuild_queued_operations", "Operations queued for a slot.", queued);
+    let help = "Operations leased to workers.";
     lines.gauge("buildbuildbuild_executing_operations", help, executing);
-    let help = "Tasks that were given to workers since this node began to schedule.";
+    let help = "Tasks leased to workers since this node became the scheduler.";
     lines.counter("buildbuildbuild_granted_total", help, snapshot.granted as f64);
-    let help = "How long those tasks had waited, together.";
+    let help = "Total queue time of the leased tasks.";
     lines.counter("buildbuildbuild_waited_seconds_total", help, snapshot.waited.as_secs_f64());
     let longest = snapshot.pools.iter().map(|pool| pool.oldest_wait).max();
     lines.about(
         "buildbuildbuild_oldest_wait_seconds",
         "gauge",
-        "How long the operation has waited that has waited longest.",
+        "Queue time of the oldest queued operation.",
     );
     let longest = longest.unwrap_or(Duration::ZERO).as_secs_f64();
     let _ = writeln!(lines.0, "buildbuildbuild_oldest_wait_seconds {longest}");
     let mut pools = merged_by_label(&snapshot.pools);
     pools.sort_by_key(|pool| std::cmp::Reverse(pool.queued));
     pools.truncate(MAX_POOLS);
-    let help = "Operations that wait for a slot, by what they ask for.";
+    let help = "Operations queued for a slot, by platform.";
     lines.per_pool("buildbuildbuild_pool_queued_operations", help, &pools, |p| p.queued as f64);
     let help =
-        "Slots of workers that can run what is asked for; a worker may count in several pools.";
+        "Slots of workers that match the pool's platform; a worker may count in several pools.";
     lines.per_pool("buildbuildbuild_pool_slots", help, &pools, |pool| pool.slots as f64);
-    let help = "How long the operation of a pool has waited that has waited longest.";
+    let help = "Queue time of the pool's oldest queued operation.";
     let wait = |pool: &PoolState| pool.oldest_wait.as_secs_f64();
     lines.per_pool("buildbuildbuild_pool_oldest_wait_seconds", help, &pools, wait);
 }

@@ -62,7 +62,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let bucket = match &settings.bucket {
         Some(flags) => tokio::select! {
             opened = open_bucket(flags, &settings, memory, &groups.bucket) => Some(opened?),
-            signal = signals.next() => anyhow::bail!("{signal} came while the bucket was tried"),
+            signal = signals.next() => anyhow::bail!("received {signal} while probing the bucket"),
         },
         None => None,
     };
@@ -94,7 +94,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         &groups.tiers,
         groups.log_readers.stop(),
     )
-    .context("cannot make the folder of logs (--cache_dir)")?;
+    .context("cannot create the log folder (--cache_dir)")?;
     let assets = assets(
         &settings.fetch,
         &disk,
@@ -211,7 +211,9 @@ async fn tiers(
     };
     let tiered = match peers {
         Some(peers) => {
-            let (is_own, own, others) = (Arc::clone(&peers), Arc::clone(&peers), peers);
+            let is_own = Arc::clone(&peers);
+            let own = Arc::clone(&peers);
+            let others = peers;
             Tiered::new(&tiered, disk, move |name| own.own(name), tasks).with_others(
                 memory.peers_bytes,
                 move |digest| is_own.is_own(digest),
@@ -227,13 +229,14 @@ async fn tiers(
             Tiered::new(&tiered, disk, backing, tasks)
         }
     };
-    let write_back = match write_back {
-        true => WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() },
+    let write_back = if write_back {
+        WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() }
+    } else {
         // An earlier run may have had the flag.
-        false => WriteBackSettings::leftovers(),
+        WriteBackSettings::leftovers()
     };
     let tiered = tiered.with_write_back(write_back, tasks).await;
-    let tiered = tiered.context("cannot go on with what is to be written back (--cache_dir)")?;
+    let tiered = tiered.context("cannot resume pending write-backs (--cache_dir)")?;
     Ok(Arc::new(tiered))
 }
 
@@ -335,7 +338,7 @@ async fn start_worker(
 ) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
     // The sandbox opens its folders once, at its start.
-    std::fs::create_dir_all(&folder).context("cannot make the worker's folder (--cache_dir)")?;
+    std::fs::create_dir_all(&folder).context("cannot create the worker's folder (--cache_dir)")?;
     let mut config = bbb_sandbox::Config::new(folder.clone());
     config.mode = match settings.sandbox {
         SandboxChoice::Auto => Mode::Auto,
@@ -364,7 +367,7 @@ async fn start_worker(
         .counting(disk.external_entries(), &groups.cleaning)
         .linking(move |instance| storage.local_files(instance))
         .keeping_trees(disk.external_entries(), &groups.cleaning)
-        .context("cannot make a folder for staged trees (--cache_dir)")?
+        .context("cannot create a folder for staged trees (--cache_dir)")?
         .showing(Arc::clone(&logs.local));
     let staging_choice = local.staging_choice().clone();
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };

@@ -18,7 +18,7 @@ pub(crate) fn raise_limit() {
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => warn_if_few(maximum),
         Err(error) => {
-            tracing::debug!(%error, "the limit of open files stays");
+            tracing::debug!(%error, "Failed to raise the open file limit");
             warn_if_few(current);
         }
     }
@@ -33,7 +33,8 @@ fn warn_if_few(limit: Option<u64>) {
     if let Some(limit) = limit.filter(|limit| *limit < WANTED) {
         tracing::warn!(
             limit,
-            "few files may be open at once: connections and blobs share them, so raise it to {WANTED} (ulimit -Hn, LimitNOFILE=)"
+            "The open file limit is low, which restricts connections and blob transfers; raise \
+             it to {WANTED} (ulimit -Hn, LimitNOFILE=)"
         );
     }
 }

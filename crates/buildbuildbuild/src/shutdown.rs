@@ -50,7 +50,7 @@ impl Shutdown<'_> {
                 Ok(())
             }
             (failure, ..) = futures::future::select_all(failures) => {
-                Err(anyhow::anyhow!("a part of the node has failed: {failure}"))
+                Err(anyhow::anyhow!("a background task of the node failed: {failure}"))
             }
         };
         let deadline = Instant::now() + self.drain_timeout;

@@ -79,9 +79,10 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     let header = settings.required_header.as_ref().map_or(String::new(), |header| {
         format!(" --remote_header={}=<the value of --required_header>", header.name)
     });
-    let certificate = match has_client_ca(settings) {
-        true => " --tls_client_certificate=<one of --tls_client_ca> --tls_client_key=<its key>",
-        false => "",
+    let certificate = if has_client_ca(settings) {
+        " --tls_client_certificate=<signed by --tls_client_ca> --tls_client_key=<its key>"
+    } else {
+        ""
     };
     format!(
         "listens on {bound}; use it with: bazel build --remote_{role}={scheme}://{}{header}{certificate} //...",
@@ -102,8 +103,8 @@ fn has_client_ca(settings: &Settings) -> bool {
 fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) -> String {
     let trust = match cluster.secret_keys.len() {
         0 => "open".to_owned(),
-        1 => "sealed with its key".to_owned(),
-        keys => format!("sealed with the first of its {keys} keys"),
+        1 => "encrypted with its key".to_owned(),
+        keys => format!("encrypted with the first of its {keys} keys"),
     };
     format!(
         "part of the cluster {}, which is {trust}; other nodes reach it at {} (gossip, UDP) and {} (TCP)",
@@ -123,8 +124,8 @@ fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
     };
     open.then(|| {
         format!(
-            "whoever reaches {bound} can run commands on {machines}: ask clients for a \
-             --required_header or certificates (--tls_client_ca), or use --listen=127.0.0.1"
+            "anyone who can reach {bound} can run commands on {machines}: set --required_header \
+             or --tls_client_ca, or use --listen=127.0.0.1"
         )
     })
 }
@@ -132,14 +133,16 @@ fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
 /// Warns if any host can join the cluster.
 fn open_cluster(settings: &Settings, cluster: &ClusterFlags, gossip: SocketAddr) -> Option<String> {
     // Client authentication does not apply to peers.
-    let past_the_guards = match settings.required_header.is_some() || has_client_ca(settings) {
-        true => ", without what is asked of clients",
-        false => "",
+    let past_the_guards = if settings.required_header.is_some() || has_client_ca(settings) {
+        ", bypassing client authentication"
+    } else {
+        ""
     };
     let open = cluster.secret_keys.is_empty() && !gossip.ip().is_loopback();
     open.then(|| {
         format!(
-            "no --secret_key: whoever reaches {} can join the cluster {}, read and write what it stores{past_the_guards}",
+            "no --secret_key: anyone who can reach {} can join the cluster {} and read and write \
+             its data{past_the_guards}",
             cluster.advertised_gossip(gossip),
             cluster.name
         )
@@ -151,8 +154,8 @@ fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> 
     let unreachable = port.ip().is_loopback() && !cluster.advertise_host.is_loopback();
     unreachable.then(|| {
         format!(
-            "other nodes are told {}, but the port listens on {port}, which they do not reach: give --listen an \
-             address that they do",
+            "this node advertises {}, but listens on {port}, which other nodes cannot reach: set \
+             --listen to a reachable address",
             cluster.advertised_port(port)
         )
     })
@@ -162,10 +165,10 @@ fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> 
 fn bucket_line(bucket: &BucketFlags) -> String {
     let how_long = match bucket.expire_after {
         Some(age) => format!("for {} since its last use", format_duration(age)),
-        None => "for good".to_owned(),
+        None => "forever".to_owned(),
     };
     let write_back =
-        if bucket.write_back { "; writes are acknowledged before they are there" } else { "" };
+        if bucket.write_back { "; writes are acknowledged before they are uploaded" } else { "" };
     format!("keeps everything {how_long} in the bucket {}{write_back}", bucket.location)
 }
 
@@ -250,7 +253,7 @@ mod tests {
         assert!(open.lines[2].contains("=grpcs://10.1.2.3:1234 //..."), "{open:?}");
         assert_eq!(open.warnings.len(), 1);
         let guarded = summarize(tls(Some("a")), "10.1.2.3:1234");
-        assert!(guarded.lines[2].contains("--tls_client_certificate=<one of"), "{guarded:?}");
+        assert!(guarded.lines[2].contains("--tls_client_certificate=<signed by"), "{guarded:?}");
         assert!(guarded.warnings.is_empty());
     }
 
@@ -273,21 +276,21 @@ mod tests {
             "{open:?}"
         );
         assert!(
-            open.warnings[1].starts_with("no --secret_key: whoever reaches 192.0.2.1:7946"),
+            open.warnings[1].starts_with("no --secret_key: anyone who can reach 192.0.2.1:7946"),
             "{open:?}"
         );
-        assert!(!open.warnings[1].contains("asked of clients"), "{open:?}");
+        assert!(!open.warnings[1].contains("bypassing client authentication"), "{open:?}");
         assert!(open.lines[4].contains("--remote_executor=grpc://"), "{open:?}");
         let required_header = Some("x-key=v".to_owned());
         let guarded = summarize(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
-        assert!(guarded.warnings[0].ends_with(", without what is asked of clients"), "{guarded:?}");
+        assert!(guarded.warnings[0].ends_with(", bypassing client authentication"), "{guarded:?}");
         let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");
-        assert!(sealed.lines[3].contains("which is sealed with its key;"), "{sealed:?}");
+        assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
         assert_eq!(sealed.warnings.len(), 1, "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));
         let deaf = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
         assert!(
-            deaf.warnings[0].starts_with("other nodes are told 192.0.2.1:1234, but"),
+            deaf.warnings[0].starts_with("this node advertises 192.0.2.1:1234, but"),
             "{deaf:?}"
         );
     }

@@ -33,7 +33,8 @@ impl CutoffStore {
         let bytes = self.read_bytes().await.with_context(|| format!("cannot read {self}"))?;
         let Some(bytes) = bytes else { return Ok(None) };
         let time = time::parse(&String::from_utf8_lossy(&bytes));
-        time.map(Some).with_context(|| format!("{self} holds no time; correct or delete it"))
+        time.map(Some)
+            .with_context(|| format!("{self} does not contain a time; correct or delete it"))
     }
 
     pub(super) async fn write(&self, cutoff: SystemTime) -> anyhow::Result<()> {

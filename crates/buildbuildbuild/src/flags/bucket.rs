@@ -79,13 +79,15 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
 
 fn parse_expiry(text: &str) -> Result<Duration, Refusal> {
     let after = parse_timeout("expire_after", Some(text), Duration::ZERO, false)?;
-    match after < MIN_EXPIRE_AFTER {
-        true => {
-            let least = format_duration(MIN_EXPIRE_AFTER);
-            Err(Refusal::value("expire_after", text, format!("use at least {least}, like 30d")))
-        }
-        false => Ok(after),
+    if after < MIN_EXPIRE_AFTER {
+        let least = format_duration(MIN_EXPIRE_AFTER);
+        return Err(Refusal::value(
+            "expire_after",
+            text,
+            format!("use at least {least}, like 30d"),
+        ));
     }
+    Ok(after)
 }
 
 /// Rejects flags that have no effect without a bucket.

@@ -87,8 +87,9 @@ pub(super) fn resolve(
     };
     if let Udp::Nothing = udp {
         let template = flags.autojoin_udp.as_deref().unwrap_or(DEFAULT_UDP);
-        notes
-            .push(format!("--autojoin_udp={template} gives no address on this machine: it is off"));
+        notes.push(format!(
+            "--autojoin_udp={template} gives no address on this machine: UDP discovery is off"
+        ));
     }
     Ok(Some(ClusterFlags {
         name,
@@ -137,7 +138,8 @@ impl Hosts {
             || concrete.is_some_and(|bind| bind.is_ipv6()) && advertise.is_ipv4()
         {
             return Err(Refusal::Contradiction(format!(
-                "--bind_host={bind} and --advertise_host={advertise} are of different IP versions: give two of one"
+                "--bind_host={bind} and --advertise_host={advertise} have different IP versions: \
+                 use the same for both"
             )));
         }
         Ok(Some(Self { bind, advertise }))
@@ -221,7 +223,8 @@ fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
 
 /// Handles a missing address: an error if the flags ask for a cluster, otherwise a note.
 fn without_address(flags: &Flags, notes: &mut Vec<String>) -> Result<(), Refusal> {
-    let right = "this machine has no private address, so give --advertise_host the one that other nodes reach";
+    let right = "this machine has no private address; set --advertise_host to an address that other \
+         nodes can reach";
     match clustered(flags) {
         Some(flag) => Err(Refusal::Contradiction(format!("--{flag}: {right}"))),
         None => {

@@ -150,8 +150,8 @@ fn memory_bytes(root: &Path) -> u64 {
 /// container, the group's files appear at the root instead of under its path.
 fn memory_limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
-    let (controllers, group) =
-        (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+    let controllers = fields.next().unwrap_or_default();
+    let group = fields.next().unwrap_or_default();
     let (mount, file) = if controllers.is_empty() {
         ("sys/fs/cgroup", "memory.max")
     } else if controllers.split(',').any(|name| name == "memory") {

@@ -33,22 +33,25 @@ fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
     // Normalize repeated and trailing slashes.
     let path: PathBuf = path.components().collect();
     if path == Path::new("/") {
-        return Err("would show the whole machine: name what actions need".to_owned());
+        return Err(
+            "would expose the whole machine: name only the folders that actions need".to_owned()
+        );
     }
-    let found = path.symlink_metadata().map_err(|error| format!("cannot be looked at: {error}"))?;
+    let found = path.symlink_metadata().map_err(|error| format!("cannot be accessed: {error}"))?;
     if found.is_symlink() {
-        return Err("is a symlink: name the folder that it leads to".to_owned());
+        return Err("is a symlink: use its target".to_owned());
     }
     if !found.is_dir() {
-        return Err("is no folder".to_owned());
+        return Err("is not a folder".to_owned());
     }
     let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (shown, cache) = (real(&path), real(cache_dir));
+    let shown = real(&path);
+    let cache = real(cache_dir);
     if let Some(own) = PRIVATE.iter().find(|own| path.starts_with(own) || shown.starts_with(own)) {
         return Err(format!("actions have a {own} of their own, which would hide it"));
     }
     if shown.starts_with(&cache) || cache.starts_with(&shown) {
-        return Err(format!("would show the store in {} (--cache_dir)", cache_dir.display()));
+        return Err(format!("would expose the store in {} (--cache_dir)", cache_dir.display()));
     }
     Ok(path)
 }
@@ -75,9 +78,9 @@ mod tests {
             ("usr/share", "use an absolute path"),
             ("", "use an absolute path"),
             ("/usr/../etc", "without '..'"),
-            ("/", "would show the whole machine"),
-            ("/nowhere", "cannot be looked at"),
-            ("/etc/passwd", "is no folder"),
+            ("/", "would expose the whole machine"),
+            ("/nowhere", "cannot be accessed"),
+            ("/etc/passwd", "is not a folder"),
             ("/proc/sys", "a /proc of their own"),
             ("/dev", "a /dev of their own"),
         ] {
@@ -91,18 +94,20 @@ mod tests {
     fn the_store_is_never_shown() {
         // Folders under /tmp are always rejected, and the checkout may be there too.
         let base = tempfile::tempdir_in("/var/tmp").unwrap();
-        let (cache, other) = (base.path().join("cache"), base.path().join("cached"));
-        let (below, link) = (cache.join("below"), base.path().join("link"));
+        let cache = base.path().join("cache");
+        let other = base.path().join("cached");
+        let below = cache.join("below");
+        let link = base.path().join("link");
         std::fs::create_dir_all(&below).unwrap();
         std::fs::create_dir(&other).unwrap();
         std::os::unix::fs::symlink(&cache, &link).unwrap();
         for folder in [base.path(), &cache, &below, &link.join("below")] {
             let told = told(folder.to_str().unwrap(), &cache);
-            assert!(told.contains("would show the store"), "{told}");
+            assert!(told.contains("would expose the store"), "{told}");
         }
         assert!(told(link.to_str().unwrap(), &cache).contains("is a symlink"));
         // The store is also recognized through a symlink.
-        assert!(told(cache.to_str().unwrap(), &link).contains("would show the store"));
+        assert!(told(cache.to_str().unwrap(), &link).contains("would expose the store"));
         let shown = [other.to_str().unwrap().to_owned()];
         assert_eq!(parse(&shown, &cache).unwrap(), [other]);
     }

@@ -248,7 +248,7 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
         && !settings.sandbox_network
     {
         return refuse(
-            "--sandbox=none cannot keep actions from the network: use --sandbox=namespaces or leave out \
+            "--sandbox=none cannot block network access: use --sandbox=namespaces or leave out \
              --sandbox_network=false",
         );
     }
@@ -275,7 +275,7 @@ fn cache_size(flags: &Flags, cache_dir: &std::path::Path) -> Result<u64, Refusal
     let unasked = |error: std::io::Error| {
         let dir = cache_dir.display();
         Refusal::Other(format!(
-            "cannot tell what is free for --cache_dir={dir}: {error}; give --cache_size"
+            "cannot determine the free space of --cache_dir={dir}: {error}; give --cache_size"
         ))
     };
     let Some(text) = flags.cache_size.as_deref() else {

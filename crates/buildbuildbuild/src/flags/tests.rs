@@ -58,7 +58,7 @@ fn refusal_of_a_size_names_the_fault() {
         ("10", "only 10 bytes"),
         ("1,5G", "a comma"),
         ("8 Gigs", "'Gigs' is not a unit"),
-        ("101%", "a share"),
+        ("101%", "a percentage"),
         ("-1G", "the number"),
     ] {
         let refusal = refusal(&[&format!("--cache_size={size}")]);
@@ -243,8 +243,8 @@ fn what_is_wrong_is_said_in_one_line() {
         ("--listen={{ GetAllInterfaces }}", "gives \"[10.1.2.3/24"),
         ("--required_header=secret", "--required_header=...: use name=value"),
         ("--required_header=X-Key= a", "must be visible ASCII, without spaces around it"),
-        ("--required_header=a b=c", "the name before = must be that of a header"),
-        ("--required_header=key-bin=c", "gRPC keeps this name"),
+        ("--required_header=a b=c", "the name before = must be a valid header name"),
+        ("--required_header=key-bin=c", "gRPC reserves this name"),
         ("--node_name=a b", "--node_name=a b: use up to 100 letters"),
         ("--cluster_name=", "--cluster_name=: use up to 100 letters"),
         (
@@ -301,7 +301,7 @@ fn what_is_wrong_is_said_in_one_line() {
     }
     let table: [(&[&str], &str); 9] = [
         (&["--bucket="], "--bucket=: '' names no bucket; write name, s3://name/prefix or"),
-        (&["--bucket=ab"], "--bucket=ab: 'ab' is no bucket name"),
+        (&["--bucket=ab"], "--bucket=ab: 'ab' is not a bucket name"),
         (&["--bucket=abc", "--expire_after=5s"], "--expire_after=5s: use at least 1m"),
         (&["--port=1", "-port=2"], "--port is given more than once"),
         (&["--join", "--compress"], "--join needs a value: --join=HOST:PORT,..."),
@@ -309,11 +309,11 @@ fn what_is_wrong_is_said_in_one_line() {
             &["--secret_key=a", "--secret_key_file=b"],
             "--secret_key and --secret_key_file are both given",
         ),
-        (&["--bind_host=127.0.0.1", "--advertise_host=::1"], "are of different IP versions"),
+        (&["--bind_host=127.0.0.1", "--advertise_host=::1"], "have different IP versions"),
         (&["--tls_client_ca=a"], "--tls_client_ca needs --tls_cert and --tls_key"),
         (
             &["--sandbox=none", "--sandbox_network=false"],
-            "--sandbox=none cannot keep actions from the network",
+            "--sandbox=none cannot block network access",
         ),
     ];
     for (line, expected) in table {
@@ -424,7 +424,7 @@ fn addresses_of_a_cluster_follow_from_each_other() {
         assert_eq!(read(&cluster(line)), expected, "{line:?}");
     }
     let nothing = settings(&["--bucket=builds", "--autojoin_udp={{ GetPublicIP }}:9876"]);
-    assert!(nothing.notes()[0].ends_with("gives no address on this machine: it is off"));
+    assert!(nothing.notes()[0].ends_with("gives no address on this machine: UDP discovery is off"));
     assert_eq!(nothing.cluster.unwrap().autojoin_udp, []);
 }
 
@@ -437,12 +437,12 @@ fn a_machine_without_a_private_address_is_in_no_cluster_unless_it_is_told_one() 
     let alone = resolve(&[]).unwrap();
     assert_eq!(alone.cluster, None);
     assert!(
-        alone.notes().iter().any(|note| note.contains("give --advertise_host")),
+        alone.notes().iter().any(|note| note.contains("set --advertise_host")),
         "{:?}",
         alone.notes()
     );
     let told = resolve(&["--join=a:1"]).unwrap_err().to_string();
-    assert!(told.starts_with("--join: this machine has no private address, so give"), "{told}");
+    assert!(told.starts_with("--join: this machine has no private address; set"), "{told}");
     let public = resolve(&["--advertise_host=192.0.2.1"]).unwrap().cluster.unwrap();
     assert_eq!(public.bind.to_string(), "0.0.0.0:7946");
 }

@@ -26,7 +26,7 @@ pub(crate) fn why_not_a_size(text: &str) -> String {
     if text.contains(',') {
         "a comma is ambiguous; write 1.5 or 1500".to_owned()
     } else if text.ends_with('%') {
-        "a share lies between 0% and 100%".to_owned()
+        "a percentage must be between 0% and 100%".to_owned()
     } else if parse_bytes(&format!("1{unit}")).is_none() {
         format!("'{unit}' is not a unit; the units are K, M, G and T, alone or with i, iB or B")
     } else {

@@ -86,19 +86,19 @@ pub(crate) fn parse_header(text: &str) -> Result<RequiredHeader, Refusal> {
     let name = name.trim().to_ascii_lowercase();
     let token = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
     if name.is_empty() || !name.chars().all(token) {
-        return refused("the name before = must be that of a header, like x-build-key");
+        return refused("the name before = must be a valid header name, like x-build-key");
     }
     if name.ends_with("-bin")
         || name.starts_with("grpc-")
         || ["te", "content-type", "host"].contains(&name.as_str())
     {
-        return refused("gRPC keeps this name for itself: use another, like x-build-key");
+        return refused("gRPC reserves this name: use another, like x-build-key");
     }
     if value.is_empty()
         || !value.chars().all(|c| c == ' ' || c.is_ascii_graphic())
         || value.trim() != value
     {
-        return refused("the value behind = must be visible ASCII, without spaces around it");
+        return refused("the value after = must be visible ASCII, without spaces around it");
     }
     Ok(RequiredHeader { name, value: value.to_owned() })
 }

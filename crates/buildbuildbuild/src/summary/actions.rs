@@ -36,15 +36,17 @@ impl WorkerCapabilities {
         let notes = notes.join("; ");
         match (mode, settings.sandbox) {
             (Mode::None, SandboxChoice::None) => format!(
-                "actions run without a sandbox (--sandbox=none), as {actor}, and reach all that the node reaches"
+                "actions run without a sandbox (--sandbox=none), as {actor}, with the same \
+                 access as the node"
             ),
             (Mode::None, _) => format!(
-                "actions run without a sandbox, as {actor}, and reach all that the node reaches; {notes}"
+                "actions run without a sandbox, as {actor}, with the same access as the node; \
+                 {notes}"
             ),
             _ => {
                 let but = if notes.is_empty() { "" } else { "; " };
                 format!(
-                    "actions run in namespaces of their own, behind a filter of system calls, as {actor}{but}{notes}"
+                    "actions run in namespaces with a system call filter, as {actor}{but}{notes}"
                 )
             }
         }
@@ -66,12 +68,12 @@ impl WorkerCapabilities {
         let told = told.collect::<Vec<_>>().join(", ");
         let groups = match self.probe.groups {
             Some(version) => format!("cgroup v{version}"),
-            None => "no control groups can be made here".to_owned(),
+            None => "cgroups are unavailable".to_owned(),
         };
         let network = match (self.probe.mode, settings.sandbox_network) {
-            (Mode::None, _) => "the machine's network is there for all",
-            (_, true) => "the machine's network is there for all (--sandbox_network)",
-            (_, false) => "no network but for those that ask (network=on)",
+            (Mode::None, _) => "all actions can use the host network",
+            (_, true) => "all actions can use the host network (--sandbox_network)",
+            (_, false) => "no network unless an action sets network=on",
         };
         format!("limits {told} ({groups}); {network}")
     }
@@ -80,8 +82,10 @@ impl WorkerCapabilities {
         let folder = self.folder.display();
         let kept = match settings.keep_exec_root {
             KeepExecRoot::Never => String::new(),
-            KeepExecRoot::Failed => format!("; those of failed ones are kept in {folder}/kept"),
-            KeepExecRoot::All => format!("; all are kept in {folder}/kept"),
+            KeepExecRoot::Failed => {
+                format!("; exec roots of failed actions are kept in {folder}/kept")
+            }
+            KeepExecRoot::All => format!("; all exec roots are kept in {folder}/kept"),
         };
         let shown = match settings.sandbox_folders.as_slice() {
             [] => String::new(),

@@ -42,7 +42,7 @@ fn a_folder_that_is_not_there_is_refused_before_anything_is_made() {
         .unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2));
-    let line = "buildbuildbuild: --sandbox_folder=/no/such/folder: cannot be looked at: No such file or directory";
+    let line = "buildbuildbuild: --sandbox_folder=/no/such/folder: cannot be accessed: No such file or directory";
     assert!(told.starts_with(line) && told.lines().count() == 1, "{told}");
     assert!(output.stdout.is_empty() && !store.exists());
 }
@@ -82,7 +82,7 @@ fn a_place_without_namespaces_is_refused() {
 
 /// The paths of kept exec roots in the log.
 fn kept(log: &str) -> Vec<&Path> {
-    let lines = log.lines().filter(|line| line.contains("exec root is kept"));
+    let lines = log.lines().filter(|line| line.contains("Kept the exec root"));
     lines
         .map(|line| {
             let path = line.split("path=").nth(1).unwrap();

@@ -25,20 +25,17 @@ async fn namespaces_are_found_and_said() {
         let node = Node::start(&[flag]).await;
         let [walls, limits, inputs, folders] = told(&node);
         let whom = match user() {
-            0 => "as a user who owns nothing here (1879049192)".to_owned(),
+            0 => "as an unprivileged user (1879049192)".to_owned(),
             user => format!("as the node's own user ({user})"),
         };
-        let line = "actions run in namespaces of their own, behind a filter of system calls, ";
+        let line = "actions run in namespaces with a system call filter, ";
         assert_eq!(walls, format!("{line}{whom}"));
         assert!(
-            limits.contains("cgroup v") || limits.contains("(no control groups can be made here)"),
+            limits.contains("cgroup v") || limits.contains("(cgroups are unavailable)"),
             "{limits}"
         );
-        assert!(limits.ends_with("; no network but for those that ask (network=on)"), "{limits}");
-        assert_eq!(
-            inputs,
-            "inputs are seen through overlays, above trees of hard links that actions share"
-        );
+        assert!(limits.ends_with("; no network unless an action sets network=on"), "{limits}");
+        assert_eq!(inputs, "inputs are overlays on shared trees of hard links");
         assert_eq!(folders, format!("actions work in {}", node.actions().display()));
         let done = node
             .run(&files([("in", "input\n")]), "cat in; id -u; cat /proc/net/dev | grep -c :")
@@ -56,12 +53,12 @@ async fn no_sandbox_is_said_with_what_it_means() {
         user => format!("the node's own user ({user})"),
     };
     let line = format!(
-        "actions run without a sandbox (--sandbox=none), as {whom}, and reach all that the node reaches"
+        "actions run without a sandbox (--sandbox=none), as {whom}, with the same access as the node"
     );
     assert_eq!(walls, line);
-    assert!(limits.ends_with("; the machine's network is there for all"), "{limits}");
+    assert!(limits.ends_with("; all actions can use the host network"), "{limits}");
     assert!(inputs.starts_with("inputs are copies"), "{inputs}");
-    assert!(inputs.contains("; no overlays: there are no namespaces to mount them in"), "{inputs}");
+    assert!(inputs.contains("; no overlays: mounting them requires namespaces"), "{inputs}");
     let done = node.run(&files([("in", "input\n")]), "cat in; id -u").await;
     assert_eq!(done.stdout, format!("input\n{}\n", user()));
 }
@@ -73,10 +70,10 @@ async fn a_user_without_privileges_is_named() {
     }
     let node = Node::start_as(User::Nobody, &[]).await;
     let [walls, limits, inputs, _] = told(&node);
-    assert!(walls.ends_with("filter of system calls, as the node's own user (65534)"), "{walls}");
+    assert!(walls.ends_with("system call filter, as the node's own user (65534)"), "{walls}");
     let without_groups = "limits processes per action, memory and processors not at all (";
     assert!(limits.starts_with(without_groups), "{limits}");
-    assert!(inputs.starts_with("inputs are seen through overlays"), "{inputs}");
+    assert!(inputs.starts_with("inputs are overlays"), "{inputs}");
     let done = node.run(&files([("in", "input\n")]), "cat in; id -u").await;
     assert_eq!(done.stdout, "input\n1000\n");
 }
@@ -99,7 +96,7 @@ async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
     ];
     let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &["--sandbox=auto"]).await;
     let [walls, _, inputs, _] = told(&node);
-    let begin = "actions run without a sandbox, as root, and reach all that the node reaches; namespaces do not work here: ";
+    let begin = "actions run without a sandbox, as root, with the same access as the node; namespaces do not work here: ";
     assert!(walls.starts_with(begin), "{walls}");
     assert!(walls.len() > begin.len() + 10, "{walls}");
     assert!(inputs.starts_with("inputs are copies; no overlays: "), "{inputs}");
@@ -137,7 +134,10 @@ async fn overlays_that_mount_but_cannot_change_inputs_are_not_used() {
     }
     let node = start_on("mount -t ramfs ramfs store").await;
     let [walls, _, inputs, _] = told(&node);
-    assert!(walls.contains(", as root without its powers; actions are the host's root"), "{walls}");
+    assert!(
+        walls.contains(", as root without capabilities; actions run as the host's root"),
+        "{walls}"
+    );
     assert!(inputs.starts_with("inputs are copies; no overlays: "), "{inputs}");
 }
 
@@ -161,12 +161,12 @@ async fn what_was_asked_for_is_said_back() {
     .await;
     let [_, limits, _, folders] = told(&node);
     assert!(
-        limits.ends_with("; the machine's network is there for all (--sandbox_network)"),
+        limits.ends_with("; all actions can use the host network (--sandbox_network)"),
         "{limits}"
     );
     let at = node.actions().display().to_string();
     let line = format!(
-        "actions work in {at}; those of failed ones are kept in {at}/kept; they see /var/lib/dpkg too"
+        "actions work in {at}; exec roots of failed actions are kept in {at}/kept; they see /var/lib/dpkg too"
     );
     assert_eq!(folders, line);
 }
