@@ -103,7 +103,7 @@ impl Assets {
             return Err(FetchError::Unsupported(fetch.qualifiers.unsupported().to_vec()));
         }
         if !fetch.has_origin() {
-            let what = "nobody pushed it here, and it is called by no http or https URL".to_owned();
+            let what = "the asset was not pushed and has no http or https URL".to_owned();
             return Err(FetchError::Outside { failed: Failed::NotFound, uri: 0, what });
         }
         let key = fetch.key();
@@ -213,7 +213,7 @@ impl Shared {
             Ok(None) => {}
             Err(_) => {
                 let index = failures.count().min(fetch.uris.len() - 1);
-                let what = format!("{}: not done within {:?}", fetch.uris[index], fetch.longest());
+                let what = format!("{}: timed out after {:?}", fetch.uris[index], fetch.longest());
                 failures.add(index, Failed::TooLate, what);
             }
         }
@@ -232,7 +232,7 @@ impl Shared {
         let Some(url) = uri.url() else {
             return Err(Failure::new(
                 Failed::NotFound,
-                "is no http or https URL, and nobody pushed it",
+                "is not an http or https URL, and was not pushed",
             ));
         };
         let (content, validators) = match fetch.kind {
@@ -298,9 +298,10 @@ impl Shared {
         let downloaded = download(&self.origins, &self.disk, &request, now).await?;
         match (downloaded, known) {
             (Downloaded::Unchanged(validators), Some(record)) => Ok((record.content, validators)),
-            (Downloaded::Unchanged(_), None) => {
-                Err(Failure::new(Failed::Aborted, "it says that nothing has changed, unasked"))
-            }
+            (Downloaded::Unchanged(_), None) => Err(Failure::new(
+                Failed::Aborted,
+                "the server answered 304 to an unconditional request",
+            )),
             (Downloaded::Bytes(spooled, validators), _) => {
                 Ok((self.store_download(fetch, spooled).await?, validators))
             }

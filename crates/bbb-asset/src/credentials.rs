@@ -67,7 +67,7 @@ impl Credentials {
         let split = index_and_name.split_once(':');
         let index = split.and_then(|(index, name)| Some((index.parse::<usize>().ok()?, name)));
         let Some((index, name)) = index.filter(|(index, _)| *index < uris) else {
-            let what = "is no http_header_url:INDEX:NAME whose index is that of a URI";
+            let what = "is not http_header_url:INDEX:NAME with a valid URI index";
             return Err(Invalid::new(field, what));
         };
         let (name, value) = header(field, name, value)?;
@@ -82,7 +82,7 @@ impl Credentials {
         json: &str,
         uris: &[AssetUri],
     ) -> Result<(), Invalid> {
-        let what = "is no JSON object that holds objects of headers by URL";
+        let what = "is not a JSON object that maps URLs to header objects";
         let invalid = || Invalid::new(field, what);
         // Discard the parser's error, which could quote a secret.
         let by_url: Value = serde_json::from_str(json).map_err(|_| invalid())?;
@@ -114,7 +114,7 @@ impl Credentials {
 
     fn check_count(&self, field: &str) -> Result<(), Invalid> {
         if self.all.len() + self.one.len() > MAX_HEADERS {
-            Err(Invalid::new(field, format!("makes more than {MAX_HEADERS} headers")))
+            Err(Invalid::new(field, format!("exceeds the limit of {MAX_HEADERS} headers")))
         } else {
             Ok(())
         }
@@ -156,16 +156,16 @@ impl Credentials {
 /// Validates a header. Errors never include its value.
 fn header(field: &str, name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Invalid> {
     let name: HeaderName =
-        name.parse().map_err(|_| Invalid::new(field, "names a header that cannot be one"))?;
+        name.parse().map_err(|_| Invalid::new(field, "has an invalid header name"))?;
     if RESERVED_HEADERS.contains(&name) {
         return Err(Invalid::new(
             field,
-            format!("asks for the header {name}, which is not a client's to set"),
+            format!("sets the header {name}, which clients may not set"),
         ));
     }
     let value = HeaderValue::from_str(value);
     let mut value =
-        value.map_err(|_| Invalid::new(field, format!("has a value that {name} cannot have")))?;
+        value.map_err(|_| Invalid::new(field, format!("has an invalid value for {name}")))?;
     value.set_sensitive(true);
     Ok((name, value))
 }

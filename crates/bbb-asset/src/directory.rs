@@ -111,7 +111,7 @@ impl Trees {
         stored.map_err(Failure::Storage)?;
         match filled.map_err(io::Error::other) {
             Ok(Ok(Some(root))) => Ok(root),
-            Ok(Ok(None)) => Err(Failure::new(Failed::NotFound, "there is no such directory in it")),
+            Ok(Ok(None)) => Err(Failure::new(Failed::NotFound, "the asset has no such directory")),
             Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(Failure::Storage(Error::unavailable("unpacking", error))),
         }
@@ -137,7 +137,7 @@ impl From<UnpackError> for Failure {
                 Self::Storage(Error::unavailable("reading an archive", error))
             }
             UnpackError::Sink(error) => {
-                Self::Storage(Error::unavailable("storing what was unpacked", error))
+                Self::Storage(Error::unavailable("storing unpacked files", error))
             }
         }
     }
@@ -334,11 +334,11 @@ impl Folder {
 
 /// The error for entries that do not form a tree, which the `Sink` contract rules out.
 fn no_tree() -> io::Error {
-    io::Error::other("what is told is no tree")
+    io::Error::other("the archive entries do not form a tree")
 }
 
 fn stopped() -> io::Error {
-    io::Error::other("nobody stores it any more")
+    io::Error::other("the task that stores the entries has stopped")
 }
 
 #[cfg(test)]

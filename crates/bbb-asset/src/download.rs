@@ -110,13 +110,15 @@ impl Download<'_> {
                 {
                     Some(whole_bytes) => Some(whole_bytes),
                     None => {
-                        return Err(self.restart("it gives another part than it was asked for"));
+                        return Err(
+                            self.restart("the server sent a different range than requested")
+                        );
                     }
                 }
             }
             // The server cannot resume, or the content has changed.
             StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE if is_resuming => {
-                return Err(self.restart("it cannot go on with what broke off"));
+                return Err(self.restart("the server cannot resume the interrupted download"));
             }
             StatusCode::NOT_MODIFIED if self.request.known.is_some() && !is_resuming => {
                 return Ok(AttemptOutcome::Unchanged(self.renewed(&answer, now)));
@@ -127,14 +129,15 @@ impl Download<'_> {
             }
         };
         if is_encoded(&answer) && self.request.integrity.is_none() {
-            let what = "it comes encoded, which was not asked for, and there is no checksum to check it by";
+            let what = "the response has an unrequested Content-Encoding, and there is no checksum to \
+                 verify it";
             return Err(Trouble::last(Failed::Aborted, what));
         }
         self.resume = resume;
         let validators = validators(&answer, now);
         self.receive_body(&mut answer).await?;
         if whole_bytes.is_some_and(|whole_bytes| whole_bytes != self.spool.len()) {
-            return Err(self.restart("it gives more or less than the part that it announced"));
+            return Err(self.restart("the response length differs from its Content-Range"));
         }
         Ok(AttemptOutcome::All(validators))
     }
@@ -182,7 +185,8 @@ impl Download<'_> {
         let limit_bytes = self.request.limit_bytes;
         let too_large = || {
             let what = format!(
-                "it is larger than the {limit_bytes} bytes that are taken (half of --cache_size; fixed with --bucket)"
+                "the download is larger than the limit of {limit_bytes} bytes (half of \
+                 --cache_size; fixed with --bucket)"
             );
             Trouble::last(Failed::Exhausted, what)
         };

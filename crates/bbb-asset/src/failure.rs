@@ -97,7 +97,7 @@ pub enum FetchError {
     #[error("too many fetches: a node runs {MAX_RUNNING} at a time and accepts {MAX_UNDER_WAY}")]
     Busy,
     /// The node is shutting down.
-    #[error("the node stops")]
+    #[error("the node is stopping")]
     Stopping,
 }
 
@@ -112,7 +112,7 @@ impl From<NoOutcome> for FetchError {
         match none {
             NoOutcome::Busy => Self::Busy,
             NoOutcome::Late => {
-                let what = "another fetch of the same is still under way, and the time is up";
+                let what = "timed out waiting for another fetch of the same asset";
                 Self::Outside { failed: Failed::TooLate, uri: 0, what: what.to_owned() }
             }
             NoOutcome::Stopping => Self::Stopping,

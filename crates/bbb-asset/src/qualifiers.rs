@@ -44,7 +44,9 @@ impl Qualifiers {
                 return Err(Invalid::new(format!("{FIELD}.name"), "is empty"));
             }
             if !names.insert(name) || names.len() > MAX_QUALIFIERS {
-                let what = format!("{name:?} is there twice, or one of more than {MAX_QUALIFIERS}");
+                let what = format!(
+                    "{name:?} is given twice, or there are more than {MAX_QUALIFIERS} qualifiers"
+                );
                 return Err(Invalid::new(format!("{FIELD}.name"), what));
             }
             qualifiers.add(kind, uris, name, value)?;

@@ -89,7 +89,7 @@ impl<'a> Tries<'a> {
         };
         let url = shown(self.url);
         let attempt = self.count;
-        tracing::debug!(url, failure = %trouble.failure, attempt, "trying again");
+        tracing::debug!(url, failure = %trouble.failure, attempt, "Asset request failed; retrying");
         time::sleep(pause).await;
         self.count += 1;
         self.backoff *= BACKOFF_FACTOR;
@@ -111,7 +111,7 @@ pub(crate) async fn follow(
 ) -> Result<(Url, Answer), Trouble> {
     let followed = follow_redirects(origins, from, is_checked, headers);
     let Ok(followed) = time::timeout_at(until, followed).await else {
-        let what = "there is no answer within its share of the time";
+        let what = "no answer within this URL's share of the timeout";
         return Err(Trouble::last(Failed::TooLate, what));
     };
     let (url, mut answer) = followed?;
@@ -140,7 +140,7 @@ async fn follow_redirects(
         url = next(&url, &answer, is_checked)
             .map_err(|(failed, what)| Trouble::last(failed, what))?;
     }
-    let what = format!("it redirects more than {MAX_REDIRECTS} times");
+    let what = format!("the server redirects more than {MAX_REDIRECTS} times");
     Err(Trouble::last(Failed::Aborted, what))
 }
 
@@ -148,14 +148,17 @@ async fn follow_redirects(
 fn next(url: &Url, answer: &Answer, is_checked: bool) -> Result<Url, (Failed, String)> {
     let next = answer.header(header::LOCATION).and_then(|location| url.join(location).ok());
     let Some(mut next) = next else {
-        return Err((Failed::Aborted, "it redirects to nowhere".to_owned()));
+        return Err((Failed::Aborted, "the server redirects without a valid Location".to_owned()));
     };
     if !matches!(next.scheme(), "http" | "https") {
-        let what = format!("it redirects to {}, which is no http or https", shown(&next));
+        let what = format!("the server redirects to {}, which is not http or https", shown(&next));
         return Err((Failed::Denied, what));
     }
     if url.scheme() == "https" && next.scheme() == "http" && !is_checked {
-        let what = format!("it redirects from https to {}, and there is no checksum", shown(&next));
+        let what = format!(
+            "the server redirects from https to {}, and there is no checksum",
+            shown(&next)
+        );
         return Err((Failed::Denied, what));
     }
     // Only the client may supply credentials.

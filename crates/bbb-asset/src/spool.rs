@@ -78,7 +78,7 @@ pub(crate) struct Spooled {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpoolError {
     /// The checksum does not match. Holds the actual checksum.
-    #[error("the checksum is {0}, which is not the one that was asked for")]
+    #[error("the checksum is {0}, which differs from the requested one")]
     Checksum(String),
     /// The disk is full or failed.
     #[error(transparent)]
@@ -97,7 +97,7 @@ impl Spool {
         let path = disk.scratch().join(format!("asset-{number}"));
         let reservation = disk.reserve(0).await?;
         let hashing = Hashing::new(function, integrity.as_ref());
-        let writer = blocking("making a scratch file", move || {
+        let writer = blocking("creating a scratch file", move || {
             let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
             Ok(Writer { path: Temporary(path), file, hashing })
         });

@@ -39,10 +39,10 @@ impl Integrity {
         let mut found: Option<(usize, Vec<Box<[u8]>>)> = None;
         for (number, part) in text.split_ascii_whitespace().enumerate() {
             if number == MAX_HASHES {
-                return Err(Invalid::new(field, format!("holds more than {MAX_HASHES} hashes")));
+                return Err(Invalid::new(field, format!("has more than {MAX_HASHES} hashes")));
             }
             let Some((name, rest)) = part.split_once('-') else {
-                return Err(Invalid::new(field, "holds something that is no FUNCTION-BASE64"));
+                return Err(Invalid::new(field, "has an entry that is not FUNCTION-BASE64"));
             };
             // Skip unknown functions, as the specification requires.
             let Some(rank) = FUNCTIONS.iter().position(|(known, _)| *known == name) else {
@@ -52,7 +52,10 @@ impl Integrity {
             let hash = STANDARD.decode(encoded).ok();
             let hash = hash.filter(|hash| hash.len() == FUNCTIONS[rank].1.hash_len());
             let Some(hash) = hash else {
-                return Err(Invalid::new(field, format!("holds a {name} that is none in base64")));
+                return Err(Invalid::new(
+                    field,
+                    format!("has a {name} hash with invalid base64 or length"),
+                ));
             };
             match &mut found {
                 Some((best, hashes)) if *best == rank => hashes.push(hash.into()),
@@ -62,7 +65,7 @@ impl Integrity {
         }
         let Some((rank, hashes)) = found else {
             let known: Vec<&str> = FUNCTIONS.iter().map(|(name, _)| *name).collect();
-            return Err(Invalid::new(field, format!("holds no hash of {}", known.join(", "))));
+            return Err(Invalid::new(field, format!("has no hash of {}", known.join(", "))));
         };
         let (name, function) = FUNCTIONS[rank];
         Ok(Self { function, name, hashes })

@@ -44,7 +44,7 @@ impl AssetUri {
         let mut url = match Url::parse(given) {
             Ok(url) => Some(url),
             Err(error) if is_http => {
-                return Err(Invalid::new(field, format!("is no URL: {error}")));
+                return Err(Invalid::new(field, format!("is not a URL: {error}")));
             }
             Err(_) => None,
         };

@@ -149,7 +149,7 @@ async fn directory_qualifier_selects_a_subdirectory() {
     for (part, message) in [
         ("b", "no such directory"),
         ("a/run", "no such directory"),
-        ("../z", "goes up"),
+        ("../z", "with '..'"),
         ("/z", "absolute"),
     ] {
         let (failed, what) = failure(&rig, &url, &[("directory", part)]).await;
@@ -172,9 +172,9 @@ async fn bad_archives_fail_and_leave_no_record() {
     let server = Server::files(&files).await;
     let rig = Rig::new(LOOPBACK);
     for (path, expected, message) in [
-        ("/evil", Failed::Aborted, "the entry \"../evil\" has a path that goes up"),
-        ("/cut", Failed::Aborted, "within the entry \"big\": it ends too early"),
-        ("/page", Failed::Aborted, "is no archive"),
+        ("/evil", Failed::Aborted, "the entry \"../evil\" has a path with '..'"),
+        ("/cut", Failed::Aborted, "within the entry \"big\": it is truncated"),
+        ("/page", Failed::Aborted, "is not a supported archive"),
         ("/full", Failed::Exhausted, "more than 4194304 bytes"),
     ] {
         let (failed, what) = failure(&rig, &server.url(path), &[]).await;

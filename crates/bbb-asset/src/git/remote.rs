@@ -74,7 +74,10 @@ impl Remote {
             return Err(refusal(&answer));
         }
         let Some(path) = final_url.path().strip_suffix("/info/refs").map(str::to_owned) else {
-            return Err(Trouble::last(Failed::Aborted, "it redirects to what is no repository"));
+            return Err(Trouble::last(
+                Failed::Aborted,
+                "the server redirects to a URL that is not a repository",
+            ));
         };
         let start = read_advertisement(&mut answer).await?;
         final_url.set_path(&path);
@@ -83,7 +86,7 @@ impl Remote {
         let is_smart = answer.header(header::CONTENT_TYPE)
             == Some("application/x-git-upload-pack-advertisement");
         if !is_smart && !is_list_of_refs(&start) {
-            return Err(Trouble::last(Failed::NotFound, "what is there is no repository of git"));
+            return Err(Trouble::last(Failed::NotFound, "the URL is not a git repository"));
         }
         Ok(Self {
             headers: headers_for(&final_url),

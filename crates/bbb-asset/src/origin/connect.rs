@@ -136,7 +136,7 @@ impl Origins {
             Ok(Answer { response, connection, pace: Pace::default(), bounds })
         };
         let asked = time::timeout(bounds.head, asked).await;
-        asked.unwrap_or(Err(HopError::Slow("the answer", bounds.head)))
+        asked.unwrap_or(Err(HopError::Slow("waiting for the response", bounds.head)))
     }
 
     /// Opens a connection for `url`. Also returns the request target form to use on it.
@@ -212,12 +212,12 @@ impl Origins {
         }
         let within = self.bounds.look_up;
         let looked_up = time::timeout(within, (self.look_up)(bare.to_owned(), port)).await;
-        let looked_up = looked_up.map_err(|_| HopError::Slow("looking the host up", within))?;
-        looked_up.map_err(|error| HopError::unreachable(format!("cannot look {host} up"), error))
+        let looked_up = looked_up.map_err(|_| HopError::Slow("the DNS lookup", within))?;
+        looked_up.map_err(|error| HopError::unreachable(format!("cannot resolve {host}"), error))
     }
 
     async fn start_tls(&self, host: &str, stream: Stream) -> Result<Stream, HopError> {
-        let what = || format!("no TLS with {host}");
+        let what = || format!("TLS handshake with {host} failed");
         let unusable = |error| HopError::unusable(what(), error);
         let config =
             self.tls.as_ref().map_err(|error| unusable(io::Error::other(Arc::clone(error))))?;
@@ -250,10 +250,10 @@ impl Origins {
             request = request.header(header::PROXY_AUTHORIZATION, login);
         }
         let request = request.body(Empty::<Bytes>::new()).map_err(|error| {
-            let what = format!("no tunnel to {host} through the proxy");
+            let what = format!("cannot open a tunnel to {host} through the proxy");
             HopError::unusable(what, io::Error::other(error))
         })?;
-        let broken = |source| HopError::Broken { what: "asking the proxy", source };
+        let broken = |source| HopError::Broken { what: "sending the request to the proxy", source };
         let tunnelled = async {
             let (mut sender, connection) = handshake(stream).await?;
             let mut connection = Connection(Some(Box::pin(connection.with_upgrades())));
@@ -276,7 +276,7 @@ async fn connect_to_any(
     addresses: &[SocketAddr],
     bounds: &Bounds,
 ) -> Result<TcpStream, HopError> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "it has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
     for address in addresses.iter().take(MAX_ADDRESSES) {
         match time::timeout(bounds.connect, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),

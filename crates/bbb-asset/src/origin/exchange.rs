@@ -141,7 +141,7 @@ impl Answer {
         });
         let since = Instant::now();
         let Ok(next) = time::timeout(pace.left(bounds), next).await else {
-            return Err(HopError::Slow("the next piece", bounds.pace));
+            return Err(HopError::Slow("receiving more of the body", bounds.pace));
         };
         let next = next.map_err(|source| HopError::Broken { what: "reading", source })?;
         pace.record(since.elapsed(), next.as_ref().map_or(0, Bytes::len));

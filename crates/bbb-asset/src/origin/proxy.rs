@@ -81,9 +81,12 @@ impl Proxy {
         } else {
             Url::parse(&format!("http://{value}"))
         };
-        let url = url.map_err(|error| format!("is no URL: {error}"))?;
+        let url = url.map_err(|error| format!("is not a URL: {error}"))?;
         if url.scheme() != "http" {
-            return Err(format!("is of {}, but only http:// proxies are spoken to", url.scheme()));
+            return Err(format!(
+                "has the scheme {}, but only http:// proxies are supported",
+                url.scheme()
+            ));
         }
         let host = url.host_str().unwrap_or_default().to_owned();
         let port = url.port_or_known_default().unwrap_or(80);
@@ -142,13 +145,13 @@ mod tests {
     #[test]
     fn invalid_proxy_fails_instead_of_being_bypassed() {
         for (value, expected) in [
-            ("socks5://me:secret@a:1080", "is of socks5"),
-            ("socks5h://a", "is of socks5h"),
-            ("https://me:secret@a", "is of https"),
-            ("ftp://a", "is of ftp"),
-            ("http://me:sec/ret@a:1", "is no URL"),
-            ("http://", "is no URL"),
-            ("a:99999", "is no URL"),
+            ("socks5://me:secret@a:1080", "has the scheme socks5"),
+            ("socks5h://a", "has the scheme socks5h"),
+            ("https://me:secret@a", "has the scheme https"),
+            ("ftp://a", "has the scheme ftp"),
+            ("http://me:sec/ret@a:1", "is not a URL"),
+            ("http://", "is not a URL"),
+            ("a:99999", "is not a URL"),
         ] {
             let error_chain = of(&[("ALL_PROXY", value), ("NO_PROXY", "b")], "https://x/");
             assert!(

@@ -6,7 +6,7 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
     /// The format is unknown or unsupported.
-    #[error("is no archive that can be unpacked: {0}")]
+    #[error("is not a supported archive: {0}")]
     Format(&'static str),
     /// The archive is corrupt or truncated.
     #[error("the archive is damaged: {0}")]
@@ -43,7 +43,7 @@ impl UnpackError {
     /// Reverses [`into_io`](Self::into_io). Any other read error means that the archive is damaged.
     pub(super) fn of_reader(error: io::Error) -> Self {
         error.downcast().unwrap_or_else(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => Self::damaged("it ends too early"),
+            io::ErrorKind::UnexpectedEof => Self::damaged("it is truncated"),
             _ => Self::Damaged(error.to_string()),
         })
     }

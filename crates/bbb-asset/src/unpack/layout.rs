@@ -77,7 +77,7 @@ impl<'a> Layout<'a> {
         let is_valid =
             !target.is_empty() && target.len() <= MAX_TARGET_BYTES && !target.contains(&0);
         let Some(target) = str::from_utf8(target).ok().filter(|_| is_valid) else {
-            let what = "is a symbolic link whose target is empty, too long, or no text";
+            let what = "is a symbolic link whose target is empty, too long, or not text";
             return Err(bad_entry(name, what));
         };
         let path = self.insert(name, Node::Symlink)?;
@@ -85,7 +85,7 @@ impl<'a> Layout<'a> {
             let shown = &target[..target.floor_char_boundary(MAX_SHOWN_BYTES)];
             return Err(bad_entry(
                 name,
-                format!("is a symbolic link that leads out, to {shown:?}"),
+                format!("is a symbolic link that leaves the archive, to {shown:?}"),
             ));
         }
         self.sink.symlink(&path, target).map_err(of_sink)
@@ -98,7 +98,7 @@ impl<'a> Layout<'a> {
         match self.find(&target) {
             Some(Node::File) => {}
             found => {
-                let found = found.map_or("nothing that came before", Node::kind);
+                let found = found.map_or("no earlier entry", Node::kind);
                 return Err(bad_entry(name, format!("is a hard link to {found}")));
             }
         }
@@ -127,11 +127,14 @@ impl<'a> Layout<'a> {
     fn insert(&mut self, name: &[u8], node: Node) -> Result<EntryPath, UnpackError> {
         let path = self.path(name)?;
         let Some((last, parents)) = path.names().split_last() else {
-            return Err(bad_entry(name, format!("is {}, and the root", node.kind())));
+            return Err(bad_entry(
+                name,
+                format!("is {}, but has the path of the root", node.kind()),
+            ));
         };
         let names = self.parents(name, &path, parents.len())?;
         if let Some(existing) = names.get(last) {
-            return Err(bad_entry(name, format!("is there before, as {}", existing.kind())));
+            return Err(bad_entry(name, format!("already exists as {}", existing.kind())));
         }
         names.insert(last.clone(), node);
         self.count()?;
@@ -158,9 +161,9 @@ impl<'a> Layout<'a> {
                 other => {
                     let kind = other.kind();
                     let what = if index + 1 == path.names().len() {
-                        format!("is there before, as {kind}")
+                        format!("already exists as {kind}")
                     } else {
-                        format!("lies under {:?}, which is {kind}", path.prefix(index + 1))
+                        format!("is under {:?}, which is {kind}", path.prefix(index + 1))
                     };
                     return Err(bad_entry(name, what));
                 }

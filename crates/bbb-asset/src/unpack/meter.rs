@@ -23,7 +23,7 @@ impl Meter {
             archive_bytes.saturating_mul(limits.ratio).max(limits.free_bytes)
         });
         let message = if by_ratio < limits.bytes {
-            "bytes when it is unpacked, which for one of its size is a trap"
+            "bytes when it is unpacked, which suggests a decompression bomb"
         } else {
             "bytes when it is unpacked"
         };

@@ -114,7 +114,7 @@ impl<R: BufRead> Read for Members<R> {
                     padded => {
                         let zeros = padded.iter().take_while(|byte| **byte == 0).count();
                         if zeros == 0 {
-                            return Err(UnpackError::damaged("something comes behind it").into_io());
+                            return Err(UnpackError::damaged("it has trailing data").into_io());
                         }
                         source.consume(zeros);
                         self.state = State::Between(source);

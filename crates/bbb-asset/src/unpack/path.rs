@@ -24,7 +24,7 @@ impl EntryPath {
         let segments = path.split('/').filter(|segment| !matches!(*segment, "" | "."));
         let names: Result<Vec<FileName>, _> = segments
             .map(|segment| match segment {
-                ".." => Err("has a path that goes up".to_owned()),
+                ".." => Err("has a path with '..'".to_owned()),
                 _ => FileName::new(segment)
                     .map_err(|invalid| format!("has a path segment that {}", invalid.what)),
             })

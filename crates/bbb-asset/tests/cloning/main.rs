@@ -130,7 +130,7 @@ async fn missing_repository_revision_or_directory_is_not_found() {
     let sha256 = absent.clone() + &absent[..24];
     for (url, pair, message) in [
         (&server.url("/no.git"), ("vcs.branch", "main"), "404"),
-        (&page.url("/it.git"), ("vcs.branch", "main"), "no repository"),
+        (&page.url("/it.git"), ("vcs.branch", "main"), "not a git repository"),
         (&url, ("vcs.branch", "none"), "refs/heads/none"),
         (&url, ("vcs.commit", &*absent), "not our ref"),
         (&url, ("vcs.commit", &*sha256), "no sha256 commits"),

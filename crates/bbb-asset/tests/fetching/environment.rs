@@ -74,7 +74,7 @@ async fn trusts_certificates_from_the_environment() {
     let said = fetched(&[("SSL_CERT_FILE", &other)], &[&url]).await;
     assert!(said[0].contains("UnknownIssuer"), "{said:?}");
     let said = fetched(&[("SSL_CERT_FILE", "/is/not/there.pem")], &[&url]).await;
-    assert!(said[0].contains("no TLS with 127.0.0.1: "), "{said:?}");
+    assert!(said[0].contains("TLS handshake with 127.0.0.1 failed: "), "{said:?}");
 }
 
 #[tokio::test]
@@ -120,6 +120,6 @@ async fn uses_proxies_from_the_environment() {
     let said = fetched(&[("ALL_PROXY", &address)], &[&own]).await;
     assert!(is_fetched(&said[0], b"by proxy"), "{said:?}");
     let said = fetched(&[("ALL_PROXY", "socks5://me:secret@127.0.0.1:1")], &[&own]).await;
-    assert!(said[0].contains("is of socks5") && !said[0].contains("secret"), "{said:?}");
+    assert!(said[0].contains("has the scheme socks5") && !said[0].contains("secret"), "{said:?}");
     assert_eq!(direct.asked().len(), 2);
 }

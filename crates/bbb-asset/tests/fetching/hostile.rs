@@ -234,7 +234,7 @@ async fn encoded_response_requires_a_checksum() {
         } else {
             let (failed, message) = rig.failure(&[&url], &[]).await;
             assert_eq!((failed, server.asked().len()), (Failed::Aborted, 1), "{headers}");
-            assert!(message.contains("it comes encoded, which was not asked for"), "{message}");
+            assert!(message.contains("unrequested Content-Encoding"), "{message}");
             rig.holds_nothing().await;
         }
         // The checksum applies to the undecoded bytes.

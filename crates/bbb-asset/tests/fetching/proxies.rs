@@ -91,8 +91,8 @@ async fn proxy_errors_name_the_proxy() {
         (closed.address, Failed::Denied, "the proxy answers 403"),
         (login.address, Failed::Denied, "the proxy answers 407"),
         (busy.address, Failed::Aborted, "the proxy answers 503"),
-        (mute.address, Failed::Aborted, "asking the proxy"),
-        (garbage, Failed::Aborted, "asking the proxy"),
+        (mute.address, Failed::Aborted, "sending the request to the proxy"),
+        (garbage, Failed::Aborted, "sending the request to the proxy"),
         (nobody, Failed::Aborted, "cannot connect to the proxy 127.0.0.1:1"),
     ] {
         let address = format!("http://me:other@{address}");
@@ -116,9 +116,12 @@ async fn proxy_errors_name_the_proxy() {
 async fn unusable_proxy_is_not_bypassed() {
     let origin = Server::always(ok(b"direct")).await;
     for (value, told) in [
-        ("socks5://me:secret@127.0.0.1:1080", "ALL_PROXY is of socks5, but only http:// proxies"),
-        ("https://127.0.0.1:1", "ALL_PROXY is of https, but only http:// proxies"),
-        ("http://me:sec#ret@proxy", "ALL_PROXY is no URL"),
+        (
+            "socks5://me:secret@127.0.0.1:1080",
+            "ALL_PROXY has the scheme socks5, but only http:// proxies",
+        ),
+        ("https://127.0.0.1:1", "ALL_PROXY has the scheme https, but only http:// proxies"),
+        ("http://me:sec#ret@proxy", "ALL_PROXY is not a URL"),
     ] {
         let rig = through(LOOPBACK, &Authority::new("known"), &[("ALL_PROXY", value)]);
         let (failed, message) = rig.failure(&[&origin.url("/")], &[]).await;

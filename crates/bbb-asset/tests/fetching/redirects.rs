@@ -88,15 +88,15 @@ async fn rejects_invalid_and_forbidden_redirects() {
     });
     let rig = Rig::looking_up(LOOPBACK, look_up);
     for (path, expected, told) in [
-        ("/loop", Failed::Aborted, "it redirects more than 10 times"),
-        ("/there", Failed::Aborted, "it redirects more than 10 times"),
-        ("/nowhere", Failed::Aborted, "it redirects to nowhere"),
-        ("/empty", Failed::Aborted, "it redirects to nowhere"),
+        ("/loop", Failed::Aborted, "the server redirects more than 10 times"),
+        ("/there", Failed::Aborted, "the server redirects more than 10 times"),
+        ("/nowhere", Failed::Aborted, "the server redirects without a valid Location"),
+        ("/empty", Failed::Aborted, "the server redirects without a valid Location"),
         ("/binary", Failed::Aborted, "asking: "),
         ("/long", Failed::Aborted, "asking: "),
-        ("/file", Failed::Denied, "redirects to file:///etc/passwd, which is no http or https"),
-        ("/ftp", Failed::Denied, "redirects to ftp://files.example/x, which is no http or https"),
-        ("/data", Failed::Denied, "redirects to data:, which is no http or https"),
+        ("/file", Failed::Denied, "redirects to file:///etc/passwd, which is not http or https"),
+        ("/ftp", Failed::Denied, "redirects to ftp://files.example/x, which is not http or https"),
+        ("/data", Failed::Denied, "redirects to data:, which is not http or https"),
         (
             "/private",
             Failed::Denied,

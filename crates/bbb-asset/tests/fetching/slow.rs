@@ -42,14 +42,23 @@ async fn slow_origin_times_out_after_four_attempts() {
     let length = b"HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\nhello";
     let chunked = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
     let servers = [
-        (silent_after(b"").await, "the answer takes longer than 300ms"),
-        (silent_after(b"HTTP/1.1 200 OK\r\ncontent-le").await, "the answer takes longer"),
-        (silent_after(length).await, "after 5 bytes: the next piece takes longer than 300ms"),
-        (silent_after(chunked).await, "after 0 bytes: the next piece takes longer"),
-        (dribbling(b"HTTP/1.1 200 OK\r\nx: ", b"x").await, "the answer takes longer"),
-        (dribbling(length, b"x").await, "the next piece takes longer"),
-        (dribbling(b"HTTP/1.1 200 OK\r\n\r\n", b"x").await, "the next piece takes longer"),
-        (dribbling(chunked, b"1\r\nx\r\n").await, "the next piece takes longer"),
+        (silent_after(b"").await, "waiting for the response takes longer than 300ms"),
+        (
+            silent_after(b"HTTP/1.1 200 OK\r\ncontent-le").await,
+            "waiting for the response takes longer",
+        ),
+        (
+            silent_after(length).await,
+            "after 5 bytes: receiving more of the body takes longer than 300ms",
+        ),
+        (silent_after(chunked).await, "after 0 bytes: receiving more of the body takes longer"),
+        (dribbling(b"HTTP/1.1 200 OK\r\nx: ", b"x").await, "waiting for the response takes longer"),
+        (dribbling(length, b"x").await, "receiving more of the body takes longer"),
+        (
+            dribbling(b"HTTP/1.1 200 OK\r\n\r\n", b"x").await,
+            "receiving more of the body takes longer",
+        ),
+        (dribbling(chunked, b"1\r\nx\r\n").await, "receiving more of the body takes longer"),
     ];
     let rig = Rig::impatient();
     let failures = servers.iter().map(|(server, told)| {
@@ -101,7 +110,7 @@ async fn stalled_dns_lookup_times_out() {
     );
     let (failed, message) = rig.failure(&["http://good.example/"], &[]).await;
     assert_eq!(failed, Failed::TooLate, "{message}");
-    assert!(message.contains("looking the host up takes longer than 50ms"), "{message}");
+    assert!(message.contains("the DNS lookup takes longer than 50ms"), "{message}");
 }
 
 #[tokio::test]

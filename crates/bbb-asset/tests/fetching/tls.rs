@@ -38,7 +38,7 @@ async fn https_requires_a_valid_trusted_certificate() {
         let before = server.connections();
         let (failed, message) = rig.failure(&[&format!("https://{host}:{port}/x?a=b")], &[]).await;
         assert_eq!(failed, Failed::Aborted, "{message}");
-        let start = format!("https://{host}:{port}/x: no TLS with {host}: ");
+        let start = format!("https://{host}:{port}/x: TLS handshake with {host} failed: ");
         assert!(message.starts_with(&start) && message.contains(told), "{told}: {message}");
         assert_eq!(server.connections(), before + 1, "it would be the same again");
     }
@@ -62,7 +62,7 @@ async fn https_to_a_plaintext_server_fails() {
     assert!(message.contains("the TLS handshake takes longer"), "{message}");
     let (failed, message) = rig.failure(&[&format!("https://{garbage}/")], &[]).await;
     assert_eq!(failed, Failed::Aborted, "{message}");
-    assert!(message.contains("no TLS with 127.0.0.1"), "{message}");
+    assert!(message.contains("TLS handshake with 127.0.0.1 failed"), "{message}");
     rig.holds_nothing().await;
 }
 

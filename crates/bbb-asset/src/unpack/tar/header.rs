@@ -49,7 +49,7 @@ impl TypeFlag {
             b'V' => Self::VolumeLabel,
             b'S' => Self::Refused("is a sparse file"),
             b'M' => Self::Refused("began in another volume"),
-            _ => Self::Refused("is of a kind that nobody knows"),
+            _ => Self::Refused("has an unknown type"),
         }
     }
 }

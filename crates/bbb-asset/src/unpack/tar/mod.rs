@@ -190,7 +190,7 @@ impl<R: Read> Read for Body<'_, R> {
         }
         let count = self.archive.read(&mut buffer[..wanted])?;
         if count == 0 {
-            return Err(UnpackError::damaged("it ends too early").into_io());
+            return Err(UnpackError::damaged("it is truncated").into_io());
         }
         self.left_bytes -= count as u64;
         Ok(count)
@@ -202,7 +202,7 @@ fn after(error: UnpackError, before: &[u8]) -> UnpackError {
     match error {
         UnpackError::Damaged(what) if !before.is_empty() => {
             let before = String::from_utf8_lossy(before);
-            UnpackError::Damaged(format!("behind the entry {before:?}: {what}"))
+            UnpackError::Damaged(format!("after the entry {before:?}: {what}"))
         }
         error => error,
     }

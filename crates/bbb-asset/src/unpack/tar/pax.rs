@@ -15,7 +15,7 @@ impl Records {
     /// If a record is malformed or describes a sparse file.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
         while !bytes.is_empty() {
-            let (key, value, rest) = record(bytes).ok_or("is a broken record about an entry")?;
+            let (key, value, rest) = record(bytes).ok_or("is a malformed pax record")?;
             bytes = rest;
             // An empty value clears the earlier one.
             let text = (!value.is_empty()).then(|| value.to_vec());
@@ -23,7 +23,7 @@ impl Records {
                 b"path" => self.path = text,
                 b"linkpath" => self.target = text,
                 b"size" => self.size_bytes = size(value)?,
-                _ if key.starts_with(b"GNU.sparse.") => return Err("is about a sparse file"),
+                _ if key.starts_with(b"GNU.sparse.") => return Err("describes a sparse file"),
                 _ => {}
             }
         }

@@ -90,12 +90,12 @@ fn rejects_escaping_and_invalid_paths() {
     for (name, what) in [
         ("/etc/passwd", "absolute"),
         ("//x", "absolute"),
-        ("..", "goes up"),
-        ("../x", "goes up"),
-        ("a/../../x", "goes up"),
-        ("a/../x", "goes up"),
-        ("", "and the root"),
-        ("./", "and the root"),
+        ("..", "with '..'"),
+        ("../x", "with '..'"),
+        ("a/../../x", "with '..'"),
+        ("a/../x", "with '..'"),
+        ("", "path of the root"),
+        ("./", "path of the root"),
     ] {
         // A file name with a trailing slash would mean a directory, which is valid for the root.
         let kind = if name.ends_with('/') { b'2' } else { b'0' };
@@ -113,15 +113,15 @@ fn rejects_escaping_and_invalid_paths() {
     // A tool written in C would see a different name.
     let text = b"16 path=a\0/../b\n";
     let hidden = [entry(b'x', b"x", b"", text), file("x", b"")];
-    assert_refused(&hidden, "x", "broken record");
+    assert_refused(&hidden, "x", "malformed pax record");
 }
 
 #[test]
 fn rejects_escaping_symlinks() {
     for target in ["/etc", "../..", "a/../../..", "./../.."] {
-        assert_refused(&[symlink("d/l", target)], "d/l", "leads out");
+        assert_refused(&[symlink("d/l", target)], "d/l", "leaves the archive");
     }
-    assert_refused(&[symlink("l", "..")], "l", "leads out");
+    assert_refused(&[symlink("l", "..")], "l", "leaves the archive");
 }
 
 #[test]
@@ -150,14 +150,14 @@ fn rejects_duplicate_paths() {
 
 #[test]
 fn hard_links_must_target_earlier_files() {
-    let target = "is a hard link to nothing that came before";
+    let target = "is a hard link to no earlier entry";
     assert_refused(&[link("l", "f"), file("f", b"")], "l", target);
     assert_refused(&[link("l", "l")], "l", target);
     assert_refused(&[directory("d"), link("l", "d")], "l", "to a directory");
     assert_refused(&[symlink("s", "x"), link("l", "s")], "l", "to a symbolic link");
     assert_refused(&[symlink("s", "d"), file("d/f", b""), link("l", "s/f")], "l", target);
     assert_refused(&[link("l", "/etc/passwd")], "l", "absolute");
-    assert_refused(&[link("l", "../x")], "l", "goes up");
+    assert_refused(&[link("l", "../x")], "l", "with '..'");
     assert_refused(&[file("f", b""), entry(b'1', b"l", b"f", b"more")], "l", "has content");
 }
 
@@ -169,8 +169,8 @@ fn rejects_unsupported_entry_types() {
         (b'6', "pipe"),
         (b'S', "sparse"),
         (b'M', "volume"),
-        (b'D', "nobody knows"),
-        (b'A', "nobody knows"),
+        (b'D', "unknown type"),
+        (b'A', "unknown type"),
     ] {
         assert_refused(&[entry(kind, b"x", b"", b"")], "x", what);
     }
@@ -187,7 +187,7 @@ fn rejects_unsupported_entry_types() {
 fn reports_corruption() {
     let mut archive = tar(&[file("a", b"x"), file("b", b"y")]);
     archive[1024] ^= 1;
-    assert!(refused(&archive).contains("behind the entry \"a\""), "{}", refused(&archive));
+    assert!(refused(&archive).contains("after the entry \"a\""), "{}", refused(&archive));
     let mut archive = gzip(&tar(&[file("a", b"x")]));
     let last = archive.len() - 6;
     archive[last] ^= 1;
@@ -198,7 +198,7 @@ fn reports_corruption() {
     archive.extend_from_slice(&[0; 1000]);
     assert!(unpacked(&archive).is_ok());
     archive.push(b'x');
-    assert!(refused(&archive).contains("something comes behind"), "{}", refused(&archive));
+    assert!(refused(&archive).contains("trailing data"), "{}", refused(&archive));
     let mut archive = zstd(&tar(&[file("a", b"x")]));
     archive.extend_from_slice(b"garbage");
     assert!(refused(&archive).contains("damaged"), "{}", refused(&archive));
@@ -245,7 +245,10 @@ fn enforces_limits() {
     for packed in [gzip(&archive), zstd(&archive)] {
         assert!(unpacked(&packed).is_ok());
         let error = unpacked_within(&packed, &limits).unwrap_err();
-        assert!(matches!(&error, UnpackError::TooMuch(what) if what.contains("trap")), "{error:?}");
+        assert!(
+            matches!(&error, UnpackError::TooMuch(what) if what.contains("decompression bomb")),
+            "{error:?}"
+        );
     }
     let limits = UnpackLimits { bytes: 1 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();

@@ -49,16 +49,16 @@ fn unpacks_files_links_and_directories() {
 fn evil_names_and_links_are_refused() {
     for (name, what) in [
         ("/x", "absolute"),
-        ("../x", "goes up"),
-        ("a/../../x", "goes up"),
+        ("../x", "with '..'"),
+        ("a/../../x", "with '..'"),
         ("..\\x", "backslash"),
         ("C:\\x", "backslash"),
-        ("", "and the root"),
+        ("", "path of the root"),
     ] {
         assert_refused(&[stored(name, b"")], name, what);
     }
-    assert_refused(&[symlink("l", "../x")], "l", "leads out");
-    assert_refused(&[symlink("l", "/x")], "l", "leads out");
+    assert_refused(&[symlink("l", "../x")], "l", "leaves the archive");
+    assert_refused(&[symlink("l", "/x")], "l", "leaves the archive");
     assert_refused(&[symlink("l", &"x/".repeat(3000))], "l", "too long");
     assert_refused(&[symlink("l", "d"), stored("l/x", b"")], "l/x", "a symbolic link");
     assert_refused(&[stored("a", b""), stored("a", b"")], "a", "before, as a file");
@@ -79,14 +79,14 @@ fn rejects_encryption_and_unknown_methods() {
 #[test]
 fn central_directory_must_match_local_headers_and_content() {
     let hidden = Zipped { local_name: b"b".into(), ..stored("a", b"x") };
-    assert_refused(&[hidden], "a", "another one where it lies");
+    assert_refused(&[hidden], "a", "local header that differs");
     let both = Zipped { at_of: Some(0), ..stored("a", b"x") };
     assert_refused(&[stored("a", b"x"), both], "a", "overlaps");
     let shorter = Zipped { packed: b"xy".into(), size_bytes: 2, ..stored("a", b"x") };
     assert_refused(&[shorter], "a", "checksum");
     assert_refused(&[Zipped { size_bytes: 1, ..deflated("a", b"xy") }], "a", "longer");
     assert_refused(&[Zipped { size_bytes: 3, ..deflated("a", b"xy") }], "a", "shorter");
-    assert_refused(&[Zipped { size_bytes: 3, ..stored("a", b"xy") }], "a", "another size");
+    assert_refused(&[Zipped { size_bytes: 3, ..stored("a", b"xy") }], "a", "two sizes differ");
     let mut archive = zip(&[stored("a", b"x")]);
     archive.extend_from_slice(b"garbage");
     assert!(refused(&archive).contains("no end"), "{}", refused(&archive));
@@ -110,7 +110,10 @@ fn enforces_limits() {
     assert!(unpacked(&archive).is_ok());
     let limits = UnpackLimits { free_bytes: 3 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(matches!(&error, UnpackError::TooMuch(what) if what.contains("trap")), "{error:?}");
+    assert!(
+        matches!(&error, UnpackError::TooMuch(what) if what.contains("decompression bomb")),
+        "{error:?}"
+    );
     let limits = UnpackLimits { entries: 1, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
     assert!(matches!(error, UnpackError::TooMuch(_)), "{error:?}");

@@ -64,5 +64,5 @@ fn rejects_encrypted_and_sparse_archives() {
     let message = refused(include_bytes!("../fixtures/sparse.tar.gz"));
     assert!(message.contains("\"sparse\" is a sparse file"), "{message}");
     let message = refused(include_bytes!("../fixtures/sparse-pax.tar.gz"));
-    assert!(message.contains("is about a sparse file"), "{message}");
+    assert!(message.contains("describes a sparse file"), "{message}");
 }

@@ -217,7 +217,7 @@ impl Central {
         }
         let known = match method {
             0 if size_bytes == packed_bytes => Method::Stored,
-            0 => return Err(bad_entry(&name, "is stored, but in another size than its own")),
+            0 => return Err(bad_entry(&name, "is uncompressed, but its two sizes differ")),
             8 => Method::Deflated,
             _ => {
                 return Err(bad_entry(
@@ -267,7 +267,7 @@ fn check_header<A: Archive>(
     let mut own_name = vec![0; usize::from(name_bytes)];
     source.read_exact(&mut own_name).map_err(UnpackError::of_reader)?;
     if !fixed.starts_with(b"PK\x03\x04") || own_name != name || fixed.u16(8) != Some(method) {
-        return Err(bad_entry(name, "is another one where it lies than in the directory"));
+        return Err(bad_entry(name, "has a local header that differs from the central directory"));
     }
     if fixed.u16(6).is_none_or(|flags| flags & REFUSED_FLAGS != 0) {
         return Err(bad_entry(name, "is encrypted, or a patch"));

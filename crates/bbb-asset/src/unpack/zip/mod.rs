@@ -86,11 +86,11 @@ impl<R: Read> Read for Checked<R> {
         let count = self.content.read(buffer)?;
         let left_bytes = self.left_bytes.checked_sub(count as u64);
         let damaged = |what: &str| Err(UnpackError::damaged(what).into_io());
-        let Some(left_bytes) = left_bytes else { return damaged("it is longer than it says") };
+        let Some(left_bytes) = left_bytes else { return damaged("it is longer than declared") };
         self.left_bytes = left_bytes;
         self.sum.update(&buffer[..count]);
         if count == 0 && left_bytes > 0 {
-            return damaged("it is shorter than it says");
+            return damaged("it is shorter than declared");
         }
         if count == 0 && self.sum.sum() != self.expected {
             return damaged("its checksum is wrong");
