@@ -266,7 +266,7 @@ pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
 pub(crate) fn memory_line(server: &str, memory: Memory) -> String {
     let mb = |bytes: u64| number(Some(bytes as f64 / 1e6));
     format!(
-        "memory after all of it, {server}: {} MB resident, {} MB at its peak, its children {} MB",
+        "memory at the end, {server}: {} MB resident, {} MB at its peak, its children {} MB",
         mb(memory.resident),
         mb(memory.peak),
         mb(memory.descendants),
