@@ -57,7 +57,7 @@ impl Cas for BucketCas {
             return Ok(());
         }
         if digest.size_bytes() == 0 {
-            let found = "bytes that no hash of nothing is".to_owned();
+            let found = "no bytes, which have a different hash".to_owned();
             return Err(Error::Mismatch { expected: digest, found });
         }
         self.place(digest).write(source).await

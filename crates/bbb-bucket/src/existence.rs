@@ -263,7 +263,7 @@ impl Fault {
 
     fn into_error(self) -> Error {
         Error::unavailable(
-            "looking into the bucket",
+            "checking existence in the bucket",
             io::Error::new(self.kind, self.what.to_string()),
         )
     }

@@ -68,7 +68,7 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
                     given += piece.len() as u64;
                 }
                 Pulled::Piece(_) => {}
-                Pulled::NeedsInput => panic!("hungry after the end"),
+                Pulled::NeedsInput => panic!("the decoder wants input after the end"),
                 Pulled::End => break,
             }
         }

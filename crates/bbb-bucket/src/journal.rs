@@ -40,7 +40,7 @@ impl JournalStore for Journals {
         let bucket = &self.0;
         let _taken = bucket.budget.writes.take(bytes.len() as u64).await?;
         let put = bucket.store.put(&self.key(entry), bytes.into()).await;
-        put.map_err(|failure| unavailable("writing what logs got", failure))
+        put.map_err(|failure| unavailable("writing a log journal entry", failure))
     }
 
     async fn list(&self, host: LogHost, since_ms: u64) -> Result<Vec<EntryName>> {
@@ -53,7 +53,8 @@ impl JournalStore for Journals {
             std::future::ready(Ok(name))
         });
         let names: Result<Vec<_>, _> = names.take(MAX_LISTED).try_collect().await;
-        let mut names = names.map_err(|failure| unavailable("listing what logs got", failure))?;
+        let mut names =
+            names.map_err(|failure| unavailable("listing log journal entries", failure))?;
         // Folder listings are unordered.
         names.sort_by_key(|name| name.at_ms);
         Ok(names)
@@ -65,7 +66,7 @@ impl JournalStore for Journals {
         match bucket.store.get(&self.key(entry), Part::All, MAX_ENTRY_BYTES, None).await {
             Ok(fetched) => Ok(Some(fetched.bytes)),
             Err(Failure::Missing) => bucket.confirm_miss().await.map(|()| None),
-            Err(failure) => Err(unavailable("reading what logs got", failure)),
+            Err(failure) => Err(unavailable("reading a log journal entry", failure)),
         }
     }
 

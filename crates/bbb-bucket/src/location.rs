@@ -25,7 +25,7 @@ pub enum LocationError {
     #[error("'{0}' names no bucket; write name, s3://name/prefix or file:///folder")]
     Empty(String),
     /// The bucket name has invalid characters or an invalid length.
-    #[error("'{0}' is no bucket name: 3 to 63 letters, digits, dots and hyphens")]
+    #[error("'{0}' is not a bucket name: use 3 to 63 letters, digits, dots and hyphens")]
     Name(String),
     /// Could be a bucket with a prefix or a relative folder.
     #[error(
@@ -39,10 +39,10 @@ pub enum LocationError {
     #[error("prefix '{0}' has empty or dotted segments")]
     Prefix(String),
     /// An unsupported scheme.
-    #[error("'{0}://' is not spoken here; only s3:// and file:// are")]
+    #[error("'{0}://' is not supported; use s3:// or file://")]
     Scheme(String),
     /// The folder's path is not absolute.
-    #[error("'{0}' is no absolute folder; write file:///folder")]
+    #[error("'{0}' is not an absolute path; write file:///folder")]
     RelativeFolder(String),
 }
 
@@ -141,12 +141,12 @@ mod tests {
             ("builds/team", "s3://builds/team"),
             ("s3://builds/a//b", "empty or dotted"),
             ("s3://builds/../b", "empty or dotted"),
-            ("gs://builds", "'gs://' is not spoken"),
-            ("file://shared/dir", "no absolute folder"),
-            ("./bucket", "no absolute folder"),
-            ("~/bucket", "no absolute folder"),
+            ("gs://builds", "'gs://' is not supported"),
+            ("file://shared/dir", "not an absolute path"),
+            ("./bucket", "not an absolute path"),
+            ("~/bucket", "not an absolute path"),
             ("https://s3.example.org/builds", "--endpoint"),
-            ("file://dir", "no absolute folder"),
+            ("file://dir", "not an absolute path"),
         ] {
             let error = text.parse::<BucketLocation>().unwrap_err().to_string();
             assert!(error.contains(says) && !error.contains('\n'), "{text}: {error}");

@@ -89,7 +89,7 @@ impl Bucket {
     async fn write_mark(&self, mark: Mark) -> Result<()> {
         let key = self.mark_key(mark);
         let written = self.store.put(&key, Bytes::from(mark.to_string()).into()).await;
-        written.map_err(|failure| unavailable("leaving a mark", failure))
+        written.map_err(|failure| unavailable("writing this node's mark", failure))
     }
 
     /// Periodically sweeps abandoned marks and rewrites this node's mark. Deletes it on stop.

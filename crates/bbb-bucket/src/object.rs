@@ -101,7 +101,7 @@ pub(super) fn parse_head(object: &[u8]) -> Result<Encoding, Damage> {
     [Encoding::Identity, Encoding::Zstd]
         .into_iter()
         .find(|encoding| found == head(*encoding))
-        .ok_or_else(|| Damage::new("does not begin as an object of ours"))
+        .ok_or_else(|| Damage::new("has an unknown header"))
 }
 
 const fn letter(encoding: Encoding) -> u8 {
@@ -218,7 +218,7 @@ impl Index {
             .and_then(|len| end.len().checked_sub(len))
             .map(|at| &end[at..])
             .filter(|frame| frame.len() >= FRAME_HEADER_LEN + TRAILER_LEN)
-            .ok_or_else(|| Damage::new("has no room for its index"))?;
+            .ok_or_else(|| Damage::new("is too short for its index"))?;
         let (payload, trailer) =
             frame[FRAME_HEADER_LEN..].split_at(frame.len() - FRAME_HEADER_LEN - TRAILER_LEN);
         let (checksum, rest) = trailer.split_at(CHECKSUM_LEN);
@@ -226,10 +226,10 @@ impl Index {
             return Err(Damage::new("has an index with a wrong checksum"));
         }
         let index = Self::from_payload(digest.size_bytes(), payload, rest)
-            .ok_or_else(|| Damage::new("has an index that contradicts itself"))?;
+            .ok_or_else(|| Damage::new("has an inconsistent index"))?;
         match HEAD_LEN.checked_add(index.body_bytes()).and_then(|bytes| bytes.checked_add(len)) {
             Some(bytes) if bytes == object_bytes => Ok(index),
-            _ => Err(Damage::new(format!("has {object_bytes} bytes, not those of its index"))),
+            _ => Err(Damage::new(format!("has {object_bytes} bytes, which contradicts its index"))),
         }
     }
 
@@ -314,8 +314,8 @@ pub(super) fn encode_result(key: &Path, result: &ActionResult, compress: bool) -
 
 /// Verifies and decodes the result stored under `key`.
 pub(super) fn decode_result(key: &Path, object: &[u8]) -> Result<ActionResult, Damage> {
-    let bad = |what: &str| Damage::new(format!("is no result: {what}"));
-    let rest = object.strip_prefix(RESULT_MAGIC).ok_or_else(|| bad("it begins otherwise"))?;
+    let bad = |what: &str| Damage::new(format!("is not a valid result: {what}"));
+    let rest = object.strip_prefix(RESULT_MAGIC).ok_or_else(|| bad("its header is unknown"))?;
     let (letter, rest) = rest.split_first().ok_or_else(|| bad("it is too short"))?;
     let (checksum, rest) =
         rest.split_at_checked(CHECKSUM_LEN).ok_or_else(|| bad("it is too short"))?;

@@ -263,7 +263,7 @@ impl Packer {
         }
         // Without a limit, a client could send empty frames for ever.
         if self.body_bytes > 2 * max_encoded_bytes(self.digest.size_bytes()) {
-            let error = io::Error::other("is far longer than what it holds");
+            let error = io::Error::other("the compressed data is much longer than the blob");
             Err(unreadable(self.digest, &error))
         } else {
             Ok(())

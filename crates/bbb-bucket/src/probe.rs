@@ -30,7 +30,7 @@ pub(super) const VERSION_NAME: &str = "version";
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
     /// The endpoint is not a server URL.
-    #[error("--endpoint={endpoint} is no URL; write http://host:port or https://host")]
+    #[error("--endpoint={endpoint} is not a URL; write http://host:port or https://host")]
     Endpoint {
         /// The configured value.
         endpoint: String,
@@ -120,14 +120,18 @@ pub enum BucketError {
         what: String,
     },
     /// A read returned data that was not written.
-    #[error("--bucket={location}: gives back other bytes than were written")]
+    #[error(
+        "--bucket={location}: a test object read back differently than it was written; check the \
+         server and any proxy"
+    )]
     Forgetful {
         /// Which bucket.
         location: String,
     },
     /// The bucket holds another version of the layout.
     #[error(
-        "--bucket={location}: holds the layout '{found}', this node knows 'buildbuildbuild bucket 1'; choose another prefix"
+        "--bucket={location}: has the layout '{found}', but this node supports 'buildbuildbuild \
+         bucket 1'; choose another prefix"
     )]
     Version {
         /// Which bucket.
@@ -162,7 +166,7 @@ pub(super) async fn probe(
         Ok(honours_conditions) => honours_conditions,
         Err(_) => Err(BucketError::Unreachable {
             location: settings.location.to_string(),
-            step: "try the bucket",
+            step: "probe the bucket",
             what: format!("no answer within {} s", began.elapsed().as_secs()),
         }),
     }
@@ -219,10 +223,10 @@ impl Probe<'_> {
             Ok(()) => Ok(false),
             // The server does not implement conditional writes.
             Err(Failure::Refused(what)) => {
-                tracing::debug!(what, "conditional writes are refused");
+                tracing::debug!(what, "The bucket refuses conditional writes");
                 Ok(false)
             }
-            Err(failure) => Err(self.error("write on a condition", failure)),
+            Err(failure) => Err(self.error("write conditionally", failure)),
         }
     }
 

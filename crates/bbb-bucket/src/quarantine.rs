@@ -41,10 +41,12 @@ impl DamageHistory {
         self.reads += 1;
         let is_same = self.last.as_ref() == Some(damage);
         self.last = Some(damage.clone());
-        match is_same {
-            true => DamageAction::Quarantine,
-            false if self.reads < MAX_READS => DamageAction::ReadAgain,
-            false => DamageAction::GiveUp,
+        if is_same {
+            DamageAction::Quarantine
+        } else if self.reads < MAX_READS {
+            DamageAction::ReadAgain
+        } else {
+            DamageAction::GiveUp
         }
     }
 }
@@ -60,7 +62,7 @@ impl Bucket {
     ) {
         add(&self.store.counters.damaged, 1);
         self.existence.bar_damaged(Id::of(key));
-        tracing::warn!(%key, %damage, size_bytes = meta.size, "object is damaged: putting it aside");
+        tracing::warn!(%key, %damage, size_bytes = meta.size, "Bucket object is damaged; moving it to quarantine");
         match self.move_to_quarantine(key, meta).await {
             Ok(()) | Err(Failure::Missing) => {}
             Err(error) => {

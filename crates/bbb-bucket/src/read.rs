@@ -200,11 +200,11 @@ pub(super) fn check_small(
             .map_err(|error| Damage::new(error.to_string()))?,
     };
     if decoded.len() as u64 != digest.size_bytes() {
-        return Err(Damage::new(format!("holds {} bytes", decoded.len())));
+        return Err(Damage::new(format!("contains {} bytes", decoded.len())));
     }
     let found = Digest::of(digest.function(), &decoded);
     if found != digest {
-        return Err(Damage::new(format!("holds {found}")));
+        return Err(Damage::new(format!("contains {found}")));
     }
     match (encoding, wants_frames) {
         (Encoding::Zstd, true) => Ok((Encoding::Zstd, body)),
@@ -392,7 +392,7 @@ fn plan(
     };
     let body = HEAD_LEN + begin..HEAD_LEN + index.encoded_end(to);
     let unpacker = Unpacker::new(place.digest, Arc::clone(index), from, to, form)
-        .map_err(|error| Error::unavailable("making a decoder", error))?;
+        .map_err(|error| Error::unavailable("creating a decoder", error))?;
     let Bucket { store, budget, .. } = &*place.bucket;
     let ranges = Ranges::new(store, budget, &place.key, meta.e_tag.clone(), body);
     Ok((ranges, Arc::new(Mutex::new(unpacker))))

@@ -34,7 +34,7 @@ pub(super) enum Failure {
     #[error("there is no such object")]
     Missing,
     /// The precondition failed: the object exists or has changed.
-    #[error("the object is there already, or has changed")]
+    #[error("the object already exists, or has changed")]
     Condition,
     /// The bucket is full.
     #[error("the bucket is full: {0}")]
@@ -180,7 +180,7 @@ where
         if Instant::now() + pause >= ends {
             return Err(Failure::Unavailable { tries, last });
         }
-        tracing::debug!(?request, tries, last, "fault of the bucket: once more");
+        tracing::debug!(?request, tries, last, "Bucket request failed; retrying");
         add(&counters.retries, 1);
         time::sleep(pause).await;
     }

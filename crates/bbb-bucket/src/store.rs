@@ -172,7 +172,10 @@ impl Store {
         if let Part::Range(range) = part
             && *range != result.range
         {
-            return Err(broken(format!("gives {:?} for {range:?}", result.range)));
+            return Err(broken(format!(
+                "returned the range {:?} instead of {range:?}",
+                result.range
+            )));
         }
         // Read one byte past the limit, so that the caller can detect an oversized object.
         let len = len.min(limit_bytes.saturating_add(1));

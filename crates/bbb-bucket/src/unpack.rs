@@ -154,7 +154,9 @@ impl Unpacker {
     fn check(&mut self, chunk: Bytes) -> Result<Option<Bytes>, Damage> {
         let which = (self.at >> self.index.chunk_log) as usize;
         if self.index.chunks.get(which) != Some(&chunk_hash(&chunk)) {
-            return Err(Damage::new(format!("has other bytes in chunk {which}")).of_bytes(&chunk));
+            return Err(
+                Damage::new(format!("has a checksum mismatch in chunk {which}")).of_bytes(&chunk)
+            );
         }
         self.at += chunk.len() as u64;
         if let Some(whole) = &mut self.whole {
@@ -166,7 +168,7 @@ impl Unpacker {
             let found = whole.finish();
             if found != self.digest {
                 self.has_digest_mismatch = true;
-                return Err(Damage::new(format!("holds {found}")));
+                return Err(Damage::new(format!("contains {found}")));
             }
         }
         Ok((self.form == Encoding::Identity).then_some(chunk))
@@ -285,7 +287,7 @@ impl Unpacker {
             let decoded = out.pos();
             self.between_frames = hint == 0;
             if decoded > 0 || taken == 0 {
-                return Err(Damage::new("holds more than the blob"));
+                return Err(Damage::new("is longer than the blob"));
             }
             let bytes = self.take_front(taken);
             self.passing.push_back(HeldFrames { bytes, covers: self.at });

@@ -317,7 +317,9 @@ impl Parts {
                 let kept = match bucket.keep(Kind::Blob, key, complete).await {
                     Ok(true) => Ok(()),
                     // The source is consumed, so the caller has to upload the blob again.
-                    Ok(false) => Err(Failure::unknown("the collector took it for an old one")),
+                    Ok(false) => Err(Failure::unknown(
+                        "the object was deleted as expired during the upload; upload it again",
+                    )),
                     Err(failure) => Err(failure),
                 };
                 kept.map_err(|failure| self.place.write_error(failure))

@@ -198,7 +198,7 @@ impl Collector {
             let _ = self.context.store.delete(&announcement).await;
             candidates.drain(..checked?);
             if !candidates.is_empty() && !self.lease.hold(self.context.clock.now()).await? {
-                return Err(Failure::unknown("another node collects now"));
+                return Err(Failure::unknown("another node holds the collector lease"));
             }
         }
         Ok(())

@@ -101,7 +101,7 @@ pub(crate) enum Used {
 
 /// A write in progress, with the deletion schedule at its start.
 #[derive(Debug)]
-#[must_use = "a write is to be ended before it is acknowledged"]
+#[must_use = "a write must finish before it is acknowledged"]
 pub(crate) struct Write {
     schedule: Arc<Schedule>,
 }

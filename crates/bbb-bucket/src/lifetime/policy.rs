@@ -16,7 +16,7 @@ pub(crate) const CLOCK_ERROR: Duration = Duration::from_secs(4);
 // A quarter of the lifetime must cover the error of two clocks and the time for which trees reuse an answer.
 const _: () = assert!(
     bbb_cas::SEEN_FOR.as_secs() + 2 * CLOCK_ERROR.as_secs() < MIN_EXPIRE_AFTER.as_secs() / 4,
-    "the bucket's promise covers what is not asked again"
+    "the guaranteed lifetime must cover cached existence answers"
 );
 
 /// The minimum time from dead to deletable. It outlasts a renewal that began just before the object
@@ -48,7 +48,8 @@ const PUBLISHED: Duration = Duration::from_secs(60);
 
 /// How long before a window nodes read the announcements. This is after the announcement deadline
 /// even with the error of two clocks.
-const READ: Duration = PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("it is longer");
+const READ: Duration =
+    PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("the default exceeds the minimum");
 
 /// The shortest collection round. Each round lists the whole bucket.
 const MIN_ROUND: Duration = Duration::from_secs(3600);
@@ -78,7 +79,7 @@ pub(crate) struct Policy {
 
 /// `--expire_after` is too short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("objects cannot expire after {0:?}: the least is {MIN_EXPIRE_AFTER:?}")]
+#[error("objects cannot expire after {0:?}: the minimum is {MIN_EXPIRE_AFTER:?}")]
 pub(crate) struct TooShort(Duration);
 
 impl Policy {

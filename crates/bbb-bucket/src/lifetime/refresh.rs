@@ -174,9 +174,9 @@ impl Refresher {
                         self.renewed.fetch_add(1, Relaxed);
                         return Ok(last_modified);
                     }
-                    None => {
-                        Failure::Refused("an object was renewed and its time stood still".into())
-                    }
+                    None => Failure::Refused(
+                        "renewing an object did not advance its modification time".into(),
+                    ),
                 },
                 Err(failure @ Failure::Refused(_)) => {
                     refused.push(way);
@@ -243,7 +243,7 @@ impl Refresher {
         let get = || self.store.objects.store.get(key);
         let GetResultPayload::File(file, _) = self.store.run(Request::Get, 0, get).await?.payload
         else {
-            return Err(Failure::Refused("the object is no file".into()));
+            return Err(Failure::Refused("the object is not a file".into()));
         };
         let now = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
         let times = rustix::fs::Timestamps { last_access: now, last_modification: now };

@@ -108,7 +108,8 @@ async fn truncated_or_swapped_objects_count_as_damaged() {
         assert!(matches!(second, Err(Error::Missing(_))), "{len} cut to {keep}: {second:?}");
     }
     for len in [1000, 20 << 20] {
-        let ((one, bytes), (other, others)) = (blob(len), blob(len));
+        let (one, bytes) = blob(len);
+        let (other, others) = blob(len);
         put(&tier.cas, one, &bytes).await;
         put(&tier.cas, other, &others).await;
         let from = key(&tier, keys::Kind::Blob, one);

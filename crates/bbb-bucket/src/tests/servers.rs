@@ -163,7 +163,8 @@ async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
 
 async fn damage_is_put_aside(bucket: &Arc<Bucket>) {
     let cas = bucket.cas(&instance("damage"));
-    let ((digest, bytes), (other, _)) = (blob(1000), blob(1000));
+    let (digest, bytes) = blob(1000);
+    let (other, _) = blob(1000);
     put(&cas, digest, &bytes).await;
     let key = |digest| bucket.keys.entry(keys::Kind::Blob, &instance("damage"), digest);
     bucket.store.copy(&key(digest), &key(other)).await.unwrap();
