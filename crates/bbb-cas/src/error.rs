@@ -11,7 +11,7 @@ pub enum Error {
     #[error("blob {0} is not stored here")]
     Missing(Digest),
     /// A result or request references missing blobs. Upload them first.
-    #[error("{} blobs that are needed are not stored here, first {:?}", .0.len(), .0.first())]
+    #[error("{} required blobs are not stored here, first {:?}", .0.len(), .0.first())]
     Incomplete(Vec<Digest>),
     /// The data does not match its digest and was discarded. Do not retry.
     #[error("expected blob {expected}, got {found}")]
@@ -30,7 +30,7 @@ pub enum Error {
         what: String,
     },
     /// The upload was interrupted, and its data was discarded.
-    #[error("upload of {digest} broke off")]
+    #[error("upload of {digest} was interrupted")]
     BrokenOff {
         /// The blob in question.
         digest: Digest,
@@ -38,7 +38,7 @@ pub enum Error {
         source: io::Error,
     },
     /// There is not enough space, even after eviction. Retry later or free some.
-    #[error("no room for {size_bytes} bytes: {what}")]
+    #[error("no space for {size_bytes} bytes: {what}")]
     Full {
         /// The number of bytes requested.
         size_bytes: u64,

@@ -58,7 +58,7 @@ impl HashedFile {
     fn hash_open(function: Function, mut file: File, path: &Path) -> io::Result<Self> {
         let metadata = file.metadata()?;
         if !metadata.is_file() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "is no regular file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "is not a regular file"));
         }
         let mut hasher = Hasher::new(function, metadata.len());
         let mut buffer = vec![0; (metadata.len() as usize).clamp(1, 256 << 10)];

@@ -93,7 +93,7 @@ impl Trees {
             }
             // The missing blobs were uploaded in the meantime. Try again.
         }
-        let error = io::Error::other("it comes and goes");
+        let error = io::Error::other("its blobs are reported present but cannot be read");
         Err(Error::unavailable(format!("reading the tree {root}"), error).into())
     }
 

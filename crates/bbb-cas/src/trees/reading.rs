@@ -168,7 +168,7 @@ impl Trees {
             reading.assemble(root, &index_ref)?
         } else {
             let assemble = move || Ok(reading.assemble(root, &index_ref));
-            blocking("putting a tree together", assemble).await??
+            blocking("assembling a tree", assemble).await??
         };
         self.cache.index.retain_root(&subtree);
         Ok(subtree)
@@ -203,7 +203,7 @@ impl Reading {
                 .collect();
             let below = below.ok_or(Error::Missing(digest))?;
             if below.iter().any(|below| below.totals().depth >= MAX_DEPTH) {
-                let what = format!("has directories in each other more than {MAX_DEPTH} deep");
+                let what = format!("has directories nested more than {MAX_DEPTH} deep");
                 return Err(refused(root, what));
             }
             let memory = self.reservation.split(memory_bytes(directory));
