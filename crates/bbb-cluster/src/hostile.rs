@@ -35,7 +35,7 @@ pub fn check_packet(bytes: &[u8]) {
     for ring in [KeyRing::open("hostile"), KeyRing::open("other")] {
         for purpose in [Purpose::Gossip, Purpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
-            assert!(sealer.open(now(), bytes).is_err(), "nobody sealed it");
+            assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");
             let mut headed = sealer.seal(now(), b"")[..12].to_vec();
             headed.extend_from_slice(bytes);
             let opened = sealer.open(now(), &headed);

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn all_see_the_same_owners() {
-        let (a, b) = (view(["a", "b", "c"]), view(["c", "b", "a"]));
+        let a = view(["a", "b", "c"]);
+        let b = view(["c", "b", "a"]);
         assert!(keys().all(|key| owners(&a, &key) == owners(&b, &key)));
     }
 

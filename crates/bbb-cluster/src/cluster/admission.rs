@@ -113,7 +113,7 @@ impl Admission {
             Err(IntroduceError::Unreachable(error)) => node.miss(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
                 if !node.is_logged || node.properties.is_some() {
-                    tracing::error!(node = %id, port = %id.port, %reason, "refused a node: it is not of this cluster");
+                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster");
                 }
                 node.is_logged = true;
                 node.properties = None;
@@ -158,7 +158,8 @@ fn with_root(error: &(dyn Error + Send + Sync + 'static)) -> String {
     while let Some(source) = root.source() {
         root = source;
     }
-    let (what, why) = (error.to_string(), root.to_string());
+    let what = error.to_string();
+    let why = root.to_string();
     if what == why { what } else { format!("{what}: {why}") }
 }
 
@@ -193,7 +194,7 @@ impl Node {
         let patience = if self.properties.is_some() { DROPPED_AFTER } else { MISSED_AFTER };
         let error = with_root(error);
         if now.saturating_sub(self.answered) < patience {
-            tracing::debug!(node = %id, error, "introduction failed");
+            tracing::debug!(node = %id, error, "Handshake with a node failed");
             return;
         }
         self.properties = None;
@@ -201,7 +202,8 @@ impl Node {
             self.is_logged = true;
             tracing::warn!(
                 node = %id, port = %id.port, error,
-                "a node is no member: gossip sees it, but its port gave no answer for {patience:?}. Is TCP to it let through?",
+                "Node not admitted: it gossips, but its port gave no answer for {patience:?}. \
+                 Check that firewalls allow TCP to it",
             );
         }
     }

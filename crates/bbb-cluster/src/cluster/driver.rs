@@ -87,7 +87,7 @@ impl<E: Envelope> Driver<E> {
                 Err(error) => return Err(error),
             };
             if bytes > MAX_DATAGRAM_BYTES {
-                tracing::debug!(%source, "dropped a datagram that is larger than any of ours");
+                tracing::debug!(%source, "Dropped an oversized gossip datagram");
             } else if let Some(packet) = self.envelope.open(source, &buffer[..bytes]) {
                 self.gossip.receive(source, &packet, self.start.elapsed());
             }
@@ -100,7 +100,7 @@ impl<E: Envelope> Driver<E> {
         for (to, packet) in self.gossip.take_outbox() {
             let datagram = self.envelope.seal(&packet);
             if let Err(error) = self.socket.try_send_to(&datagram, to) {
-                tracing::debug!(%to, %error, "packet not sent");
+                tracing::debug!(%to, %error, "Failed to send a gossip packet");
             }
         }
     }
@@ -139,6 +139,6 @@ impl<E: Envelope> Driver<E> {
 }
 
 async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "cannot receive gossip");
+    tracing::warn!(%error, "Failed to receive gossip");
     time::sleep(RECEIVE_PAUSE).await;
 }

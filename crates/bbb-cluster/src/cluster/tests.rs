@@ -105,7 +105,9 @@ fn names(view: &ClusterView) -> Vec<&str> {
 #[tokio::test]
 async fn three_meet_and_one_leaves() {
     let town = Arc::new(Town::default());
-    let (a, b, c) = (town.start("a", 1).await, town.start("b", 1).await, town.start("c", 1).await);
+    let a = town.start("a", 1).await;
+    let b = town.start("b", 1).await;
+    let c = town.start("c", 1).await;
     b.meets(&a).await;
     c.meets(&b).await;
     for node in [&a, &b, &c] {
@@ -135,8 +137,9 @@ async fn three_meet_and_one_leaves() {
 async fn who_is_refused_is_no_member() {
     let town = Arc::new(Town::default());
     town.refused.lock().unwrap().insert("foreign".into());
-    let (a, b, foreign) =
-        (town.start("a", 1).await, town.start("b", 1).await, town.start("foreign", 1).await);
+    let a = town.start("a", 1).await;
+    let b = town.start("b", 1).await;
+    let foreign = town.start("foreign", 1).await;
     foreign.meets(&a).await;
     b.meets(&foreign).await;
     for node in [&a, &b] {
@@ -151,7 +154,8 @@ async fn who_is_refused_is_no_member() {
 #[tokio::test]
 async fn who_starts_again_elsewhere_replaces_its_former_self_at_once() {
     let town = Arc::new(Town::default());
-    let (a, old) = (town.start("a", 1).await, town.start("b", 1).await);
+    let a = town.start("a", 1).await;
+    let old = town.start("b", 1).await;
     a.meets(&old).await;
     a.sees(|view| names(view) == ["a", "b"]).await;
     let new = town.start("b", 2).await;
@@ -178,7 +182,8 @@ async fn older_node_of_one_name_is_alone_until_the_newer_leaves() {
 #[tokio::test]
 async fn garbage_changes_nothing() {
     let town = Arc::new(Town::default());
-    let (a, b) = (town.start("a", 1).await, town.start("b", 1).await);
+    let a = town.start("a", 1).await;
+    let b = town.start("b", 1).await;
     a.meets(&b).await;
     a.sees(|view| names(view) == ["a", "b"]).await;
     let before = a.cluster.view().borrow().clone();
@@ -207,7 +212,8 @@ async fn a_node_that_cannot_be_told_of_is_refused() {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let gossip = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 7946));
     let id = MemberId { name: "a".into(), generation: 1, gossip, port: gossip };
-    let (tasks, town) = (TaskGroup::new("test"), Arc::new(Town::default()));
+    let tasks = TaskGroup::new("test");
+    let town = Arc::new(Town::default());
     let own: OwnProperties = Arc::new(Properties::default);
     let envelope = Counted { sealer: sealer("test"), counts: Arc::default() };
     assert!(Cluster::start(id, socket, envelope, town, own, &tasks).is_err());
@@ -247,10 +253,13 @@ async fn what_gossip_costs() {
     let sent = |at: usize| {
         nodes.iter().map(|node| node.counts[at].load(Ordering::Relaxed)).sum::<u64>() as f64
     };
-    let (packets, bytes, quiet) = (sent(0), sent(1), std::time::Instant::now());
+    let packets = sent(0);
+    let bytes = sent(1);
+    let quiet = std::time::Instant::now();
     time::sleep(Duration::from_secs(5)).await;
     let rate = |more: f64| more / quiet.elapsed().as_secs_f64() / nodes.len() as f64;
-    let (packets, bytes) = (rate(sent(0) - packets), rate(sent(1) - bytes));
+    let packets = rate(sent(0) - packets);
+    let bytes = rate(sent(1) - bytes);
     println!(
         "idle, each of {} nodes sends {packets:.1} packets/s, {bytes:.0} bytes/s with seals",
         nodes.len()

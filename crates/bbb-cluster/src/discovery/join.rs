@@ -136,9 +136,9 @@ impl Discovery for JoinList {
             if warning.is_due(has_candidates && meeting.view().is_alone()) {
                 let me = meeting.me().gossip;
                 tracing::warn!(
-                    "alone: none of the {self} has let this node in. Do they run? Is UDP let through to them, and from them \
-                     to {me} (--advertise_host)? Have all the same --cluster_name and --secret_key? Their logs name a key \
-                     that is not theirs"
+                    "This node is alone: no host of the {self} has admitted it. Check that they \
+                     run, that UDP reaches them and {me} (--advertise_host), and that all have \
+                     the same --cluster_name and --secret_key. Their logs report key mismatches"
                 );
             }
             if meeting.wait(INTERVAL_ALONE, INTERVAL_WITH_PEERS).await.is_break() {

@@ -34,7 +34,7 @@ pub enum KeyError {
         max: usize,
     },
     /// The key is a duplicate.
-    #[error("the same secret key stands there twice")]
+    #[error("the same secret key is given twice")]
     Twice,
     /// One of several keys is wrong.
     #[error("{place}: {cause}")]

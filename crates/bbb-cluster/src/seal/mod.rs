@@ -140,7 +140,7 @@ pub enum Refusal {
     OtherKey,
     /// The key id is known but authentication failed: the packet is forged, modified or for another
     /// purpose.
-    #[error("is forged, or was changed on its way")]
+    #[error("is forged or was corrupted in transit")]
     Forged,
     /// The packet was opened before, or is older than the replay window.
     #[error("is a replay of an earlier packet")]

@@ -10,14 +10,14 @@ pub(super) fn explain(error: &(dyn Error + 'static), we_are_open: bool) -> Strin
     match tls {
         Tls::InvalidCertificate(certificate) => explain_certificate(certificate, we_are_open),
         Tls::NoCertificatesPresented => {
-            "shows no certificate: it is no node of this cluster".to_owned()
+            "presents no certificate: it is not a node of this cluster".to_owned()
         }
         Tls::AlertReceived(alert) => explain_alert(*alert, we_are_open),
         Tls::NoApplicationProtocol => {
             "offers no node protocol that this node supports: run the same version on all nodes"
                 .to_owned()
         }
-        Tls::PeerIncompatible(_) => format!("speaks no TLS 1.3 as nodes do ({tls})"),
+        Tls::PeerIncompatible(_) => format!("does not support TLS 1.3 as nodes use it ({tls})"),
         Tls::InvalidMessage(_) => format!("does not speak TLS: is it a node's port? ({tls})"),
         _ => chain(error),
     }
@@ -29,15 +29,16 @@ fn explain_certificate(error: &CertificateError, we_are_open: bool) -> String {
     match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => other_key(we_are_open),
         CertificateError::ExpiredContext { time, not_after } => format!(
-            "shows a certificate that expired {} s ago: set the clocks of both machines",
+            "presents a certificate that expired {} s ago: set the clocks of both machines",
             apart(*time, *not_after)
         ),
         CertificateError::NotValidYetContext { time, not_before } => format!(
-            "shows a certificate that is valid in {} s only: set the clocks of both machines",
+            "presents a certificate that becomes valid in {} s: set the clocks of both machines",
             apart(*time, *not_before)
         ),
         CertificateError::Expired | CertificateError::NotValidYet => {
-            "shows a certificate that is not valid now: set the clocks of both machines".to_owned()
+            "presents a certificate that is not valid now: set the clocks of both machines"
+                .to_owned()
         }
         other => format!("presents an invalid node certificate ({other})"),
     }
@@ -50,13 +51,14 @@ fn explain_alert(alert: AlertDescription, we_are_open: bool) -> String {
         | AlertDescription::DecryptError
         | AlertDescription::BadCertificate => other_key(we_are_open),
         AlertDescription::CertificateExpired => {
-            "takes this node's certificate for expired or for not yet valid: set the clocks of both machines"
+            "rejects this node's certificate as expired or not yet valid: set the clocks of both \
+             machines"
                 .to_owned()
         }
         AlertDescription::NoApplicationProtocol => {
             "does not know this node's protocol: run the same version on all nodes".to_owned()
         }
-        other => format!("broke off the handshake ({other:?})"),
+        other => format!("aborted the handshake ({other:?})"),
     }
 }
 

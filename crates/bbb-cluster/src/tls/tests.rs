@@ -196,8 +196,8 @@ async fn server_rejects_clients_without_a_node_certificate() {
     for (shown, for_server, for_client) in [
         (
             none,
-            "shows no certificate: it is no node",
-            "broke off the handshake (CertificateRequired)",
+            "presents no certificate: it is not a node",
+            "aborted the handshake (CertificateRequired)",
         ),
         (shows(self_signed()), "another --secret_key", "another --secret_key"),
         (shows(leaf(&ring(&[B]), Duration::ZERO)), "another --secret_key", "another --secret_key"),
@@ -238,7 +238,7 @@ async fn stale_certificates_are_refused() {
     for (made, seen, told) in [
         (Duration::ZERO, None, ""),
         (BACKDATED - minute, None, ""),
-        (BACKDATED + minute, Some("valid in 60 s only: set the clocks"), "not yet valid"),
+        (BACKDATED + minute, Some("valid in 60 s: set the clocks"), "not yet valid"),
     ] {
         let outcome = with_leaf(&client, &server, leaf(&ring, made)).await;
         let Some(seen) = seen else {
@@ -251,7 +251,7 @@ async fn stale_certificates_are_refused() {
     clock.set(day + minute);
     let later = NodeTls::with_clock(&ring, Arc::new(clock)).unwrap();
     let outcome = with_leaf(&later, &later, leaf(&ring, Duration::ZERO)).await;
-    assert_refused(&client, &outcome, "expired 60 s ago: set the clocks", "for expired");
+    assert_refused(&client, &outcome, "expired 60 s ago: set the clocks", "as expired");
 }
 
 /// Connects twice, with `leaf` first as the client's certificate and then as the server's.
@@ -325,7 +325,7 @@ async fn nothing_older_than_tls_1_3() {
     old.alpn_protocols = vec![NODE_ALPN.to_vec()];
     let outcome = handshake(Arc::new(old), node.server()).await;
     let seen = node.explain(outcome.server_error());
-    assert!(seen.contains("speaks no TLS 1.3"), "{seen}");
+    assert!(seen.contains("does not support TLS 1.3"), "{seen}");
 }
 
 #[tokio::test]
@@ -359,7 +359,7 @@ fn finds_wrapped_tls_errors() {
     let wrapped = io::Error::other(io::Error::new(io::ErrorKind::InvalidData, tls()));
     let config: TlsError = tls().into();
     for error in [&tls() as &(dyn Error + 'static), &wrapped, &config] {
-        assert!(node.explain(error).starts_with("shows no certificate"), "{error:?}");
+        assert!(node.explain(error).starts_with("presents no certificate"), "{error:?}");
     }
     let reset = io::Error::from(io::ErrorKind::ConnectionReset);
     assert_eq!(node.explain(&reset), "connection reset");

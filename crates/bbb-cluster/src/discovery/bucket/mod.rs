@@ -205,7 +205,7 @@ impl BucketList {
             Ok(opened) => opened,
             Err(refusal) => {
                 if reader.refused.due() {
-                    tracing::warn!(%key, "an entry of the list of members in the bucket was refused: it {refusal}");
+                    tracing::warn!(%key, "Refused a member list entry in the bucket: it {refusal}");
                 }
                 return;
             }

@@ -265,7 +265,8 @@ async fn ignores_misplaced_or_damaged_entries() {
         let contact = Contact::of(&node(name, gossip), false).encode().unwrap();
         (EntryName::of(name, 7).key(&list.prefix), list.sealer.seal(SystemTime::now(), &contact))
     };
-    let ((b, b_sealed), (c, c_sealed)) = (of("b", "10.0.0.2:1"), of("c", "10.0.0.3:1"));
+    let (b, b_sealed) = of("b", "10.0.0.2:1");
+    let (c, c_sealed) = of("c", "10.0.0.3:1");
     bucket.put_raw(b.as_ref(), &c_sealed).await;
     bucket.put_raw(c.as_ref(), &b_sealed[1..]).await;
     let mut a = fixture("a", "10.0.0.1:1", &bucket);
