@@ -66,7 +66,7 @@ impl Disk {
     pub async fn spool(self: &Arc<Self>) -> Result<Spool> {
         let room = Mutex::new(self.reserve(0).await?);
         let disk = Arc::clone(self);
-        blocking("making a file", move || {
+        blocking("creating a file", move || {
             let made = Temporary::create(&disk).and_then(|(to, temporary)| {
                 let path = Arc::new(temporary.path().to_owned());
                 let file = Arc::new(file::open(&path)?);
@@ -79,7 +79,7 @@ impl Disk {
                 let reader = PinnedFile { file, path, range: 0..0, pin, fallback: None };
                 Ok(Spool { disk: Arc::clone(&disk), to: Arc::new(to), held, reader })
             });
-            made.map_err(|error| Error::unavailable("making a file", error))
+            made.map_err(|error| Error::unavailable("creating a file", error))
         })
         .await
     }

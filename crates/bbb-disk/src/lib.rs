@@ -214,7 +214,7 @@ impl Disk {
         group.spawn("evict", Arc::clone(&disk).evict_in_background(stop.clone()));
         group.spawn("snapshot", Arc::clone(&disk).snapshot_at_intervals(stop.clone()));
         group.spawn("sync", Arc::clone(&disk).sync_after_writes(stop.clone()));
-        group.spawn("look around", Arc::clone(&disk).load_scan_and_scrub(last, stop));
+        group.spawn("load, scan and scrub", Arc::clone(&disk).load_scan_and_scrub(last, stop));
         Ok(disk)
     }
 

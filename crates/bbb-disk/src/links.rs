@@ -241,7 +241,7 @@ impl LocalFile for EmptyFile {
     fn link(&self, to: &Path) -> Result<()> {
         let file: io::Result<File> = OpenOptions::new().write(true).create_new(true).open(to);
         file.and_then(|file| set_input_metadata(&file, self.kind))
-            .map_err(|error| Error::unavailable(format!("making {}", to.display()), error))
+            .map_err(|error| Error::unavailable(format!("creating {}", to.display()), error))
     }
 }
 

@@ -125,9 +125,10 @@ impl Disk {
         // The sender lives in `self`, so the wait ends with a state.
         match loading.wait_for(|loading| *loading != Loading::Running).await.map(|state| *state) {
             Ok(Loading::Done) => Ok(()),
-            _ => {
-                Err(Error::unavailable("reading the snapshot", io::Error::other("the store stops")))
-            }
+            _ => Err(Error::unavailable(
+                "reading the snapshot",
+                io::Error::other("the store is closing"),
+            )),
         }
     }
 }

@@ -78,10 +78,10 @@ impl Disk {
         }
         let Some(pin) = self.pin(&key) else { return Ok(0) };
         let disk = Arc::clone(self);
-        blocking("reading a file again", move || {
+        blocking("scrubbing a file", move || {
             let _pin = pin;
             disk.scrub_blocking(&key).map_err(|error| {
-                Error::unavailable(format!("reading {} again", disk.path(&key).display()), error)
+                Error::unavailable(format!("scrubbing {}", disk.path(&key).display()), error)
             })
         })
         .await?;

@@ -29,7 +29,8 @@ const MTIME_BITS: u32 = 24;
 pub enum OpenError {
     /// The folder belongs to another program or another version of this one.
     #[error(
-        "folder {} holds {found}, but this version knows {:?} alone: give another folder, or delete this one if all in it may go",
+        "folder {} contains {found}, but this version supports only {:?}: use another folder, or \
+         delete this one if its contents are not needed",
         .folder.display(), VERSION.trim_end()
     )]
     Version {

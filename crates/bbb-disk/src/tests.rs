@@ -41,7 +41,10 @@ impl Store {
         let settings = DiskSettings::new(dir, limit_bytes);
         let settings = DiskSettings { scrub_bytes_per_second: 0, ..settings };
         let (disk, last) = Disk::open_without_tasks(settings).unwrap();
-        group.spawn("look around", Arc::clone(&disk).load_scan_and_scrub(last, group.stop()));
+        group.spawn(
+            "load, scan and scrub",
+            Arc::clone(&disk).load_scan_and_scrub(last, group.stop()),
+        );
         Self { disk, group }
     }
 

@@ -328,7 +328,7 @@ impl Disk {
             let hashed = Arc::clone(&hashed);
             async move {
                 let reservation = disk.reserve_file(digest.size_bytes()).await?;
-                blocking("taking over a file", move || {
+                blocking("moving a file into the store", move || {
                     Ok(disk.take_over_blocking(&key, &hashed, reservation))
                 })
                 .await

@@ -149,7 +149,8 @@ async fn blob_stored_again_during_its_eviction_survives() {
         let bytes = vec![byte; 70_000];
         (Digest::of(Function::Sha256, &bytes), bytes)
     };
-    let ((back, bytes), (gone, other)) = (blob(1), blob(2));
+    let (back, bytes) = blob(1);
+    let (gone, other) = blob(2);
     for (digest, bytes) in [(back, bytes.clone()), (gone, other)] {
         store.cas().put(digest, bytes.into()).await.unwrap();
     }
