@@ -53,7 +53,7 @@ async fn look_up(context: &ServiceContext, message: Bytes) -> Result<Message, St
     let stores = context.stores(&request.instance_name)?;
     let load = || async {
         let result = stores.action_cache.get(action).await.map_err(|error| error.into_status())?;
-        result.ok_or_else(|| not_found(format!("no result of action {action} is known")))
+        result.ok_or_else(|| not_found(format!("no cached result for action {action}")))
     };
     let hints = Hints {
         stdout: request.inline_stdout,
@@ -93,7 +93,7 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
                 store(context, message).await
             } else {
                 Err(permission_denied(
-                    "this server trusts the results of its workers alone (--client_results=false)",
+                    "this server accepts results only from its workers (--client_results=false)",
                 ))
             }
         })
@@ -158,7 +158,7 @@ fn check(function: Function, result: &ActionResult) -> Result<(), Invalid> {
             let at = format!("{field}[{index}]");
             check_path(&link.path, false).map_err(|error| error.within(&at))?;
             if link.target.contains('\0') {
-                return Err(Invalid::new("target", "holds NUL").within(&at));
+                return Err(Invalid::new("target", "contains NUL").within(&at));
             }
         }
     }

@@ -172,7 +172,7 @@ fn parse(request: &ListOperationsRequest) -> Result<(Filter, Page), Invalid> {
         token => Some(
             u128::from_str_radix(token, 16)
                 .map(OperationId)
-                .map_err(|_| Invalid::new("page_token", "is none that ListOperations gave"))?,
+                .map_err(|_| Invalid::new("page_token", "was not issued by ListOperations"))?,
         ),
     };
     Ok((Filter { instance, stage }, Page { after, size }))
@@ -190,7 +190,7 @@ fn parse_filter(filter: &str) -> Result<Option<StageKind>, Invalid> {
         "stage=COMPLETED" | "done=true" => Ok(Some(StageKind::Completed)),
         _ => {
             let what =
-                "is not known; there are stage=QUEUED, stage=EXECUTING, stage=COMPLETED, done=true";
+                "is not supported; use stage=QUEUED, stage=EXECUTING, stage=COMPLETED or done=true";
             Err(Invalid::new("filter", what))
         }
     }

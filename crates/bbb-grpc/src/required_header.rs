@@ -29,13 +29,13 @@ pub struct RequiredHeader {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequiredHeaderError {
     /// There is no `=`.
-    #[error("has the form name=value")]
+    #[error("must have the form name=value")]
     Form,
     /// The name is not a valid HTTP header name.
-    #[error("has a name that HTTP does not take: {0:?}")]
+    #[error("has an invalid HTTP header name: {0:?}")]
     Name(String),
     /// The value is empty or not a valid HTTP header value.
-    #[error("has a value that is empty or that HTTP does not take")]
+    #[error("has an empty or invalid HTTP header value")]
     Value,
 }
 
@@ -71,7 +71,7 @@ impl RequiredHeader {
         }
         let name = &self.name;
         let what = format!(
-            "this server wants the header {name} with its value; with Bazel: \
+            "the required header {name} is missing or wrong; with Bazel: \
              --remote_header={name}=VALUE"
         );
         Some(if is_grpc(request.headers()) {

@@ -299,7 +299,7 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 async fn unknown(request: Request) -> Response {
     let path = request.uri().path();
     if is_grpc(request.headers()) {
-        refuse(status::unimplemented(format!("no method {path} is known here")))
+        refuse(status::unimplemented(format!("unknown method {path}")))
     } else {
         (
             StatusCode::NOT_FOUND,

@@ -65,7 +65,7 @@ fn named(
     qualifiers: &[Qualifier],
 ) -> Result<(Vec<AssetUri>, Qualifiers), Invalid> {
     if uris.is_empty() || uris.len() > MAX_URIS {
-        let what = format!("has {} of them; 1 to {MAX_URIS} are right", uris.len());
+        let what = format!("has {} entries; use 1 to {MAX_URIS}", uris.len());
         return Err(Invalid::new("uris", what));
     }
     let parse = |(index, uri): (usize, &String)| AssetUri::parse(&format!("uris[{index}]"), uri);
@@ -81,7 +81,7 @@ fn references(
     digests: &[reapi::Digest],
 ) -> Result<Vec<Digest>, Invalid> {
     if digests.len() > MAX_REFERENCES {
-        return Err(Invalid::new(field, format!("has more than {MAX_REFERENCES} of them")));
+        return Err(Invalid::new(field, format!("has more than {MAX_REFERENCES} entries")));
     }
     let parse =
         |(index, digest)| required_digest(function, &format!("{field}[{index}]"), Some(digest));

@@ -88,7 +88,8 @@ pub(super) async fn write(
                 None => return Ok(committed),
             },
             Err(_) => {
-                let what = "nothing came for minutes: go on where QueryWriteStatus says";
+                let what =
+                    "the write was idle for minutes: resume at the offset from QueryWriteStatus";
                 return Err(status::deadline_exceeded(what));
             }
         };

@@ -139,7 +139,7 @@ enum WriteTarget {
 }
 
 fn no_logs() -> Status {
-    not_found("there are no logs here")
+    not_found("this node does not serve logs")
 }
 
 /// Parses the resource name of a `Write` or `QueryWriteStatus`.
@@ -148,11 +148,11 @@ fn write_resource(name: &str) -> Result<WriteTarget, Status> {
         Resource::Upload(upload) => Ok(WriteTarget::Blob(upload)),
         Resource::LogWrite(log) => Ok(WriteTarget::Log(log)),
         Resource::Log(_) => {
-            let what = "is the name by which a log is read; it is written by the other one";
+            let what = "is a log's read name; use its write_resource_name";
             Err(Invalid::new("resource_name", what).into_status())
         }
         Resource::Blob(_) => {
-            let what = "names a blob to be read; to write one, uploads/{uuid}/ stands before it";
+            let what = "is a download name; an upload name has uploads/{uuid}/ before the blob";
             Err(Invalid::new("resource_name", what).into_status())
         }
     }

@@ -36,12 +36,12 @@ pub(super) async fn read(
         (Resource::Log(log), Some(logs)) => {
             return logs::read(logs, &log, &request, deadline).await;
         }
-        (Resource::Log(_), None) => return Err(not_found("there are no logs here")),
+        (Resource::Log(_), None) => return Err(not_found("this node does not serve logs")),
         (Resource::Upload(_), _) => {
-            return invalid("names an upload; a blob to be read has no uploads/{uuid}/ before it");
+            return invalid("is an upload name; remove uploads/{uuid}/ to read the blob");
         }
         (Resource::LogWrite(_), _) => {
-            return invalid("is the name by which a log is written; it is read by the other one");
+            return invalid("is a log's write name; use its read name");
         }
     };
     let wanted = wanted(&request, &resource)?;

@@ -258,7 +258,7 @@ impl UploadEntry {
         }
         self.kept.take().ok_or_else(|| {
             self.wanted.notify_one();
-            aborted("another call writes this upload now: try again")
+            aborted("another call is writing this upload: try again")
         })
     }
 }

@@ -120,7 +120,7 @@ fn ended(requests: &mut Requests) -> Result<(), Status> {
 }
 
 fn after_finish() -> Status {
-    Invalid::new("finish_write", "was true before, but another message came").into_status()
+    Invalid::new("finish_write", "was set, but another message followed").into_status()
 }
 
 /// Rejects too many bytes, or too few at the end. The store checks the size of compressed blobs.
@@ -129,7 +129,8 @@ fn check_received(upload: &UploadResource, received: u64, finished: bool) -> Res
     let wrong = received > size_bytes || (finished && received < size_bytes);
     match upload.blob.compressor {
         Compressor::Identity if wrong => {
-            let what = format!("{received} bytes came, but the resource name says {size_bytes}");
+            let what =
+                format!("received {received} bytes, but the resource name says {size_bytes}");
             Err(Invalid::new("data", what).into_status())
         }
         _ => Ok(()),
@@ -190,7 +191,7 @@ impl Writing {
             return Err(Invalid::new("resource_name", what).into_status());
         }
         if u64::try_from(message.write_offset) != Ok(self.next_offset) {
-            let what = format!("is {}, but {} follows", message.write_offset, self.next_offset);
+            let what = format!("is {}, expected {}", message.write_offset, self.next_offset);
             return Err(Invalid::new("write_offset", what).into_status());
         }
         let received = self.next_offset + message.data.len() as u64;
@@ -249,11 +250,12 @@ impl Writing {
                 Ok(Ok(None)) => Waited::Ended(Ok(())),
                 Ok(Err(status)) => Waited::Ended(Err(status)),
                 Err(_) => {
-                    let what = "nothing came for minutes: go on where QueryWriteStatus says";
+                    let what = "the write was idle for minutes: resume at the offset from \
+                         QueryWriteStatus";
                     Waited::Ended(Err(deadline_exceeded(what)))
                 }
             },
-            () = wanted => Waited::Ended(Err(aborted("another call goes on with this upload"))),
+            () = wanted => Waited::Ended(Err(aborted("another call has taken over this upload"))),
         }
     }
 

@@ -129,7 +129,7 @@ async fn respond(
     } else {
         task::spawn_blocking(move || encode(found, zstd, total))
             .await
-            .map_err(|error| internal(format!("putting a batch together: {error}")))?
+            .map_err(|error| internal(format!("assembling a batch: {error}")))?
     };
     // The digests of many tiny blobs can take this above 4 MiB. Buck2 asks for such replies and accepts them.
     Ok(Message::encoded(memory.holding(response)))

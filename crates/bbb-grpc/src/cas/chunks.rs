@@ -222,7 +222,7 @@ impl Splice {
                 .map_err(|error| error.within(&format!("chunk_digests[{index}]")))?;
             self.size_bytes += chunk.size_bytes();
             if self.size_bytes > self.blob.size_bytes() {
-                let what = "are more bytes than the blob has";
+                let what = "add up to more bytes than the blob has";
                 return Err(Invalid::new("chunk_digests", what));
             }
             self.chunks.push(chunk);
@@ -239,7 +239,7 @@ impl Splice {
         if self.size_bytes != self.blob.size_bytes() {
             let sum = self.size_bytes;
             let size = self.blob.size_bytes();
-            let what = format!("are {sum} bytes in all, but the blob has {size}");
+            let what = format!("add up to {sum} bytes, but the blob has {size}");
             return Err(Invalid::new("chunk_digests", what).into_status());
         }
         let absent = cas.find_missing(&self.chunks).await;

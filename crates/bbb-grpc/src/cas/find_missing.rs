@@ -73,7 +73,7 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
 fn parse_digest(function: Function, digest: &[u8], index: usize) -> Result<Digest, Invalid> {
     let invalid = |what: String| Invalid::new(format!("blob_digests[{index}]"), what);
     let (hash, size_bytes) = hash_and_size(digest).map_err(|error| invalid(error.to_string()))?;
-    let hash = str::from_utf8(hash).map_err(|_| invalid("hash is no text".into()))?;
+    let hash = str::from_utf8(hash).map_err(|_| invalid("hash is not UTF-8".into()))?;
     Digest::parse(function, hash, size_bytes).map_err(|error| invalid(error.to_string()))
 }
 

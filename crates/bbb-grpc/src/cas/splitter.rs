@@ -179,7 +179,7 @@ fn cut(
         if buffer.is_empty() {
             return Ok(None);
         }
-        blocking("cutting a blob", move || {
+        blocking("splitting a blob", move || {
             // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
             let chunk = Bytes::copy_from_slice(&buffer.split_to(cutter.cut(&buffer)));
             Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))

@@ -113,7 +113,7 @@ fn position(root: Digest, page_token: &str) -> Result<usize, Invalid> {
     }
     let next = page_token.rsplit_once('-').and_then(|(_, next)| next.parse().ok());
     let next = next.filter(|next| token(root, *next) == page_token);
-    next.ok_or_else(|| Invalid::new("page_token", "was not given for this root directory"))
+    next.ok_or_else(|| Invalid::new("page_token", "was not issued for this root directory"))
 }
 
 impl Position {

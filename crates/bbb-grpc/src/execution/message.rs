@@ -195,7 +195,7 @@ fn encoded_metadata(
 fn shown(place: &QueuePosition) -> Any {
     let QueuePosition { ahead, waiting, slots } = place;
     let value = match slots {
-        0 => format!("waits for a worker that offers what it asks for, with {waiting} in all"),
+        0 => format!("waiting for a worker with a matching platform; {waiting} actions are queued"),
         _ => format!("waits behind about {ahead} of {waiting} actions for {slots} slots"),
     };
     Any { type_url: STRING_VALUE.into(), value: StringValue { value }.encode_to_vec() }

@@ -117,7 +117,7 @@ impl execution_server::Execution for Execution {
 pub(crate) async fn find(dispatch: &dyn Dispatch, name: &str) -> Result<Watch, Status> {
     let unknown = || {
         let shown = &name[..name.floor_char_boundary(200)];
-        status::not_found(format!("no operation {shown:?} is known here: call Execute again"))
+        status::not_found(format!("unknown operation {shown:?}: call Execute again"))
     };
     let name = OperationName::parse(name).ok_or_else(unknown)?;
     let found = dispatch.find(name.id).await.map_err(|error| error.into_status())?;

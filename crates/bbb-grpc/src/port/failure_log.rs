@@ -39,7 +39,7 @@ impl ConnectionLog {
     /// Logs a failure of `accept`.
     pub(super) fn accept(&self, error: &io::Error) {
         self.accept.make(|left_out| {
-            tracing::warn!(%error, left_out, "cannot accept connections");
+            tracing::warn!(%error, left_out, "Failed to accept a connection");
         });
     }
 
@@ -61,17 +61,17 @@ impl ConnectionLog {
     pub(super) fn refused(&self, from: SocketAddr, refused: &Refused) {
         let error = with_causes(refused);
         match refused {
-            Refused::Broken(_) => tracing::debug!(%from, error, "connection not let in"),
+            Refused::Broken(_) => tracing::debug!(%from, error, "Refused a connection"),
             Refused::NoTls => self.no_tls.make(|left_out| {
                 tracing::info!(%from, left_out, "a client uses TLS, for which there is no --tls_cert: it has to use grpc:// or http://");
             }),
             Refused::Client(_) => self.client.make(|left_out| {
-                tracing::info!(%from, left_out, error, "client not let in");
+                tracing::info!(%from, left_out, error, "Refused a client connection");
             }),
             Refused::Node(cause) => match &self.on_refused_node {
                 Some(callback) => callback(from, cause),
                 None => self.node.make(|left_out| {
-                    tracing::warn!(%from, left_out, error, "node not let in");
+                    tracing::warn!(%from, left_out, error, "Refused a node connection");
                 }),
             },
         }

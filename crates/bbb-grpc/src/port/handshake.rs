@@ -55,10 +55,10 @@ pub(super) enum Io {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refused {
     /// The connection failed before it was identified.
-    #[error("broke before it said what it is")]
+    #[error("failed before its protocol was identified")]
     Broken(#[source] io::Error),
     /// A client attempted TLS, which is not configured for clients.
-    #[error("speaks TLS, which clients do not find here")]
+    #[error("uses TLS, which is not enabled for clients")]
     NoTls,
     /// A client failed its handshake.
     #[error("failed its TLS handshake")]

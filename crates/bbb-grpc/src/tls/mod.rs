@@ -141,12 +141,15 @@ impl ClientTls {
                 Ok(Checked::Same) => complaint.clear(),
                 Ok(Checked::Renewed) => {
                     complaint.clear();
-                    tracing::info!(cert = %self.files.cert.display(), "took the renewed certificate for clients");
+                    tracing::info!(cert = %self.files.cert.display(), "Loaded the renewed TLS certificate");
                 }
                 Err(error) => {
                     let error = with_causes(&error);
                     if error != complaint {
-                        tracing::warn!(error, "keeping the old certificate for clients");
+                        tracing::warn!(
+                            error,
+                            "Failed to reload the TLS files; keeping the old certificate"
+                        );
                         complaint = error;
                     }
                 }

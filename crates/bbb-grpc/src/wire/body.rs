@@ -79,7 +79,7 @@ impl http_body::Body for StreamingBody {
         let deadline = self.deadline.as_mut();
         let late = deadline.is_some_and(|deadline| deadline.as_mut().poll(context).is_ready());
         let next = if late {
-            Some(Err(status::deadline_exceeded("the deadline of the call is over")))
+            Some(Err(status::deadline_exceeded("the call's deadline was exceeded")))
         } else {
             ready!(Pin::new(&mut self.messages).poll_next(context))
         };

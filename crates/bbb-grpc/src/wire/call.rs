@@ -85,7 +85,7 @@ impl Wire {
         let answered = answer(requests, deadline);
         let answered = match deadline {
             Some(deadline) => timeout_at(deadline, answered).await.unwrap_or_else(|_| {
-                Err(status::deadline_exceeded("the deadline of the call is over"))
+                Err(status::deadline_exceeded("the call's deadline was exceeded"))
             }),
             None => answered.await,
         };
@@ -100,7 +100,7 @@ impl Wire {
         }
         let Some(timeout) = headers.get("grpc-timeout") else { return Ok(None) };
         let parsed = timeout.to_str().ok().and_then(parse_timeout);
-        let timeout = parsed.ok_or_else(|| status::internal("grpc-timeout cannot be read"))?;
+        let timeout = parsed.ok_or_else(|| status::internal("grpc-timeout is malformed"))?;
         Ok(Instant::now().checked_add(timeout))
     }
 }
@@ -231,7 +231,7 @@ impl Requests {
                 None => self.body.frame().await,
                 // A stalled client must not hold a reservation that other calls may be waiting for.
                 Some(_) => timeout(MAX_PAUSE, self.body.frame()).await.map_err(|_| {
-                    status::deadline_exceeded("the rest of a message did not come in time")
+                    status::deadline_exceeded("timed out waiting for the rest of a message")
                 })?,
             };
             match frame {

@@ -13,7 +13,7 @@ pub enum Value<'a> {
 
 /// The input is not a valid protobuf message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("is no encoded message")]
+#[error("is not a valid protobuf message")]
 pub struct WireError;
 
 /// The fields of an encoded message: numbers and values, in order. Ends after the first error.

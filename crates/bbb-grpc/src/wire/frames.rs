@@ -26,7 +26,7 @@ pub enum FrameError {
     #[error("compressed messages need grpc-encoding: gzip; no other encoding is supported")]
     Compressed,
     /// The first byte of a prefix is neither 0 nor 1.
-    #[error("message begins with the flag {0}, which gRPC does not know")]
+    #[error("message has the invalid gRPC compression flag {0}")]
     Flag(u8),
     /// A message exceeds the size limit.
     #[error("message has {len} bytes, more than the fixed limit of {max} bytes for this call")]
