@@ -13,7 +13,7 @@ pub struct Signals {
 
 /// The signal handlers could not be installed.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen to signals")]
+#[error("cannot install signal handlers")]
 pub struct SignalsError(#[from] io::Error);
 
 impl Signals {
