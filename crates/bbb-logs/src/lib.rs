@@ -35,7 +35,7 @@ pub use pages::PagesOf;
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// There is no such log here.
-    #[error("no such log is known here")]
+    #[error("log not found")]
     Unknown,
     /// The offset is past the end of a finished log.
     #[error("offset {offset} is not within the {len} bytes of the log")]
@@ -46,7 +46,7 @@ pub enum LogError {
         len: u64,
     },
     /// The write does not start at the end of the log. Resume from `committed`.
-    #[error("{committed} bytes of the log are there; what comes next begins at that offset")]
+    #[error("the log has {committed} bytes; continue at that offset")]
     WrongOffset {
         /// The current length of the log.
         committed: u64,
@@ -55,13 +55,13 @@ pub enum LogError {
     #[error("the log has ended")]
     Ended,
     /// A limit was reached. Retry later.
-    #[error("no room for a log: {0}")]
+    #[error("no space for a log: {0}")]
     Full(String),
     /// The log was interrupted, and the rest of its data is lost.
-    #[error("the log was cut: what ran did not come to its end, or its node was lost")]
+    #[error("the log is incomplete: its command did not finish, or its node was lost")]
     Cut,
     /// This node is shutting down. Resume from the same offset through another node.
-    #[error("this node is about to stop: go on through another one")]
+    #[error("this node is stopping: continue on another node")]
     Leaving,
     /// The store or the hosting node failed.
     #[error("the log cannot be read or written now")]

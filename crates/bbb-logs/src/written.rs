@@ -101,7 +101,7 @@ impl Totals {
     fn take_log(self: &Arc<Self>) -> Result<Share, LogError> {
         let mut counts = self.counts();
         if counts.logs >= MAX_WRITTEN {
-            return Err(LogError::Full(format!("{MAX_WRITTEN} logs are written already")));
+            return Err(LogError::Full(format!("the limit of {MAX_WRITTEN} open logs is reached")));
         }
         counts.logs += 1;
         Ok(Share { totals: Arc::clone(self), logs: 1, bytes: 0 })
@@ -110,7 +110,9 @@ impl Totals {
     fn take_bytes(self: &Arc<Self>, bytes: u64) -> Result<Share, LogError> {
         let mut counts = self.counts();
         if counts.bytes + bytes > MAX_WRITTEN_BYTES {
-            return Err(LogError::Full(format!("all logs have {MAX_WRITTEN_BYTES} bytes by now")));
+            return Err(LogError::Full(format!(
+                "open logs have reached their total limit of {MAX_WRITTEN_BYTES} bytes"
+            )));
         }
         counts.bytes += bytes;
         Ok(Share { totals: Arc::clone(self), logs: 0, bytes })
@@ -175,9 +177,10 @@ impl LocalLogs {
         let path = self.folder.join(id.to_string());
         let share = self.written.take_log()?;
         let place = path.clone();
-        let make =
-            move || LogFile::make(place).map_err(|error| Error::unavailable("making a log", error));
-        let writer = Writer::new(blocking("making a log", make).await?, share);
+        let make = move || {
+            LogFile::make(place).map_err(|error| Error::unavailable("creating a log", error))
+        };
+        let writer = Writer::new(blocking("creating a log", make).await?, share);
         let token = writer.token;
         self.table().growing.insert(log.clone(), Growing::new(path, Some(writer)));
         Ok(LogWriteResource { log, token })
@@ -272,14 +275,15 @@ impl LocalLogs {
             (state.len + bytes, state.reservations.len() as u64 * RESERVATION_BYTES)
         };
         if len > MAX_LOG_BYTES {
-            return Err(LogError::Full(format!("a log has {MAX_LOG_BYTES} bytes at the most")));
+            return Err(LogError::Full(format!("a log is limited to {MAX_LOG_BYTES} bytes")));
         }
         let mut reservations = Vec::new();
         while taken + reservations.len() as u64 * RESERVATION_BYTES < len {
             // Pin the reservation so that it is not evicted while the log is open.
             let cache_entry =
                 self.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
-            let full = || LogError::Full("all that is stored here is in use".into());
+            let full =
+                || LogError::Full("the cache is full of entries in use (--cache_size)".into());
             reservations.push(cache_entry.keep().ok_or_else(full)?);
         }
         let share = self.written.take_bytes(bytes)?;

@@ -41,7 +41,7 @@ pub(super) fn encode(name: &EntryName, parts: &[Part]) -> Result<Bytes> {
         reapi::ActionResult { output_files: files.collect(), ..reapi::ActionResult::default() };
     let plain = message.encode_to_vec();
     let packed = zstd::encode_bytes(&plain)
-        .map_err(|error| Error::unavailable("compressing what logs got", error))?;
+        .map_err(|error| Error::unavailable("compressing a log journal entry", error))?;
     let mut rest = (plain.len() as u32).to_le_bytes().to_vec();
     rest.extend_from_slice(&packed);
     Ok([MAGIC, checksum(name, &rest).as_bytes(), &rest].concat().into())
@@ -53,10 +53,10 @@ pub(super) fn encode(name: &EntryName, parts: &[Part]) -> Result<Bytes> {
 /// If the entry is corrupt or was written under another name.
 pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<Part>> {
     let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    let rest = entry.strip_prefix(MAGIC).ok_or_else(|| bad("is no entry of a journal"))?;
+    let rest = entry.strip_prefix(MAGIC).ok_or_else(|| bad("is not a journal entry"))?;
     let (sum, rest) = rest.split_at_checked(CHECKSUM_LEN).ok_or_else(|| bad("is too short"))?;
     if checksum(name, rest).as_bytes() != sum {
-        return Err(bad("has another checksum"));
+        return Err(bad("has a wrong checksum"));
     }
     let (len, packed) = rest.split_first_chunk().ok_or_else(|| bad("is too short"))?;
     let len = u32::from_le_bytes(*len);
@@ -66,7 +66,7 @@ pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<Part>> {
     let message = reapi::ActionResult::decode(zstd::decode_bytes(packed, len as usize)?)
         .map_err(io::Error::other)?;
     let parts = message.output_files.into_iter().map(part);
-    parts.collect::<Option<_>>().ok_or_else(|| bad("names what is no log"))
+    parts.collect::<Option<_>>().ok_or_else(|| bad("has an invalid log name"))
 }
 
 fn part(file: reapi::OutputFile) -> Option<Part> {

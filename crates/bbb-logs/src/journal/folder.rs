@@ -44,7 +44,7 @@ impl JournalFolder {
         let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
         let stop = tasks.stop();
         let left = Arc::clone(&journals);
-        tasks.spawn("left logs", async move {
+        tasks.spawn("log journal accounting", async move {
             if let Some(Err(error)) = stop.until_requested(left.register_existing()).await {
                 tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size");
             }
@@ -57,9 +57,9 @@ impl JournalFolder {
         let folder = self.folder.clone();
         let hosts = move || {
             let hosts = hosts(&folder);
-            hosts.map_err(|error| Error::unavailable("listing what logs got", error))
+            hosts.map_err(|error| Error::unavailable("listing log journal entries", error))
         };
-        for host in blocking("listing what logs got", hosts).await? {
+        for host in blocking("listing log journal entries", hosts).await? {
             for entry in self.list(host, 0).await? {
                 let path = self.path(&entry);
                 let Ok(metadata) = path.symlink_metadata() else { continue };
@@ -97,9 +97,9 @@ impl JournalStore for JournalFolder {
         let folder = self.folder.join(EntryName::folder(entry.host));
         let write = move || {
             let wrote = fs::create_dir_all(folder).and_then(|()| fs::write(path, bytes));
-            wrote.map_err(|error| Error::unavailable("writing what logs got", error))
+            wrote.map_err(|error| Error::unavailable("writing a log journal entry", error))
         };
-        let wrote = blocking("writing what logs got", write).await;
+        let wrote = blocking("writing a log journal entry", write).await;
         if wrote.is_err() {
             self.remove(&[*entry]).await?;
         }
@@ -110,9 +110,9 @@ impl JournalStore for JournalFolder {
         let folder = self.folder.join(EntryName::folder(host));
         let list = move || {
             let listed = list(&folder, host);
-            listed.map_err(|error| Error::unavailable("listing what logs got", error))
+            listed.map_err(|error| Error::unavailable("listing log journal entries", error))
         };
-        let mut entries = blocking("listing what logs got", list).await?;
+        let mut entries = blocking("listing log journal entries", list).await?;
         entries.retain(|entry| entry.at_ms >= since_ms);
         entries.sort_by_key(|entry| entry.at_ms);
         Ok(entries)
@@ -123,9 +123,9 @@ impl JournalStore for JournalFolder {
         let read = move || match fs::read(path) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::unavailable("reading what logs got", error)),
+            Err(error) => Err(Error::unavailable("reading a log journal entry", error)),
         };
-        blocking("reading what logs got", read).await
+        blocking("reading a log journal entry", read).await
     }
 
     async fn remove(&self, entries: &[EntryName]) -> Result<()> {
@@ -137,7 +137,7 @@ impl JournalStore for JournalFolder {
             }
             Ok(())
         };
-        blocking("removing what logs got", remove).await?;
+        blocking("removing log journal entries", remove).await?;
         let mut cache_entries = self.cache_entries();
         let left: Vec<_> = entries.iter().filter_map(|entry| cache_entries.remove(entry)).collect();
         drop(cache_entries);

@@ -124,7 +124,7 @@ impl Journal {
     ) -> Result<bool> {
         let Some(selected) = self.select_logs(growing) else { return Ok(false) };
         let journal = Arc::clone(self);
-        let made = blocking("looking at logs", move || {
+        let made = blocking("reading live logs", move || {
             let (parts, has_more) = gather(selected);
             if parts.is_empty() {
                 return Ok(None);
