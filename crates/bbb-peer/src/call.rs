@@ -19,16 +19,16 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The node was skipped because its circuit breaker is open. Try another node.
-    #[error("it is stepped over, for it did not answer a moment ago")]
+    #[error("peer skipped: its circuit breaker is open after a recent failure")]
     SteppedOver,
     /// The connection failed; the request may have been executed. Try another node.
-    #[error("the connection to it failed")]
+    #[error("the connection to the peer failed")]
     Lost(#[source] Box<Status>),
     /// The call timed out; the request may have been executed. Try another node.
-    #[error("it has not answered within {0:?}")]
+    #[error("the peer did not answer within {0:?}")]
     Late(Duration),
     /// The node returned an error status.
-    #[error("it says {}: {}", .0.code(), .0.message())]
+    #[error("the peer returned {}: {}", .0.code(), .0.message())]
     Refused(#[source] Box<Status>),
 }
 

@@ -50,7 +50,7 @@ impl Connector {
         let failed_at = || failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         let last = *failed_at();
         if last.is_some_and(|last| last.elapsed() < AGAIN_AFTER) {
-            let what = "it could not be connected to a moment ago";
+            let what = "a recent attempt to connect to the peer failed";
             return Err(io::Error::new(io::ErrorKind::NotConnected, what));
         }
         let connected = self.connect_now().await;

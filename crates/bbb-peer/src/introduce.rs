@@ -148,7 +148,7 @@ impl Introduce for Introductions {
         let introduction = answer.introduction.unwrap_or_default();
         if *introduction.name != *to.name || introduction.generation < to.generation {
             // Another node has taken over the address; gossip will report that.
-            let what = format!("{:?} answers in place of {to}", introduction.name);
+            let what = format!("expected the node {to}, but {:?} answered", introduction.name);
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;

@@ -173,7 +173,7 @@ fn is_unknown(error: &CallError) -> bool {
 }
 
 fn unreachable(error: CallError) -> LogError {
-    Error::unavailable("asking the node that has a log", std::io::Error::other(error)).into()
+    Error::unavailable("reading a log from its node", std::io::Error::other(error)).into()
 }
 
 /// The member that has the logs of a host.
@@ -198,8 +198,8 @@ impl StoredLog {
         let host = self.log.id.host;
         let cut = move |error| match error {
             LogError::Cut if member(&view.borrow(), host).is_some() => {
-                let silent = std::io::Error::other("it does not answer");
-                Error::unavailable("asking the node that has a log", silent).into()
+                let silent = std::io::Error::other("the node does not answer");
+                Error::unavailable("reading a log from its node", silent).into()
             }
             other => other,
         };

@@ -64,7 +64,8 @@ impl Node for NodeService {
         let LocateRequest { instance_name, digest } = request.into_inner();
         let instance = instance(&instance_name)?;
         let digest = digest.as_ref().and_then(wire::read_digest);
-        let digest = digest.ok_or_else(|| Status::invalid_argument("digest is none"))?;
+        let digest =
+            digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
         let mut holders = Vec::new();
         let absent = self.near.cas(&instance).find_missing(&[digest]).await;
         if absent.is_ok_and(|absent| absent.is_empty()) {

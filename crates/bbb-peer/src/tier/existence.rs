@@ -69,7 +69,7 @@ impl InstanceTier {
                     add(&self.tier.counters.stepped_over, 1);
                 }
                 add(&self.tier.counters.fallbacks, 1);
-                tracing::debug!(%owner, %error, "an owner does not say what is missing");
+                tracing::debug!(%owner, %error, "Existence check at the owner failed; using the bucket");
                 self.bucket.find_missing(&digests).await
             }
         }

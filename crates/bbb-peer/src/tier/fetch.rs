@@ -128,7 +128,7 @@ impl InstanceTier {
             // The connection is alive, so the owner is waiting for the bucket. Another node would
             // be no faster.
             Err(error @ CallError::Late(_)) if side == Side::AllTiers => {
-                tracing::debug!(?peer, %digest, %error, "an owner waits too long for the bucket");
+                tracing::debug!(?peer, %digest, %error, "Owner timed out waiting for the bucket");
                 PeerRead::Failed
             }
             Err(error) => {
@@ -214,7 +214,9 @@ impl PeerStream {
                     add(&self.shared.tier.counters.bytes, piece.data.len() as u64);
                     return Ok(Some(self.taken(piece.data)));
                 }
-                Ok(None) => self.resume_from_bucket("it ends before its time".to_owned()).await?,
+                Ok(None) => {
+                    self.resume_from_bucket("the peer's stream ended early".to_owned()).await?
+                }
                 Err(error) => self.resume_from_bucket(error.to_string()).await?,
             }
         }

@@ -69,7 +69,7 @@ impl Blobs {
         let answer: proto::LocateResponse = match self.send(owner, request).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::debug!(%owner, %digest, %error, "an owner does not say who holds a blob");
+                tracing::debug!(%owner, %digest, %error, "Failed to get a blob's locations from its owner");
                 return Vec::new();
             }
         };

@@ -312,17 +312,21 @@ impl Accepting {
         let now = self.now();
         match self.table.look(now, id) {
             Err(error) => drop(reply.send(Err(full(error)))),
-            Ok(()) => match self.watch(id) {
-                Some(watch) => drop(reply.send(Ok(Some(watch)))),
-                None => {
-                    let waiters = self.waiters.entry(id).or_default();
-                    if waiters.len() < MAX_WAITERS {
-                        waiters.push(reply);
-                    } else {
-                        drop(reply.send(Err(full(Full("too many look for it")))));
+            Ok(()) => {
+                match self.watch(id) {
+                    Some(watch) => drop(reply.send(Ok(Some(watch)))),
+                    None => {
+                        let waiters = self.waiters.entry(id).or_default();
+                        if waiters.len() < MAX_WAITERS {
+                            waiters.push(reply);
+                        } else {
+                            drop(reply.send(Err(full(Full(
+                                "too many calls are looking up this operation",
+                            )))));
+                        }
                     }
                 }
-            },
+            }
         }
     }
 

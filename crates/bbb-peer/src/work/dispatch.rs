@@ -216,7 +216,7 @@ impl Dispatch for ClusterDispatch {
         let stop = self.tasks.stop();
         let busy = relay::Busy::new(slots, Arc::clone(&self.busy_slots));
         let carry = relay::carry(near, far, busy);
-        self.tasks.spawn("stream of the worker", relay::carry_until(carry, stop, moved));
+        self.tasks.spawn("worker stream", relay::carry_until(carry, stop, moved));
         Ok(link)
     }
 
@@ -253,10 +253,12 @@ impl Work for ClusterDispatch {
             Question::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
             Question::List(..) | Question::Snapshot => return self.terms.ask(question).await,
         };
-        match is_known.map_err(stopped)? {
-            true => Ok(Answer::Done(true)),
-            false if self.terms.scheduler().is_none() => Ok(Answer::Done(false)),
-            false => self.terms.ask(question).await,
+        if is_known.map_err(stopped)? {
+            Ok(Answer::Done(true))
+        } else if self.terms.scheduler().is_none() {
+            Ok(Answer::Done(false))
+        } else {
+            self.terms.ask(question).await
         }
     }
 }

@@ -53,7 +53,7 @@ impl Remote {
         capacity: usize,
     ) -> mpsc::Receiver<W> {
         let (to, items) = mpsc::channel(capacity);
-        self.tasks.spawn("words of a node", unpack(messages, to, self.tasks.stop()));
+        self.tasks.spawn("node message reader", unpack(messages, to, self.tasks.stop()));
         items
     }
 

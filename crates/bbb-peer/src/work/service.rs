@@ -58,7 +58,7 @@ impl work_server::Work for WorkService {
     ) -> Result<Response<Self::OperationsStream>, Status> {
         let ends = self.work.operations().await.map_err(refusal)?;
         let heard = unpack(request.into_inner(), ends.to, self.tasks.stop());
-        self.tasks.spawn("words of a node", heard);
+        self.tasks.spawn("node message reader", heard);
         Ok(Response::new(pack(ends.from).map(Ok).boxed()))
     }
 
@@ -68,11 +68,12 @@ impl work_server::Work for WorkService {
     ) -> Result<Response<Self::WorkerStream>, Status> {
         let mut messages = request.into_inner();
         let attached = time::timeout(ATTACH_WITHIN, attached(&mut messages)).await;
-        let (offer, holdings) = attached
-            .map_err(|_| Status::deadline_exceeded("the worker does not say what it offers"))??;
+        let (offer, holdings) = attached.map_err(|_| {
+            Status::deadline_exceeded("the worker's stream did not start with its offer")
+        })??;
         let ends = self.work.worker(offer, holdings).await.map_err(refusal)?;
         let heard = unpack(messages, ends.to, self.tasks.stop());
-        self.tasks.spawn("words of a worker", heard);
+        self.tasks.spawn("worker message reader", heard);
         Ok(Response::new(pack(ends.from).map(Ok).boxed()))
     }
 
@@ -145,7 +146,7 @@ async fn attached(
             holdings.push(read(held).map_err(garbled)?);
         }
         if holdings.len() > MAX_HOLDINGS {
-            return Err(Status::invalid_argument("the worker has more tasks than any may"));
+            return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
         if attach.is_whole {
             let offer = offer.ok_or_else(|| garbled(Garbled("offer")))?;
@@ -171,7 +172,7 @@ fn cut(mut listing: Listing) -> Listing {
 
 fn refusal(error: WorkError) -> Status {
     match error {
-        WorkError::NotScheduler => Status::failed_precondition("this node does not schedule"),
+        WorkError::NotScheduler => Status::failed_precondition("this node is not the scheduler"),
         WorkError::Full(what) => Status::resource_exhausted(what),
         WorkError::Unreachable(error) => Status::unavailable(error.to_string()),
     }
@@ -182,7 +183,7 @@ fn garbled(garbled: Garbled) -> Status {
 }
 
 fn other_answer() -> Status {
-    Status::internal("the answer is one to another question")
+    Status::internal("the reply does not match the request")
 }
 
 impl fmt::Debug for WorkService {

@@ -151,7 +151,7 @@ impl Table {
             return Ok(id);
         }
         if self.unfinished() >= self.limits.unfinished {
-            return Err(Full("too many operations were accepted that have not ended"));
+            return Err(Full("too many unfinished operations on this node"));
         }
         let key = Arc::new(submission.key.clone());
         let state = OperationState {
@@ -184,7 +184,7 @@ impl Table {
             return Ok(());
         }
         if self.sought >= self.limits.sought || self.unfinished() >= self.limits.unfinished {
-            return Err(Full("too many operations are looked for"));
+            return Err(Full("too many operation lookups are in progress"));
         }
         self.sought += 1;
         self.insert(id, Knowledge::Sought { since: now });

@@ -72,7 +72,7 @@ impl Terms {
                     return;
                 },
                 story = failure(term.as_ref()) => {
-                    tracing::error!(story, "the scheduler has failed; another one begins");
+                    tracing::error!(story, "The scheduler failed; starting a new one");
                     self.end().await;
                     time::sleep(BEGIN_AGAIN).await;
                 }
@@ -81,7 +81,7 @@ impl Terms {
     }
 
     fn begin(&self, make: &MakeScheduler) {
-        tracing::info!("this node schedules the work of the cluster");
+        tracing::info!("This node is now the cluster's scheduler");
         let tasks = TaskGroup::new("term");
         let scheduler = make(&tasks);
         self.current.send_replace(Some(Term { scheduler, tasks }));
@@ -89,7 +89,7 @@ impl Terms {
 
     async fn end(&self) {
         let Some(term) = self.current.send_replace(None) else { return };
-        tracing::info!("this node ceases to schedule the work of the cluster");
+        tracing::info!("This node is no longer the cluster's scheduler");
         term.tasks.shut_down(END_WITHIN).await;
     }
 

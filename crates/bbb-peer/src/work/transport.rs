@@ -143,12 +143,12 @@ pub struct Found {
 #[derive(Debug, thiserror::Error)]
 pub enum WorkError {
     /// The node does not consider itself the scheduler. Retry shortly or when the view changes.
-    #[error("the node does not schedule")]
+    #[error("the node is not the scheduler")]
     NotScheduler,
     /// The node has reached a limit. Retry later.
     #[error("the scheduler is full: {0}")]
     Full(String),
     /// The node sent no usable response. The request may have been executed.
-    #[error("the node gives no answer")]
+    #[error("the node does not answer")]
     Unreachable(#[source] Box<dyn Error + Send + Sync>),
 }

@@ -21,7 +21,7 @@ use crate::{
 
 /// A malformed message. Names the missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the message has no sensible {0}")]
+#[error("the message has a missing or invalid {0}")]
 pub(in crate::work) struct Garbled(pub(in crate::work) &'static str);
 
 /// A domain type that is decoded from the message `M`.
