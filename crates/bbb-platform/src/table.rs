@@ -49,9 +49,9 @@ pub(crate) enum Estimate {
 pub(crate) const FALSE: &[&str] = &["false", "0", "no", "off"];
 pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
 
-const NO_POWERS: &str = "asks for powers that no action has here";
+const NO_POWERS: &str = "asks for privileges that actions cannot have";
 const OTHER_USER: &str = "asks for another user; actions run as user and group 1000 here";
-const NO_VM: &str = "cannot be obeyed: actions run in namespaces here, not in virtual machines";
+const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines";
 const NO_IMAGES: &str = "is matched, not pulled: remove the property, or start workers that have \
                          the image's tools with --platform=container-image=IMAGE";
 
