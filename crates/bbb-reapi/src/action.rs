@@ -29,8 +29,9 @@ impl Action {
     /// If the message is malformed or a field is invalid.
     pub fn decode(function: Function, bytes: &[u8]) -> Result<Self, Invalid> {
         parts::check_stored(parts::ACTION, bytes)?;
-        let action = reapi::Action::decode(bytes)
-            .map_err(|error| Invalid::new("action", format!("is no Action message: {error}")))?;
+        let action = reapi::Action::decode(bytes).map_err(|error| {
+            Invalid::new("action", format!("is not a valid Action message: {error}"))
+        })?;
         let digest = |field, value| {
             required_digest(function, field, value).map_err(|invalid| invalid.within("action"))
         };

@@ -135,8 +135,9 @@ impl Command {
     /// If the message is malformed or a field is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, Invalid> {
         parts::check_stored(parts::COMMAND, bytes)?;
-        let command = reapi::Command::decode(bytes)
-            .map_err(|error| Invalid::new("command", format!("is no Command message: {error}")))?;
+        let command = reapi::Command::decode(bytes).map_err(|error| {
+            Invalid::new("command", format!("is not a valid Command message: {error}"))
+        })?;
         Self::parse(command).map_err(|invalid| invalid.within("command"))
     }
 
@@ -200,7 +201,7 @@ fn arguments(arguments: Vec<String>) -> Result<Vec<String>, Invalid> {
             Err(Invalid::new("arguments[0]", "is empty; it names the program"))
         }
         Some(_) => match arguments.iter().position(|argument| argument.contains('\0')) {
-            Some(index) => Err(Invalid::new(format!("arguments[{index}]"), "holds NUL")),
+            Some(index) => Err(Invalid::new(format!("arguments[{index}]"), "contains NUL")),
             None => Ok(arguments),
         },
     }
@@ -215,13 +216,13 @@ fn environment(
             Err(Invalid::new("environment_variables", format!("{:?} {what}", variable.name)))
         };
         if variable.name.is_empty() || variable.name.contains(['=', '\0']) {
-            return invalid("is empty or holds '=' or NUL");
+            return invalid("is empty or contains '=' or NUL");
         }
         if variable.value.contains('\0') {
-            return invalid("has a value that holds NUL");
+            return invalid("has a value that contains NUL");
         }
         if !names.insert(variable.name.as_str()) {
-            return invalid("stands twice");
+            return invalid("appears twice");
         }
     }
     Ok(variables.into_iter().map(|variable| (variable.name, variable.value)).collect())
@@ -246,7 +247,7 @@ fn outputs(
     }
     for Output { declared, path } in &files {
         if path == base {
-            return Err(Invalid::new("output_files", "holds the working directory itself"));
+            return Err(Invalid::new("output_files", "lists the working directory itself"));
         }
         let ancestors = std::iter::successors(path.parent(), OutputPath::parent);
         if let Some(above) = ancestors.into_iter().find(|above| known.contains(above)) {

@@ -34,10 +34,7 @@ pub fn requested_function(code: i32, example: Option<&reapi::Digest>) -> Result<
     if code != Value::Unknown as i32 {
         return announced_function(code).ok_or_else(|| {
             let name = Value::try_from(code).map_or("not in the API", |value| value.as_str_name());
-            Invalid::new(
-                "digest_function",
-                format!("function {code} ({name}) is not announced here"),
-            )
+            Invalid::new("digest_function", format!("function {code} ({name}) is not supported"))
         });
     }
     let Some(example) = example else { return Ok(Function::Sha256) };

@@ -76,7 +76,7 @@ impl Directory {
     pub fn decode(function: Function, bytes: &[u8]) -> Result<Self, Invalid> {
         parts::check_stored(parts::DIRECTORY, bytes)?;
         let directory = reapi::Directory::decode(bytes).map_err(|error| {
-            Invalid::new("directory", format!("is no Directory message: {error}"))
+            Invalid::new("directory", format!("is not a valid Directory message: {error}"))
         })?;
         Self::parse(function, directory)
     }
@@ -97,7 +97,7 @@ impl Directory {
         let mut names = HashSet::new();
         let twice = parsed.names().find(|name| !names.insert(name.as_str()));
         if let Some(twice) = twice {
-            return Err(Invalid::new("directory", format!("the name {twice:?} stands twice")));
+            return Err(Invalid::new("directory", format!("the name {twice:?} appears twice")));
         }
         Ok(parsed)
     }
@@ -154,7 +154,7 @@ impl DirectoryNode {
 impl SymlinkNode {
     fn parse(node: reapi::SymlinkNode) -> Result<Self, Invalid> {
         if node.target.contains('\0') || node.target.len() > 4095 {
-            return Err(Invalid::new("target", "holds NUL or has over 4,095 bytes"));
+            return Err(Invalid::new("target", "contains NUL or has over 4,095 bytes"));
         }
         Ok(Self {
             name: FileName::new(&node.name)?,

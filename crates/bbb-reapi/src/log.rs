@@ -140,13 +140,13 @@ pub(crate) fn parse(segments: &[&str]) -> Option<Result<Name, String>> {
         Err(error) => return Some(Err(format!("{error}"))),
     };
     let Some(id) = LogId::parse(id) else {
-        return Some(Err("has no log's id after logstreams".into()));
+        return Some(Err("has no log id after logstreams".into()));
     };
     let log = LogResource { instance, id };
     let Some(token) = token else { return Some(Ok(Name::Read(log))) };
     Some(match hex(token, 32) {
         Some(token) => Ok(Name::Write(LogWriteResource { log, token })),
-        None => Err("has no token after the log's id".into()),
+        None => Err("has no token after the log id".into()),
     })
 }
 

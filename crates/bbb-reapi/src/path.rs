@@ -53,7 +53,7 @@ impl OutputPath {
         }
         if !path.is_empty() {
             path.split('/').try_for_each(check_segment).map_err(|what| {
-                invalid(format!("{path:?} must be relative and plain, but a segment {what}"))
+                invalid(format!("{path:?} must be relative and normalized, but a segment {what}"))
             })?;
         }
         Ok(Self(path.into()))
@@ -76,7 +76,7 @@ impl OutputPath {
                 ".." => {}
                 _ => {
                     check_segment(step).map_err(|what| {
-                        let rule = "must be relative and plain, but a segment";
+                        let rule = "must be relative and normalized, but a segment";
                         Invalid::new("path", format!("{path:?} {rule} {what}"))
                     })?;
                     segments.push(step);
@@ -129,7 +129,7 @@ fn check_segment(segment: &str) -> Result<(), String> {
         _ if segment.len() > MAX_NAME_LEN => {
             Err(format!("has {} bytes, more than {MAX_NAME_LEN}", segment.len()))
         }
-        _ if segment.contains(['/', '\0']) => Err("holds a slash or NUL".into()),
+        _ if segment.contains(['/', '\0']) => Err("contains a slash or NUL".into()),
         _ => Ok(()),
     }
 }

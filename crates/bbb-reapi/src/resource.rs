@@ -92,7 +92,7 @@ fn parse(name: &str) -> Result<Resource, String> {
         let (blob, rest) = blob(instance, &segments[at..])?;
         return match rest {
             [] => Ok(Resource::Blob(blob)),
-            _ => Err("goes on after the size".into()),
+            _ => Err("has extra segments after the size".into()),
         };
     }
     match segments[at + 1..] {
@@ -116,7 +116,7 @@ fn blob<'a, 'b>(
         ["compressed-blobs", "zstd", rest @ ..] => (Compressor::Zstd, rest),
         ["compressed-blobs", "identity", rest @ ..] => (Compressor::Identity, rest),
         ["compressed-blobs", other, ..] => {
-            return Err(format!("asks for the compressor {other:?}, but zstd is the one here"));
+            return Err(format!("asks for the compressor {other:?}, but only zstd is supported"));
         }
         _ => return Err("has no blobs after the uuid".into()),
     };
@@ -126,7 +126,8 @@ fn blob<'a, 'b>(
     let inferred = || Function::inferred_from_hex_len(hash.len());
     let function = named.or_else(inferred).ok_or("has no known digest function or hash length")?;
     let plain = !size.is_empty() && size.bytes().all(|digit| digit.is_ascii_digit());
-    let size = plain.then(|| size.parse().ok()).flatten().ok_or("has no number as its size")?;
+    let size =
+        plain.then(|| size.parse().ok()).flatten().ok_or("has a size that is not a number")?;
     let digest = Digest::parse(function, hash, size).map_err(|error| error.to_string())?;
     Ok((BlobResource { instance, compressor, digest }, rest))
 }

@@ -116,7 +116,7 @@ pub fn missing_at_most(digests: &[Digest], most: usize) -> rpc::Status {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let message = format!("blobs that are needed are not stored: {}{more}", first.join(", "));
+    let message = format!("required blobs are missing: {}{more}", first.join(", "));
     let violations = digests.iter().take(most).map(|digest| PreconditionViolation {
         r#type: "MISSING".into(),
         subject: missing_subject(*digest),

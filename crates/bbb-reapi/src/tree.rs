@@ -35,8 +35,9 @@ impl Tree {
     /// If the message is malformed or has no root, or a directory is invalid or missing.
     pub fn decode(function: Function, bytes: &[u8]) -> Result<Self, Invalid> {
         parts::check_stored(parts::TREE, bytes)?;
-        let tree = WireTree::decode(bytes)
-            .map_err(|error| Invalid::new("tree", format!("is no Tree message: {error}")))?;
+        let tree = WireTree::decode(bytes).map_err(|error| {
+            Invalid::new("tree", format!("is not a valid Tree message: {error}"))
+        })?;
         let root = tree.root.ok_or_else(|| Invalid::new("tree.root", "is not set"))?;
         let mut children = HashMap::with_capacity(tree.children.len());
         for child in tree.children {
