@@ -19,7 +19,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The launcher could not be started (again); the command did not run.
-    #[error("launcher does not start")]
+    #[error("the sandbox launcher failed to start")]
     Start(#[from] StartError),
     /// The launcher or the action's init died; the command may have run, and is dead now.
     #[error("sandbox was lost while the command ran")]
@@ -63,7 +63,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The launcher exited without reporting an error.
-    #[error("launcher ended at start")]
+    #[error("the launcher exited at startup")]
     Ended,
     /// A startup trial command failed.
     #[error("trial command did not run: {0}")]

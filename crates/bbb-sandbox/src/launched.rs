@@ -60,7 +60,7 @@ pub async fn start(config: Config) -> Result<Launched, StartError> {
 
 fn check(config: &Config) -> Result<(), StartError> {
     if config.folders.is_empty() {
-        return Err(StartError::Config("there is no folder".into()));
+        return Err(StartError::Config("no folder is configured".into()));
     }
     match config
         .folders
@@ -103,8 +103,8 @@ impl Launched {
             probe: Probe {
                 mode: if namespaces { Mode::Namespaces } else { Mode::None },
                 staging: Staging::Plain,
-                overlay_refused: Some("there are no namespaces to mount them in".into()),
-                keeper: Err("actions are who the files belong to".into()),
+                overlay_refused: Some("mounting them requires namespaces".into()),
+                keeper: Err("actions run as the owner of the files".into()),
                 actor: actor(&facts, namespaces),
                 limits: enforcement(&facts, namespaces),
                 groups: facts.groups,
@@ -123,12 +123,12 @@ impl Launched {
             let refused = if self.config.overlays {
                 self.trial(Trial::Overlay).await.err()
             } else {
-                Some("they are not wanted".into())
+                Some("they are disabled".into())
             };
             if refused.is_none() {
                 self.probe.staging = Staging::Overlay;
                 self.probe.overlay_refused = None;
-                self.probe.keeper = Err("not needed below overlays".into());
+                self.probe.keeper = Err("not needed with overlays".into());
                 return Ok(());
             }
             self.probe.overlay_refused = refused;
@@ -270,14 +270,14 @@ fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Er
     let invalid = |reason: String| Err(Error::Invalid(reason));
     let has_nul = |text: &OsStr| text.as_bytes().contains(&0);
     if request.arguments.is_empty() {
-        return invalid("there is no program".into());
+        return invalid("the command has no program".into());
     }
     if request.arguments.iter().any(|argument| has_nul(argument)) {
         return invalid("an argument has a NUL byte".into());
     }
     for (name, value) in &request.environment {
         if name.is_empty() || has_nul(name) || name.as_bytes().contains(&b'=') || has_nul(value) {
-            return invalid(format!("environment variable {} cannot be", name.display()));
+            return invalid(format!("environment variable {} is invalid", name.display()));
         }
     }
     if !is_plain(&request.working_directory, false) {
@@ -293,7 +293,7 @@ fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Er
     match &request.root {
         ExecRoot::Plain(folder) => paths.push(folder),
         ExecRoot::Overlay { .. } if mode == Mode::None => {
-            return invalid("there are no overlays without namespaces".into());
+            return invalid("overlays require namespaces".into());
         }
         ExecRoot::Overlay { lowers, .. } if lowers.is_empty() => {
             return invalid("the exec root has no lower layer".into());

@@ -74,8 +74,8 @@ impl fmt::Display for Actor {
         match self {
             Actor::Node(0) => f.write_str("root"),
             Actor::Node(user) => write!(f, "the node's own user ({user})"),
-            Actor::Stranger(user) => write!(f, "a user who owns nothing here ({user})"),
-            Actor::PowerlessRoot => f.write_str("root without its powers"),
+            Actor::Stranger(user) => write!(f, "an unprivileged user ({user})"),
+            Actor::PowerlessRoot => f.write_str("root without capabilities"),
         }
     }
 }

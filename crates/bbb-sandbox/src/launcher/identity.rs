@@ -72,7 +72,7 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
     let is_host_root = mapped.is_err();
     let folders = mapped.unwrap_or_else(|fault| {
         notes.push(format!(
-            "actions are the host's root without its powers, since the node could not {}",
+            "actions run as the host's root without capabilities, since the node could not {}",
             fault.what()
         ));
         folders.iter().cloned().map(Folder::Path).collect()

@@ -56,7 +56,7 @@ pub(crate) fn add(
         // The kernel refuses a new procfs mount if parts of the existing one are masked, as in most
         // containers.
         if errno == Errno::PERM {
-            fault.about("parts of the node's own are covered or read-only")
+            fault.about("parts of the node's /proc are masked or read-only")
         } else {
             fault
         }

@@ -24,7 +24,7 @@ async fn probe_reports_mode_staging_and_identity() {
     let rig = Rig::new(Mode::None).await;
     let probe = rig.sandbox.probe();
     assert_eq!((probe.staging, probe.actor), (Staging::Plain, Actor::Node(user)));
-    assert!(probe.overlay_refused.as_ref().unwrap().contains("no namespaces"), "{probe:?}");
+    assert!(probe.overlay_refused.as_ref().unwrap().contains("requires namespaces"), "{probe:?}");
     assert!(probe.keeper.is_err());
 }
 
@@ -33,7 +33,7 @@ async fn probes_protected_hard_links_without_overlays() {
     let rig = Rig::configured(|config| config.overlays = false).await;
     let probe = rig.sandbox.probe();
     assert_eq!(probe.staging, Staging::Plain);
-    assert!(probe.overlay_refused.as_ref().unwrap().contains("not wanted"), "{probe:?}");
+    assert!(probe.overlay_refused.as_ref().unwrap().contains("disabled"), "{probe:?}");
     // Only root can give a file to somebody else.
     let is_mapped = matches!(probe.actor, Actor::Stranger(_));
     assert_eq!(probe.keeper.is_ok(), is_mapped, "{probe:?}");
