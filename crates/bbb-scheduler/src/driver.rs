@@ -250,7 +250,7 @@ impl Driver {
             }
             Request::List(filter, page, reply) => drop(reply.send(self.list(&filter, page))),
             Request::Cancel(id, reply) => {
-                self.core.cancel(now, id, "a client asked for it");
+                self.core.cancel(now, id, "a client requested it");
                 self.apply();
                 let _ = reply.send(());
             }

@@ -77,7 +77,7 @@ pub enum Failure {
     #[error("{0}")]
     Unsatisfiable(Arc<str>),
     /// Every attempt failed without a result.
-    #[error("no worker came to a result: {0}")]
+    #[error("all attempts to run the action failed: {0}")]
     Attempts(AttemptHistory),
     /// A client cancelled the operation, or it had no watchers left.
     #[error("the operation was cancelled: {0}")]

@@ -49,7 +49,7 @@ pub(super) fn explain<'a>(
         let _ = write!(text, "{comma} it has {has} where {wanted} is asked for");
     }
     if text.len() == before {
-        text.push_str(" it takes no further tasks");
+        text.push_str(" it accepts no more tasks");
     }
     for (name, value) in unsatisfied(requirement, nearest).take(MAX_NAMED) {
         if let Some(advice) = advice(name, value) {
@@ -106,7 +106,7 @@ fn shown(requirement: &Platform, demand: Demand) -> String {
     let memory =
         (demand.memory_bytes > 0).then(|| Amount::MemoryBytes(demand.memory_bytes).to_string());
     let all: Vec<_> = pairs.chain(cpus).chain(memory).collect();
-    if all.is_empty() { "nothing particular".to_owned() } else { all.join(", ") }
+    if all.is_empty() { "no properties".to_owned() } else { all.join(", ") }
 }
 
 fn truncated(text: &str) -> &str {

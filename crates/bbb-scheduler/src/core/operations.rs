@@ -233,7 +233,7 @@ impl Core {
         match &mut operation.phase {
             Phase::Ended { .. } => self.drop_operation(seq),
             _ if unwatched => {
-                let why = "nobody waited for it any more";
+                let why = "no client was waiting for it";
                 self.end(now, seq, End::Failed(Failure::Cancelled(why.into())));
             }
             Phase::Queued { .. } if passed(starves_at) => {
@@ -251,7 +251,7 @@ impl Core {
                 let leased = *leased;
                 let worker = self.worker_name(leased.worker);
                 self.revoke(now, leased);
-                let what = format!("worker {worker} was too long at {:?}", leased.progress);
+                let what = format!("worker {worker} timed out in the stage {:?}", leased.progress);
                 self.attempt_failed(now, seq, what);
             }
             Phase::Leased(_) => self.set_due(seq),

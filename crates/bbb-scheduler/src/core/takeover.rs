@@ -47,7 +47,7 @@ impl Core {
             .map(|(_, seq)| *seq)
             .collect();
         for seq in missing {
-            self.gave_up_waiting(now, seq, "it came back without it");
+            self.gave_up_waiting(now, seq, "it reconnected without the task");
         }
     }
 

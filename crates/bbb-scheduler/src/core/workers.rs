@@ -100,7 +100,7 @@ impl Core {
     pub(super) fn worker_name(&self, id: WorkerId) -> Arc<str> {
         self.workers
             .get(&id)
-            .map_or_else(|| "that is gone".into(), |worker| Arc::clone(&worker.name))
+            .map_or_else(|| "(disconnected)".into(), |worker| Arc::clone(&worker.name))
     }
 
     /// Handles a progress report. A started task can no longer be recalled.
@@ -142,11 +142,11 @@ impl Core {
         let now_at = now.since_start;
         if worker.last_seen.max(floor) + LOST_AFTER <= now_at {
             self.effects.push(Effect::Dismiss(id));
-            return self.lose_worker(now, id, Loss::Gone("it was not heard any more"));
+            return self.lose_worker(now, id, Loss::Gone("its heartbeats stopped"));
         }
         if worker.revoked_by().is_some_and(|by| by <= now_at) {
             self.effects.push(Effect::Dismiss(id));
-            let why = Loss::Gone("it did not stop a task that was taken back");
+            let why = Loss::Gone("it did not stop a revoked task");
             return self.lose_worker(now, id, why);
         }
         if worker.backoff_until.is_some_and(|until| until <= now_at) {
