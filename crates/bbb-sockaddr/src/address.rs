@@ -42,7 +42,7 @@ pub enum SockAddr {
 
 /// The text is not an IP address, network or endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{text:?} is no IP address, network (10.0.0.0/8) or endpoint (10.0.0.1:80)")]
+#[error("{text:?} is not an IP address, network (10.0.0.0/8) or endpoint (10.0.0.1:80)")]
 pub struct AddressError {
     /// The text that was refused.
     pub text: String,

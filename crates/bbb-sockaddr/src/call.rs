@@ -88,7 +88,7 @@ fn call_builtin(function: Function, args: Arguments<'_>) -> Result<Value, String
         Function::Html => Ok(Value::text(format::html(&text()))),
         Function::Js => Ok(Value::text(format::js(&text()))),
         Function::UrlQuery => Ok(Value::text(format::url_query(&text()))),
-        Function::Call => Err(format!("{} is no function value", args.get(0)?.kind())),
+        Function::Call => Err(format!("{} is not a function", args.get(0)?.kind())),
         // The evaluator handles `and` and `or`, and `evaluate` handles the rest.
         _ => Err("not callable here".to_owned()),
     }

@@ -69,7 +69,7 @@ pub enum EvalError {
         what: String,
     },
     /// The template exceeded the step or nesting limit.
-    #[error("{position}: template takes too long or gives too much")]
+    #[error("{position}: template takes too long or produces too much output")]
     TooMuch {
         /// Where it was stopped.
         position: Position,

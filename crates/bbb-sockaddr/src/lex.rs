@@ -111,7 +111,7 @@ impl Lexer<'_> {
             return Ok(None);
         };
         let Some(end) = body.find("*/") else {
-            return Err(Fault::new(open_at, "comment without end: */ is missing"));
+            return Err(Fault::new(open_at, "unterminated comment: */ is missing"));
         };
         let after = &body[end + 2..];
         let trimmed = after.strip_prefix(SPACE).and_then(|rest| rest.strip_prefix("-}}"));
@@ -144,7 +144,7 @@ impl Lexer<'_> {
                 self.at += spaces;
                 self.tokens.push(Token { at, kind: TokenKind::Space });
             } else if rest.is_empty() {
-                return Err(Fault::new(open_at, "action without end: }} is missing"));
+                return Err(Fault::new(open_at, "unterminated action: }} is missing"));
             } else {
                 let (word, length) = self.word()?;
                 self.at += length;
@@ -168,7 +168,7 @@ impl Lexer<'_> {
             Some('"') => self.quoted(),
             Some('`') => match rest[1..].find('`') {
                 Some(end) => Ok((Word::Str(rest[1..=end].replace('\r', "")), end + 2)),
-                None => Err(Fault::new(self.at, "raw string without end: ` is missing")),
+                None => Err(Fault::new(self.at, "unterminated raw string: ` is missing")),
             },
             Some('\'') => self.character(),
             Some('.') if !digit_next => {
@@ -220,7 +220,7 @@ impl Lexer<'_> {
         let text = &rest[..end.unwrap_or(rest.len())];
         match parse_number(text) {
             Some(word) => Ok((word, text.len())),
-            None => Err(Fault::new(self.at, format!("{text:?} is no number"))),
+            None => Err(Fault::new(self.at, format!("{text:?} is not a number"))),
         }
     }
 
@@ -231,7 +231,7 @@ impl Lexer<'_> {
             let rest = &self.rest()[at..];
             match rest.chars().next() {
                 None | Some('\n') => {
-                    return Err(Fault::new(self.at, "string without end: \" is missing"));
+                    return Err(Fault::new(self.at, "unterminated string: \" is missing"));
                 }
                 Some('"') => break,
                 Some('\\') => at += self.escape(at, '"', &mut value)?,

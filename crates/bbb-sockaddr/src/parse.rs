@@ -376,7 +376,7 @@ impl Parser<'_> {
             return Err(Fault::new(first.at, what));
         }
         if first.base == Base::Nil {
-            return Err(Fault::new(first.at, "nil is no command"));
+            return Err(Fault::new(first.at, "nil is not a command"));
         }
         Ok(Command { first, arguments })
     }

@@ -173,7 +173,7 @@ fn rfc_predicate(number: &str) -> Result<Predicate, String> {
 fn size_predicate(bits: &str) -> Result<Predicate, String> {
     match bits.parse::<u8>() {
         Ok(bits) if bits <= 128 => Ok(Predicate::Size(bits)),
-        _ => Err(format!("{bits:?} is no length of a network mask: use 0 to 128 bits")),
+        _ => Err(format!("{bits:?} is not a network mask length: use 0 to 128 bits")),
     }
 }
 
@@ -190,7 +190,7 @@ fn compile(selector: &str, expression: &str) -> Result<Regex, String> {
             let text = error.to_string();
             let last = text.lines().last().unwrap_or_default().trim();
             let why = last.strip_prefix("error: ").unwrap_or(last);
-            format!("{expression:?} is no regular expression for {selector:?}: {why}")
+            format!("{expression:?} is not a valid regular expression for {selector:?}: {why}")
         })
 }
 

@@ -329,7 +329,7 @@ fn text_template_functions() {
 #[test]
 fn errors_give_position_and_cause() {
     let table = [
-        ("{{", "column 1: action without end: }} is missing"),
+        ("{{", "column 1: unterminated action: }} is missing"),
         ("ab {{ }}", "column 7: missing value in action, found }}"),
         ("{{ nope }}", "column 4: unknown function \"nope\""),
         (
@@ -344,17 +344,17 @@ fn errors_give_position_and_cause() {
         ("{{ break }}", "{{break}} outside of a range"),
         ("{{ 1 | 2 }}", "column 8: only a function, field or method can take a piped value"),
         ("{{ 1 2 }}", "column 4: only a function, field or method can take arguments"),
-        ("{{ nil }}", "nil is no command"),
-        ("{{ \"abc }}", "column 4: string without end"),
-        ("{{ `abc }}", "column 4: raw string without end"),
+        ("{{ nil }}", "nil is not a command"),
+        ("{{ \"abc }}", "column 4: unterminated string"),
+        ("{{ `abc }}", "column 4: unterminated raw string"),
         ("{{ \"\\z\" }}", "column 5: unknown escape sequence"),
-        ("{{ 08 }}", "column 4: \"08\" is no number"),
-        ("{{ 1i }}", "\"1i\" is no number"),
+        ("{{ 08 }}", "column 4: \"08\" is not a number"),
+        ("{{ 1i }}", "\"1i\" is not a number"),
         ("{{ ! }}", "column 4: unexpected character '!'"),
         ("{{ (1 }}", "column 4: \"(\" without \")\""),
         ("{{ 1) }}", "column 5: unexpected \")\" in action"),
         ("{{ print`a` }}", "column 9: unexpected '`' after a name"),
-        ("{{/* a }}", "comment without end"),
+        ("{{/* a }}", "unterminated comment"),
         ("{{ template `x` }}", "column 4: template \"x\" is not defined"),
         ("{{ define `a` }}{{ end }}{{ define `a` }}{{ end }}", "template \"a\" is defined twice"),
         ("{{ GetPrivateIP 1 }}", "column 4: GetPrivateIP takes no arguments, got 1"),
@@ -366,9 +366,12 @@ fn errors_give_position_and_cause() {
         ("{{ include `flag` `wet` . }}", "unknown flag \"wet\": use one of broadcast, down"),
         ("{{ include `rfc` `1` . }}", "unknown RFC \"1\": use one of 919, "),
         ("{{ include `type` `ipx` . }}", "unknown type \"ipx\""),
-        ("{{ include `size` `200` . }}", "\"200\" is no length of a network mask"),
-        ("{{ include `network` `10.0.0.0/99` . }}", "is no IP address, network"),
-        ("{{ include `name` `(` . }}", "is no regular expression for \"name\": unclosed group"),
+        ("{{ include `size` `200` . }}", "\"200\" is not a network mask length"),
+        ("{{ include `network` `10.0.0.0/99` . }}", "is not an IP address, network"),
+        (
+            "{{ include `name` `(` . }}",
+            "is not a valid regular expression for \"name\": unclosed group",
+        ),
         ("{{ attr `colour` . }}", "attr: IPv4 address 127.0.0.1/8 has no attribute \"colour\""),
         ("{{ offset 9 . }}", "offset: offset 9 is past the end of a list of 8"),
         ("{{ limit -1 . }}", "limit: the limit is negative"),
@@ -387,7 +390,7 @@ fn errors_give_position_and_cause() {
         ("{{ printf `%d` }}", "printf: no value is left for %d"),
         ("{{ printf `a` 1 }}", "printf: 1 values more than verbs"),
         ("{{ printf `%9999d` 1 }}", "widths go from 0 to 1000"),
-        ("{{ call 1 }}", "call: an integer is no function value"),
+        ("{{ call 1 }}", "call: an integer is not a function"),
     ];
     for (template, expected) in table {
         let error = evaluate(template, &host()).expect_err(template).to_string();
