@@ -198,7 +198,7 @@ impl Fetch {
                     ended = &mut download => break ended,
                     () = self.progress.closed() => if self.leave_if_unread() { return },
                     () = stop.requested() => {
-                        let error = io::Error::other("the node stops");
+                        let error = io::Error::other("the node is stopping");
                         break Err(Error::unavailable(format!("fetching {}", self.id.1), error));
                     }
                 }
@@ -244,7 +244,7 @@ impl Fetch {
         };
         downloaded.map_err(|error| match error {
             Error::Mismatch { found, .. } => {
-                tracing::warn!(%digest, found, backing = %request.backing_store, "the far tier gives other bytes");
+                tracing::warn!(%digest, found, backing = %request.backing_store, "Blob from the backing store does not match its digest");
                 let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
                 Error::unavailable(format!("fetching {digest}: it is damaged"), source)
             }
@@ -425,7 +425,7 @@ async fn decode(digest: Digest, frames: Bytes) -> Result<Bytes> {
     let decoded = decoded.await.map_err(io::Error::other).flatten();
     decoded.map_err(|error| Error::Mismatch {
         expected: digest,
-        found: format!("zstd frames that cannot be read: {error}"),
+        found: format!("invalid zstd frames: {error}"),
     })
 }
 

@@ -43,13 +43,13 @@ impl LocalFiles for Files {
             let is_late = reader.is_late;
             match reader.ended().await {
                 Ok(true) => {}
-                Ok(false) => return full("the near tier has none"),
+                Ok(false) => return full("the local cache is full"),
                 // The joined fetch may have missed a recent write, so fetch once more.
                 Err(Error::Missing(_)) if is_late && !was_late => was_late = true,
                 Err(error) => return Err(error),
             }
         }
-        full("the near tier does not keep what is brought there")
+        full("the local cache keeps evicting the fetched blob")
     }
 }
 

@@ -90,7 +90,7 @@ impl Reader {
 
     fn interrupted(&self) -> Error {
         let what = format!("fetching {}", self.digest);
-        Error::unavailable(what, io::Error::other("the fetch has ended before its time"))
+        Error::unavailable(what, io::Error::other("the fetch ended early"))
     }
 }
 
@@ -160,7 +160,8 @@ impl FetchStream {
                         Some(read_direct(backing_store, *digest, part).await?.into_stream());
                 }
                 (_, Form::Frames) => {
-                    let source = io::Error::other("the near tier has no room for its frames");
+                    let source =
+                        io::Error::other("the local cache has no space for the compressed blob");
                     return Err(Error::unavailable("fetching a blob", source));
                 }
             }
@@ -255,7 +256,7 @@ fn checked(
 }
 
 fn damaged(digest: Digest, found: String) -> Error {
-    tracing::warn!(%digest, found, "the far tier gives other bytes");
+    tracing::warn!(%digest, found, "Blob from the backing store does not match its digest");
     let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
     Error::unavailable(format!("reading {digest}: it is damaged"), source)
 }

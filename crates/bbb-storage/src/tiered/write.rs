@@ -72,7 +72,8 @@ impl TieredCas {
 
     async fn write_both(&self, digest: Digest, encoding: Encoding, input: Pieces) -> Written {
         let source = |stream| Source { encoding, content: SourceContent::Stream(stream) };
-        let ((local_end, local), (backing_end, backing_store)) = (pipe(), pipe());
+        let (local_end, local) = pipe();
+        let (backing_end, backing_store) = pipe();
         let local = self.write_local(digest, source(local));
         let mut backing_store = self.backing_store.put(digest, source(backing_store));
         let (tell, kept) = oneshot::channel();
@@ -139,10 +140,11 @@ impl TieredCas {
             };
             // The local write may have ended: it found the blob cached, or failed.
             let is_local = local.send(copy(&piece)).await.is_ok();
-            match is_behind {
-                true if is_local => continue,
-                true => break,
-                false => {}
+            if is_behind {
+                if is_local {
+                    continue;
+                }
+                break;
             }
             let len = piece.as_ref().map_or(0, |piece| piece.len() as u64);
             let is_given = match time::timeout(STALL_TIMEOUT, backing_store.reserve()).await {
@@ -238,7 +240,7 @@ impl TieredCas {
         match self.local.put(digest, source).await {
             Ok(()) => {}
             Err(error @ (Error::Full { .. } | Error::Unavailable { .. })) => {
-                tracing::warn!(%digest, %error, "cannot acknowledge near, writing far at once");
+                tracing::warn!(%digest, %error, "Failed to store a blob for write-back; writing it to the bucket directly");
                 queue.back_off();
                 return match again {
                     Some(source) => self.write(digest, source).await,
@@ -248,7 +250,7 @@ impl TieredCas {
             Err(error) => return Err(error),
         }
         let Err(error) = queue.add_blob(&self.instance, digest, room).await else { return Ok(()) };
-        tracing::warn!(%digest, %error, "cannot have a blob wait, writing far at once");
+        tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly");
         queue.back_off();
         self.upload_from_local(digest).await
     }
@@ -363,10 +365,14 @@ fn lost(digest: Digest, local_error: Option<Error>) -> Error {
             error @ (Error::Mismatch { .. } | Error::Unreadable { .. } | Error::BrokenOff { .. }),
         ) => error,
         trouble => {
-            let what = format!("keeping {digest} near, where far is to have it from");
+            let what =
+                format!("storing {digest} in the local cache for its upload to the backing store");
             Error::unavailable(
                 what,
-                trouble.map_or_else(|| io::Error::other("given up"), io::Error::other),
+                trouble.map_or_else(
+                    || io::Error::other("the local write was abandoned"),
+                    io::Error::other,
+                ),
             )
         }
     }

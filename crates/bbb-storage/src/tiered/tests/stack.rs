@@ -123,7 +123,8 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
     // Enough misses to exhaust any limit that they might share with hits.
     let hanging: Vec<_> = (0..500)
         .map(|_| {
-            let (cas, (absent, _)) = (Arc::clone(&rig.cas), rig.remote.have(10));
+            let cas = Arc::clone(&rig.cas);
+            let (absent, _) = rig.remote.have(10);
             let get = async move { cas.get(absent, Wanted::ALL).await.map(drop) };
             Box::pin(get)
         })
