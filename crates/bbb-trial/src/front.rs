@@ -62,7 +62,8 @@ impl Front {
         let nodes: Arc<[Arc<Node>]> =
             backends.into_iter().map(|backend| Arc::new(Node::new(backend))).collect();
         for node in &*nodes {
-            let (node, tell) = (Arc::clone(node), Arc::clone(&tell));
+            let node = Arc::clone(node);
+            let tell = Arc::clone(&tell);
             tasks.spawn("watch of a node", node.watch(dead_after, tell, tasks.stop()));
         }
         let acceptor = Acceptor { nodes, turn: AtomicUsize::new(0), tell };
@@ -81,7 +82,8 @@ struct Acceptor {
 
 impl Acceptor {
     async fn accept(self: Arc<Self>, listener: TcpListener, tasks: TaskGroup) {
-        let (stop, room) = (tasks.stop(), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+        let stop = tasks.stop();
+        let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
             let accepted = tokio::select! {
@@ -90,7 +92,8 @@ impl Acceptor {
             };
             // A connection that broke before it was taken is not ours to mourn.
             let Ok((client, from)) = accepted else { continue };
-            let (acceptor, stop) = (Arc::clone(&self), tasks.stop());
+            let acceptor = Arc::clone(&self);
+            let stop = tasks.stop();
             tasks.spawn("connection", async move {
                 tokio::select! {
                     () = acceptor.carry(client, from) => {}

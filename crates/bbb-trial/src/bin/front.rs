@@ -32,7 +32,8 @@ struct Args {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let (tasks, mut signals) = (TaskGroup::new("front"), Signals::listen()?);
+    let tasks = TaskGroup::new("front");
+    let mut signals = Signals::listen()?;
     let began = Instant::now();
     let tell = move |event: Event| {
         // There is nobody left to tell that nobody listens.

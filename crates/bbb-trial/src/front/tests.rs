@@ -21,8 +21,10 @@ impl Server {
     async fn start(name: &'static str) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let backend = Backend { name: name.into(), address: listener.local_addr().unwrap() };
-        let (silent, tasks) = (watch::Sender::new(false), TaskGroup::new("server"));
-        let (hear, group) = (silent.subscribe(), tasks.clone());
+        let silent = watch::Sender::new(false);
+        let tasks = TaskGroup::new("server");
+        let hear = silent.subscribe();
+        let group = tasks.clone();
         tasks.spawn("server", async move {
             let stop = group.stop();
             loop {
@@ -31,7 +33,8 @@ impl Server {
                     () = stop.requested() => return,
                 };
                 let (mut stream, _) = accepted.unwrap();
-                let (mut hear, stop) = (hear.clone(), group.stop());
+                let mut hear = hear.clone();
+                let stop = group.stop();
                 group.spawn("server connection", async move {
                     let serve = async {
                         let mut byte = [0];
@@ -106,7 +109,8 @@ impl Client {
 
 #[tokio::test]
 async fn connections_go_to_the_nodes_in_turn_and_pass_over_one_that_is_gone() {
-    let (one, two) = (Server::start("one").await, Server::start("two").await);
+    let one = Server::start("one").await;
+    let two = Server::start("two").await;
     let trial = Trial::start(&[&one, &two]).await;
     let mut clients = [trial.client().await, trial.client().await];
     let mut names = [clients[0].asks().await, clients[1].asks().await];
@@ -123,7 +127,8 @@ async fn connections_go_to_the_nodes_in_turn_and_pass_over_one_that_is_gone() {
 
 #[tokio::test]
 async fn a_silent_node_gets_no_connection_and_loses_those_that_it_has() {
-    let (one, two) = (Server::start("one").await, Server::start("two").await);
+    let one = Server::start("one").await;
+    let two = Server::start("two").await;
     let mut trial = Trial::start(&[&one, &two]).await;
     let mut clients = [trial.client().await, trial.client().await];
     assert_ne!(clients[0].asks().await, clients[1].asks().await);
