@@ -142,7 +142,7 @@ impl Cleaner {
     /// If the worker is shutting down.
     pub(crate) async fn folder(&self, name: &str, report: &Report) -> Result<Folder, Error> {
         let place = self.queue.clone().reserve_owned().await;
-        let place = place.map_err(|error| Error::fault("make a folder", error))?;
+        let place = place.map_err(|error| Error::fault("create a folder", error))?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let kept = self.base.join(KEPT).join(format!("{name}-{number:x}"));
         let (path, parts) = match self.spare.take() {
@@ -258,7 +258,7 @@ impl Drop for Folder {
             match moved.and_then(|()| fs::rename(&self.path, &self.kept)) {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "cannot keep folder");
+                    tracing::warn!(path = %self.path.display(), %error, "Failed to keep an action's folder; removing it");
                 }
             }
         }
@@ -352,7 +352,7 @@ fn remove(used: &Used) {
 }
 
 fn cannot_remove(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "cannot remove folder");
+    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder");
 }
 
 /// A reference that keeps a folder from being cleaned up.

@@ -267,7 +267,7 @@ fn end_of_link(scene: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<K
 }
 
 fn unreadable(error: bbb_sandbox::ViewError) -> Error {
-    Error::fault("survey the outputs", error)
+    Error::fault("scan the outputs", error)
 }
 
 fn properties(lease: &LoadedAction, entry: &Entry) -> NodeProperties {

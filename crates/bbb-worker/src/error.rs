@@ -12,7 +12,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Invalid(#[from] Invalid),
     /// Blobs that it needs are not stored: its client must upload them.
-    #[error("{} blobs that are needed are not stored", .0.len())]
+    #[error("{} required blobs are missing", .0.len())]
     Missing(Vec<Digest>),
     /// An infrastructure failure on this worker. A retry may succeed.
     #[error("cannot {what}")]

@@ -38,7 +38,7 @@ impl DiskSample {
     pub(crate) fn of(folder: &Path) -> Result<Self, Error> {
         let seen = rustix::fs::statvfs(folder);
         let seen =
-            seen.map_err(|error| Error::fault("look for room in the worker's folder", error))?;
+            seen.map_err(|error| Error::fault("check free space in the worker's folder", error))?;
         let bytes = |blocks: u64| blocks.saturating_mul(seen.f_frsize);
         Ok(Self {
             all_bytes: bytes(seen.f_blocks),

@@ -88,7 +88,7 @@ impl KeptRoots {
         {
             Ok(external_entry) => external_entry,
             Err(Storage::Full { .. }) => return Ok(None),
-            Err(error) => return Err(Error::storage("take room for an exec root", error)),
+            Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
         };
         let kept = external_entry.keep();
         if kept.is_some() {
@@ -103,7 +103,7 @@ impl KeptRoots {
         let roots = Arc::downgrade(self);
         Box::new(move || {
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), %error, "cannot remove a kept exec root");
+                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root");
             }
             let gone = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
             drop(gone);
@@ -136,7 +136,7 @@ impl Ran {
             blocking("keep the exec root", move || {
                 let to = folder.part(Part::Root);
                 if let Err(error) = merge_layers(&view, &to) {
-                    tracing::warn!(path = %to.display(), %error, "exec root is kept in part");
+                    tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete");
                 }
                 // The files of the upper layer are now linked into the merged folder.
                 let layers = [Part::Upper, Part::Work];

@@ -322,8 +322,10 @@ fn check_input_root(point: &Path, mode: Mode) -> io::Result<()> {
         Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     };
     match mode {
-        Mode::None => refused("needs namespaces, which the sandbox does without"),
-        _ if !bbb_sandbox::is_mount_point(point) => refused("an input root cannot stand there"),
+        Mode::None => refused("needs namespaces, which this sandbox does not use"),
+        _ if !bbb_sandbox::is_mount_point(point) => {
+            refused("an input root cannot be mounted there")
+        }
         _ => Ok(()),
     }
 }
@@ -356,7 +358,7 @@ impl Executor for Local {
         match &outcome {
             Outcome::Decided(_) => tracing::debug!(%operation, %action, "Task finished"),
             Outcome::Failed(reason) => {
-                tracing::warn!(%operation, %action, reason, "task failed here");
+                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker");
             }
         }
         outcome

@@ -47,7 +47,7 @@ impl Ran {
         let keeps = settings.keep.keeps(ended_well) && self.excess.is_none();
         let hashing = Hashing { function, folder: Arc::clone(&folder), keep: keeps };
         let first = hashing.clone();
-        let (ran, survey, begun, is_cut) = blocking("survey outputs", move || {
+        let (ran, survey, begun, is_cut) = blocking("scan outputs", move || {
             let (survey, begun, is_cut) = self.collect_and_hash(&first, mode)?;
             Ok((self, survey, begun, is_cut))
         })
@@ -55,7 +55,8 @@ impl Ran {
 
         let mut blobs = OutputBlobs::default();
         let mut digests = hashing.finish(&mut blobs, begun).await?;
-        let (stderr, stdout) = (digests.pop(), digests.pop());
+        let stderr = digests.pop();
+        let stdout = digests.pop();
         let format = lease.command.output_directory_format;
         // Only trees take long to encode and hash.
         let has_directories = survey.has_directories();
@@ -63,9 +64,10 @@ impl Ran {
             let result = assemble(&mut blobs, function, format, &survey, &digests);
             Ok((result, blobs, survey))
         };
-        let (mut result, blobs, survey) = match has_directories {
-            true => blocking("assemble outputs", assembled).await?,
-            false => assembled()?,
+        let (mut result, blobs, survey) = if has_directories {
+            blocking("assemble outputs", assembled).await?
+        } else {
+            assembled()?
         };
         result.exit_code = ran.exit.status.code();
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
@@ -74,7 +76,7 @@ impl Ran {
         blobs.store(&lease.stores, settings.download_concurrency, claim).await?;
         ran.prepared.lost_writes.check()?;
         // A truncated log is dropped instead, so that readers see it as cut.
-        if let (false, Some(shown), Some(stdout), Some(stderr)) = (is_cut, shown, stdout, stderr) {
+        if !is_cut && let (Some(shown), Some(stdout), Some(stderr)) = (shown, stdout, stderr) {
             shown.end(stdout, stderr);
         }
 
@@ -89,10 +91,7 @@ impl Ran {
         if status.code == Code::Ok as i32 && result.exit_code == 0 && is_cacheable {
             cache(&ran, &result).await?;
         }
-        let kept = match keeps {
-            true => ran.keep_and_log(kept_roots).await?,
-            false => None,
-        };
+        let kept = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
         let message = ran.message(survey, kept);
         let response = reapi::ExecuteResponse {
             result: Some(result),
@@ -111,8 +110,8 @@ impl Ran {
         let path = self.keep(kept_roots).await?;
         let action = self.prepared.lease.task.submission.key.action;
         match &path {
-            Some(path) => tracing::info!(path = %path.display(), %action, "exec root is kept"),
-            None => tracing::info!(%action, "there is no room to keep the exec root"),
+            Some(path) => tracing::info!(path = %path.display(), %action, "Kept the exec root"),
+            None => tracing::info!(%action, "No space to keep the exec root"),
         }
         Ok(path)
     }
@@ -180,7 +179,7 @@ impl Ran {
         if self.exit.out_of_memory {
             notes.push("the memory limit killed a process of the action".into());
         }
-        notes.extend(self.excess.map(|excess| format!("ended for what it wrote: {excess}")));
+        notes.extend(self.excess.map(|excess| format!("killed for writing too much: {excess}")));
         if self.excess.is_none() && is_too_large(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
         }
@@ -200,8 +199,8 @@ fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
         return None;
     }
     let what = format!(
-        "the result has {bytes} bytes, more than the {MAX_RESULT_BYTES} that can be told of: \
-         declare directories in place of what is in them"
+        "the result has {bytes} bytes, more than the limit of {MAX_RESULT_BYTES}: declare \
+         directories as outputs instead of their files"
     );
     let status = Some(status::plain(Code::FailedPrecondition, what));
     let response = reapi::ExecuteResponse { status, ..reapi::ExecuteResponse::default() };
@@ -229,7 +228,7 @@ fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
             }
             rustix::io::Result::Ok(is_long)
         };
-        is_cut |= cut().map_err(|error| Error::fault("cut what the action printed", error))?;
+        is_cut |= cut().map_err(|error| Error::fault("truncate stdout and stderr", error))?;
     }
     Ok(is_cut)
 }
@@ -244,7 +243,7 @@ async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_cas::Error::Incomplete(_)) => Err(Error::fault("cache the result", error)),
         Err(error) => {
-            tracing::warn!(%action, error = chain(&error), "result is not cached");
+            tracing::warn!(%action, error = chain(&error), "Failed to cache the result");
             Ok(())
         }
     }

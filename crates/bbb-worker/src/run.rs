@@ -144,7 +144,7 @@ impl Prepared {
         mount_point: PathBuf,
     ) -> Result<Ran, Error> {
         let action = self.lease.task.submission.key.action;
-        tracing::warn!(%action, %excess, "action is ended for what it writes");
+        tracing::warn!(%action, %excess, "Killing an action that writes too much");
         if !excess.is_actions_fault() {
             return Err(match excess.full {
                 Some(_) => Error::RanOutOfSpace(excess.to_string()),

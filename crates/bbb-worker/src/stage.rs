@@ -98,7 +98,7 @@ impl Prepared {
             let layer = Arc::clone(&layer);
             move || {
                 let fault =
-                    |error| Error::fault(format!("make {}", folder.path().display()), error);
+                    |error| Error::fault(format!("create {}", folder.path().display()), error);
                 folder.make(&parts).map_err(fault)?;
                 make_command_directories(&lease, &root)?;
                 lay_out(&layer, &inputs_of(&root), whiteout.as_deref())
@@ -135,7 +135,7 @@ async fn whole_layer(lease: &LoadedAction) -> Result<Layer, Error> {
         return Ok(Layer::whole(&lease.inputs));
     }
     let inputs = lease.inputs.clone();
-    blocking("lay a tree out", move || Ok(Layer::whole(&inputs))).await
+    blocking("plan a tree's layout", move || Ok(Layer::whole(&inputs))).await
 }
 
 /// The exec root of an action, and the parts of its folder that have to be made.
@@ -186,7 +186,7 @@ fn make_command_directories(lease: &LoadedAction, root: &ExecRoot) -> Result<(),
         TreeWriter::open(to.clone()).map_err(|error| Error::fault("open the exec root", error))?;
     for path in &lease.directories {
         let made = place.make_directory(path.as_str());
-        made.map_err(|error| Error::fault(format!("make the directory {path}"), error))?;
+        made.map_err(|error| Error::fault(format!("create the directory {path}"), error))?;
     }
     for path in lease.directories.iter().rev().chain([&OutputPath::default()]) {
         let properties = match lease.inputs.at(path) {

@@ -134,9 +134,7 @@ impl StagingChoice {
 impl fmt::Display for StagingChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.best {
-            StagingMethod::Overlays => {
-                "inputs are seen through overlays, above trees of hard links that actions share"
-            }
+            StagingMethod::Overlays => "inputs are overlays on shared trees of hard links",
             StagingMethod::Reflinks => "inputs are copies that share their blocks with the store",
             StagingMethod::HardLinks => "inputs are hard links to files that actions cannot change",
             StagingMethod::Copies => "inputs are copies",
@@ -163,7 +161,7 @@ fn try_reflink(folder: &Path) -> io::Result<()> {
         if fs::read(&to)? == content {
             Ok(())
         } else {
-            Err(io::Error::other("the copy holds something else"))
+            Err(io::Error::other("the copy differs from its source"))
         }
     });
     for path in [from, to] {

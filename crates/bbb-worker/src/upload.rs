@@ -134,7 +134,7 @@ impl Hashing {
         let copies = self.folder.blobs();
         if self.keep {
             std::fs::create_dir_all(&copies)
-                .map_err(|error| Error::fault(format!("make {}", copies.display()), error))?;
+                .map_err(|error| Error::fault(format!("create {}", copies.display()), error))?;
         }
         let copy = |index| self.keep.then(|| copies.join(format!("output-{index}")));
         let hash = |(index, file)| hash_one(self.function, file, copy(index));

@@ -21,8 +21,7 @@ const DEVICE_PLACEHOLDERS: &[&str] = &[
 pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<Uncovered, Invalid> {
     for name in ["proc", "dev", "tmp"] {
         if let Some(Node::File(_) | Node::Symlink) = inputs.at(&OutputPath::new(name)?) {
-            let what =
-                format!("with {INPUT_ROOT}=/ its {name} must be a directory, or not be there");
+            let what = format!("with {INPUT_ROOT}=/ its {name} must be a directory or absent");
             return Err(Invalid::new("action.input_root_digest", what));
         }
     }

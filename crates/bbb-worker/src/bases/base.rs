@@ -140,7 +140,7 @@ impl PinnedBase {
 impl Parts {
     fn remove(self) {
         if let Err(error) = remove_tree(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove staged tree");
+            tracing::warn!(path = %self.path.display(), %error, "Failed to remove a staged tree");
         }
     }
 }

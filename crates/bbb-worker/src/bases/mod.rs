@@ -86,7 +86,7 @@ pub(crate) struct OverlayPlan {
 #[derive(Debug, thiserror::Error)]
 enum BaseError {
     /// The store is full, or there are too many bases.
-    #[error("there is no room for one more staged tree")]
+    #[error("no space for another staged tree")]
     NoRoom,
     #[error(transparent)]
     Failed(#[from] Error),
@@ -194,7 +194,7 @@ impl Bases {
             }
             // The cause may be a blob that only the other tree needs.
             Err(error) => {
-                tracing::debug!(root = %of.digest(), %error, "staged tree is not made for another");
+                tracing::debug!(root = %of.digest(), %error, "Failed to stage a similar tree as a base");
                 None
             }
         }
@@ -237,7 +237,7 @@ impl Bases {
         let place = self.removals.reserve().ok_or(BaseError::NoRoom)?;
         let (layer, inodes, copied_bytes) = {
             let tree = Arc::clone(tree);
-            blocking("lay a tree out", move || {
+            blocking("plan a tree's layout", move || {
                 let layer = Layer::whole(&tree);
                 let inodes = UsedInodes::of(&layer);
                 let copied_bytes =
@@ -258,7 +258,7 @@ impl Bases {
             let has_whiteout = self.has_whiteouts;
             move || {
                 let made = base.make(has_whiteout);
-                made.map_err(|error| Error::fault("make a folder for a staged tree", error))?;
+                made.map_err(|error| Error::fault("create a folder for a staged tree", error))?;
                 lay_out(&layer, &base.tree(), None)
             }
         };
@@ -290,7 +290,9 @@ impl Bases {
         let external_entry = match self.external_entries.take(size_bytes, on_eviction).await {
             Ok(external_entry) => external_entry,
             Err(Storage::Full { .. }) => return Err(BaseError::NoRoom),
-            Err(error) => return Err(Error::storage("take room for a staged tree", error).into()),
+            Err(error) => {
+                return Err(Error::storage("reserve space for a staged tree", error).into());
+            }
         };
         Ok((external_entry.keep().ok_or(BaseError::NoRoom)?, external_entry))
     }

@@ -46,7 +46,7 @@ impl fmt::Display for Excess {
                     write!(f, ", and {} files", seen.free_files)?;
                 }
             }
-            None => f.write_str("and there was no more room on the worker")?,
+            None => f.write_str("and the worker had no more space")?,
         }
         match self.limit_bytes {
             Some(limit) => write!(f, " (its --cache_size is {})", ByteSize(limit)),
@@ -88,7 +88,7 @@ mod tests {
         let excess = Excess { taken, limit_bytes, full: None };
         assert_eq!(
             excess.to_string(),
-            "the action wrote 1.5 GiB in 12 files, and there was no more room on the worker (its --cache_size is 2.0 GiB)"
+            "the action wrote 1.5 GiB in 12 files, and the worker had no more space (its --cache_size is 2.0 GiB)"
         );
         let full = DiskSample {
             all_bytes: 100 << 20,

@@ -99,7 +99,7 @@ fn one(from: BorrowedFd<'_>, name: &CStr, taken: &mut FolderUsage, at: Walk<'_>)
         return Ok(());
     }
     let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-    #[allow(clippy::useless_conversion, reason = "it is an u32 on other machines")]
+    #[allow(clippy::useless_conversion, reason = "the type is u32 on other platforms")]
     let names = if is_directory || !at.shares { 1 } else { u64::from(stat.st_nlink).max(1) };
     let blocks = u64::try_from(stat.st_blocks).unwrap_or(0);
     taken.bytes += blocks.saturating_mul(512).max(BLOCK_BYTES) / names;

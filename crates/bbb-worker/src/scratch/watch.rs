@@ -314,7 +314,9 @@ impl Monitor {
             match claim.hold(taken.bytes, external_entries).await {
                 Ok(()) => {}
                 Err(Storage::Full { .. }) => fits = false,
-                Err(error) => return Err(Error::storage("take room for what is written", error)),
+                Err(error) => {
+                    return Err(Error::storage("reserve space for an action's files", error));
+                }
             }
         }
         Ok(fits)

@@ -177,7 +177,7 @@ impl Worker {
             ConnectionEvent::Attached => self.table.attached(),
             ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
             ConnectionEvent::Lost => {
-                tracing::debug!("scheduler is gone");
+                tracing::debug!("Lost the connection to the scheduler");
                 self.table.lost(Instant::now());
             }
         }
@@ -267,7 +267,9 @@ struct End {
 impl Drop for End {
     fn drop(&mut self) {
         let outcome = self.outcome.take();
-        let outcome = outcome.unwrap_or_else(|| Outcome::Failed("worker broke off".into()));
+        let outcome = outcome.unwrap_or_else(|| {
+            Outcome::Failed("the worker's task ended without an outcome".into())
+        });
         let _ = self.events.send((self.id, Event::Ended(outcome)));
     }
 }

@@ -339,7 +339,7 @@ impl Table {
         }
         let is_new = run.progress < progress;
         run.progress = progress;
-        if let (true, Claim::Leased(lease)) = (is_new, run.claim) {
+        if is_new && let Claim::Leased(lease) = run.claim {
             self.report(FromWorker::Progress(lease, progress));
         }
         match progress {

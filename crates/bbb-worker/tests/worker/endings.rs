@@ -197,8 +197,8 @@ async fn a_workers_input_root_is_for_actions_that_do_not_ask() {
 async fn invalid_default_input_root_fails_at_startup() {
     for (mode, point, reason) in [
         (Mode::None, "/", "needs namespaces"),
-        (Mode::Namespaces, "/proc/1", "cannot stand there"),
-        (Mode::Namespaces, "relative", "cannot stand there"),
+        (Mode::Namespaces, "/proc/1", "cannot be mounted there"),
+        (Mode::Namespaces, "relative", "cannot be mounted there"),
     ] {
         let change = |settings: &mut Settings| settings.input_root = Some(point.into());
         let refused = Rig::start(mode, Tier::Disk, change).await.err().unwrap();

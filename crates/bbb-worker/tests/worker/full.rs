@@ -113,7 +113,7 @@ async fn child_beside_those_who_fill_it() {
             let response = reapi::ExecuteResponse::decode(bytes).unwrap();
             let told = &response.message;
             assert_eq!(response.result.unwrap().exit_code, 137, "{told}");
-            assert!(told.starts_with("ended for what it wrote: the action wrote "), "{told}");
+            assert!(told.starts_with("killed for writing too much: the action wrote "), "{told}");
         }
         Outcome::Failed(told) => panic!("{told}"),
     }

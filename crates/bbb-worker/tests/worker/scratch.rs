@@ -52,7 +52,7 @@ fn was_ended(done: &Done, what: &str) {
     let code = done.result().exit_code;
     assert!(done.code() == 0 && [137, 153].contains(&code), "{what}: {code} {}", done.error());
     let told = &done.response.message;
-    assert!(told.starts_with("ended for what it wrote: the action wrote "), "{what}: {told}");
+    assert!(told.starts_with("killed for writing too much: the action wrote "), "{what}: {told}");
     assert!(told.contains("its --cache_size is 32.0 MiB"), "{what}: {told}");
     assert!(!told.contains("kept"), "{what}: {told}");
     assert!(done.result().output_files.is_empty(), "{what}");

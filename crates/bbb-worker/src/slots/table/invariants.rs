@@ -193,7 +193,7 @@ impl World {
                     assert!(!std::mem::replace(&mut execution.is_stopped, true), "stopped twice");
                 }
                 Effect::Report(report) => {
-                    assert!(self.is_attached, "{report:?} is told to nobody");
+                    assert!(self.is_attached, "{report:?} is reported without a connection");
                     match report {
                         FromWorker::Done(lease, _) | FromWorker::Returned(lease) => {
                             assert!(self.leases.remove(&lease).is_some(), "{lease:?} ended twice");
@@ -213,7 +213,7 @@ impl World {
         let all_free = in_slots < SLOTS as usize;
         assert!(
             !all_free || !self.executions.values().any(waits),
-            "a slot is free for one that waits"
+            "a slot is free while a task waits"
         );
         // Every active task is either leased or among the holdings, never both.
         let brought = self.table.holdings();

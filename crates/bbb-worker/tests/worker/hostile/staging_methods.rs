@@ -22,7 +22,7 @@ async fn over_inputs_without_overlays() {
     let rig = Rig::without_overlays().await;
     let staging_choice = rig.local.staging_choice();
     let line = staging_choice.to_string();
-    assert!(line.contains("; no overlays: they are not wanted"), "{line}");
+    assert!(line.contains("; no overlays: they are disabled"), "{line}");
     // Only root can give files to a separate keeper UID.
     let is_root = rustix::process::geteuid().is_root();
     match staging_choice.best() {
@@ -31,7 +31,7 @@ async fn over_inputs_without_overlays() {
         }
         StagingMethod::Copies if !is_root => {
             assert!(
-                line.contains("; no hard links: actions are who the files belong to"),
+                line.contains("; no hard links: actions run as the owner of the files"),
                 "{line}"
             );
             try_inputs(rig, CHANGES).await;
@@ -55,7 +55,7 @@ async fn staging_method_follows_sandbox_mode() {
         ),
         "{line}"
     );
-    assert!(line.contains("; no overlays: there are no namespaces to mount them in"), "{line}");
+    assert!(line.contains("; no overlays: mounting them requires namespaces"), "{line}");
 }
 
 /// A child process that runs on a file system with reflinks.
