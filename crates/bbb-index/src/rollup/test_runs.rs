@@ -73,6 +73,19 @@ pub struct Flake {
     pub failed: TestRun,
     /// The pass.
     pub passed: TestRun,
+    /// Why the inputs are known to be equal.
+    pub same: Same,
+}
+
+/// What two runs on equal inputs have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Same {
+    /// The digest of the action.
+    Action,
+    /// The invocation.
+    Invocation,
+    /// The column `inputs_hash`.
+    InputsHash,
 }
 
 /// Visits the flakes of `days`, and returns whether all failures were examined.
@@ -96,7 +109,10 @@ pub fn flakes(db: &Connection, days: Range<i64>, mut visit: impl FnMut(Flake)) -
             if let Some(passed) = pass.query_row((day + offset, key.0, key.1), run_of).optional()? {
                 let number = |column: usize| row.get(column).map(i64::unsigned_abs);
                 let failures = Tally { count: number(7)?, sum: number(8)? };
-                visit(Flake { target: row.get(6)?, failures, failed: run_of(row)?, passed });
+                let target: String = row.get(6)?;
+let failed = run_of(row)?;
+let same = match key { (_, NO_VARIANT) => Same::Action, (inputs, _) if inputs == fingerprint(&target, &failed.invocation) => Same::Invocation, _ => Same::InputsHash, };
+visit(Flake { target, failures, failed, passed, same });
                 break;
             }
         }
@@ -121,6 +137,8 @@ pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Res
 
 /// Fingerprints of target and inputs, and of configuration and shard.
 type Key = (i64, i64);
+/// The digest of an action covers configuration and shard.
+const NO_VARIANT: i64 = 0;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct TestRuns {
@@ -146,7 +164,7 @@ impl TestRuns {
         if row.mnemonic == "TestRunner" && matches!(row.status, 0 | DEADLINE_EXCEEDED) {
             let log = log_name(&row.digest_function, &row.stdout, &row.instance);
             let run = Max(TestRun { ts: row.ts.0, invocation: row.invocation.clone(), log });
-            let key = (fingerprint(&row.target, &row.action), 0);
+            let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
             self.add(key, &row.target, &run, !row.failed(), row.exec_us);
         }
     }

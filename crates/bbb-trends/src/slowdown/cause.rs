@@ -1,0 +1,76 @@
+//! One thing that changed when builds became slower.
+
+use serde::Serialize;
+
+/// A change, with the measurement that shows it.
+#[derive(Debug, PartialEq, Serialize)]
+pub struct Cause {
+    /// What sort of thing changed.
+    pub kind: CauseKind,
+    /// Which one; see [`CauseKind`].
+    pub name: String,
+    /// What `values` measure, in words.
+    pub measure: &'static str,
+    /// The unit of `values`.
+    pub unit: Unit,
+    /// The usual value and the changed one.
+    pub values: [u64; 2],
+}
+
+/// What changed, from the most specific evidence to the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CauseKind {
+    /// The named worker is slower than the others.
+    Node,
+    /// The named pool lost slots.
+    Slots,
+    /// The slow builds use the named version of the client.
+    ToolVersion,
+    /// The slow builds have the named flag.
+    FlagAdded,
+    /// The slow builds lack the named flag.
+    FlagRemoved,
+    /// The actions of the named target take longer.
+    Target,
+    /// More actions miss the cache, for the named reason.
+    CacheMisses,
+    /// Actions wait longer for the named pool.
+    Queue,
+    /// Fetching inputs takes longer.
+    Fetching,
+    /// Storing outputs takes longer.
+    Uploading,
+    /// Builds are slow from the named commit on.
+    Commit,
+    /// Loading and analysis take longer.
+    Analysis,
+    /// Commands run longer.
+    Running,
+    /// Builds take longer outside of the cluster.
+    Client,
+    /// No kind of build became slower, but the named slow kind became more frequent.
+    Workload,
+}
+
+impl CauseKind {
+    pub(super) fn is_infrastructure(self) -> bool {
+        matches!(self, Self::Node | Self::Slots)
+    }
+
+    pub(super) fn shown_by(self, name: &str, measure: &'static str, unit: Unit, values: [u64; 2]) -> Cause {
+        Cause { kind: self, name: name.to_owned(), measure, unit, values }
+    }
+}
+
+/// The unit of a measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unit {
+    /// Microseconds.
+    Us,
+    /// A number of things.
+    Count,
+    /// Hundredths.
+    Percent,
+}

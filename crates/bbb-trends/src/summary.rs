@@ -1,0 +1,97 @@
+//! One week at a glance, beside the week before.
+
+use bbb_index::rollup::TESTS;
+use rusqlite::{Connection, Result};
+use serde::Serialize;
+
+use crate::builds::{self, Inputs, Selection};
+use crate::capacity::{self, Pool, Wait};
+use crate::cost::{Measured, Spending};
+use crate::flaky::{self, FlakyTest};
+use crate::period::{Day, Period};
+use crate::price::Prices;
+use crate::savings::{self, Saving};
+use crate::slowdown::{self, Change, Detector};
+use crate::test_history::Results;
+use crate::times::{TimeSums, Times};
+
+/// The length of each list.
+const MAX_ITEMS: usize = 3;
+
+/// The summary of a week.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// The value of `--price`.
+    pub prices: Option<Prices>,
+    /// The week.
+    pub week: Week,
+    /// The week before.
+    pub previous: Week,
+    /// The clearest slowdown of the week.
+    pub change: Option<Change>,
+    /// The flaky tests that cost the most time.
+    pub flaky: Vec<FlakyTest>,
+    /// The largest savings.
+    pub savings: Vec<Saving>,
+    /// The busiest pools, with the slots for the default wait.
+    pub pools: Vec<Pool>,
+}
+
+/// The totals of seven days.
+#[derive(Debug, Serialize)]
+pub struct Week {
+    /// The days.
+    pub period: Period,
+    /// Build times.
+    pub times: Times,
+    /// Hits in the action cache.
+    pub hits: u64,
+    /// Misses.
+    pub misses: u64,
+    /// Test results.
+    pub tests: Results,
+    /// Resources and their cost.
+    pub spending: Spending,
+}
+
+/// The seven days that end with `to`.
+pub fn report(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Report> {
+    let period = Period::new(to, 7);
+    let all = Selection::default();
+    let mut detector = Detector::default();
+    let mut week = |period: Period| -> Result<Week> {
+        let mut sums = TimeSums::default();
+        builds::scan(db, period.range(), Inputs::Skip, |build| {
+            if all.admits(build) {
+                sums.add(build);
+                detector.add(build);
+            }
+        })?;
+        let Measured { usage, used } = Measured::read(db, period.range())?;
+        Ok(Week {
+            period,
+            times: sums.times(),
+            hits: usage.hits,
+            misses: usage.misses(),
+            tests: Results::of(&TESTS.total(db, period.range())?),
+            spending: Spending::new(used, prices),
+        })
+    };
+    let previous = week(period.previous())?;
+    let week = week(period)?;
+    let change = detector.clearest(period.from).map(|window| slowdown::explain(db, &all, &window));
+    Ok(Report {
+        prices: prices.cloned(),
+        week,
+        previous,
+        change: change.transpose()?.filter(|change| change.slower),
+        flaky: first(flaky::report(db, period, "")?.tests),
+        savings: first(savings::report(db, period, prices)?.savings),
+        pools: first(capacity::pools(db, period, Wait::default())?),
+    })
+}
+
+fn first<T>(mut items: Vec<T>) -> Vec<T> {
+    items.truncate(MAX_ITEMS);
+    items
+}

@@ -1,0 +1,63 @@
+//! Rankings and groupings in bounded memory.
+
+use std::collections::HashMap;
+
+/// The length of the rankings in reports.
+pub(crate) const MAX_ROWS: usize = 50;
+/// The most names that a grouping tells apart.
+const MAX_GROUPS: usize = 20_000;
+
+/// The entries with the highest scores. Equal scores are ordered by name.
+pub(crate) struct Top<S, T> {
+    limit: usize,
+    entries: Vec<(S, String, T)>,
+}
+
+impl<S: Default + PartialOrd, T> Top<S, T> {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { limit, entries: Vec::new() }
+    }
+
+    /// Adds the entry that `make` returns, unless its score is zero or too low.
+    pub(crate) fn offer(&mut self, score: S, name: &str, make: impl FnOnce() -> T) {
+        let rank = self.entries.partition_point(|it| (&it.0, name) >= (&score, it.1.as_str()));
+        if rank < self.limit && score > S::default() {
+            self.entries.insert(rank, (score, name.to_owned(), make()));
+            self.entries.truncate(self.limit);
+        }
+    }
+
+    pub(crate) fn into_vec(self) -> Vec<T> {
+        self.entries.into_iter().map(|entry| entry.2).collect()
+    }
+}
+
+/// Values by name. Names past [`MAX_GROUPS`] share the empty name.
+#[derive(Default)]
+pub(crate) struct Groups<T>(HashMap<String, T>);
+
+impl<T: Default> Groups<T> {
+    pub(crate) fn update(&mut self, name: &str, change: impl FnOnce(&mut T)) {
+        if let Some(value) = self.0.get_mut(name) {
+            change(value);
+        } else {
+            let name = if self.0.len() < MAX_GROUPS { name } else { "" };
+            change(self.0.entry(name.to_owned()).or_default());
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.0.iter().map(|(name, value)| (name.as_str(), value))
+    }
+}
+
+/// `amount × part / whole`; 0 if `whole` is.
+pub(crate) fn scaled(amount: u64, part: u64, whole: u64) -> u64 {
+    let exact = (u128::from(amount) * u128::from(part)).checked_div(whole.into());
+    exact.unwrap_or(0).try_into().unwrap_or(u64::MAX)
+}
+
+/// Whether `name` contains `text`, ignoring ASCII case.
+pub(crate) fn contains(name: &str, text: &str) -> bool {
+    text.is_empty() || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text.as_bytes()))
+}
