@@ -14,6 +14,7 @@ mod table;
 mod url;
 
 pub mod ansi;
+pub mod chart;
 pub mod format;
 
 pub use asset::{Asset, ICON, SITE_CSS, SITE_JS};
