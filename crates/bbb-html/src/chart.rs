@@ -65,8 +65,14 @@ impl<'a> Chart<'a> {
     }
 
     /// Adds a value for each column; `None` leaves a gap.
-    pub fn series(mut self, name: &'a str, mark: Mark, values: impl IntoIterator<Item = Option<f64>>) -> Self {
-        let mut values: Vec<_> = values.into_iter().map(|it| it.filter(|it| it.is_finite())).collect();
+    pub fn series(
+        mut self,
+        name: &'a str,
+        mark: Mark,
+        values: impl IntoIterator<Item = Option<f64>>,
+    ) -> Self {
+        let mut values: Vec<_> =
+            values.into_iter().map(|it| it.filter(|it| it.is_finite())).collect();
         values.resize(self.labels.len(), None);
         self.series.push(Series { name, mark, values });
         self
@@ -97,7 +103,9 @@ impl<'a> Chart<'a> {
                 let base: f64 = bars.filter_map(|it| it.values[column]).sum();
                 [base, base + value]
             }
-            Mark::Band(_) | Mark::OuterBand(_) => [earlier.rfind(|it| !matches!(it.mark, Mark::Line(_)))?.values[column]?, value],
+            Mark::Band(_) | Mark::OuterBand(_) => {
+                [earlier.rfind(|it| !matches!(it.mark, Mark::Line(_)))?.values[column]?, value]
+            }
             Mark::Line(_) | Mark::Hidden => [value, value],
         })
     }
@@ -108,14 +116,18 @@ impl<'a> Chart<'a> {
         let points: Vec<_> = (0..self.labels.len())
             .filter_map(|column| Some((column, self.extent(series, column)?.map(|it| scale.y(it)))))
             .collect();
-        let joined = |a: &(usize, _), b: &(usize, _)| a.0 + 1 == b.0 && !matches!(mark, Mark::Bars(_));
+        let joined =
+            |a: &(usize, _), b: &(usize, _)| a.0 + 1 == b.0 && !matches!(mark, Mark::Bars(_));
         let outline = |run: &[(usize, [f64; 2])]| {
             // A single value is as wide as a bar, because a point would be invisible.
             let corners: Vec<_> = match *run {
-                [(column, ys)] => [-0.5, 0.5].map(|side| (self.x(column, 0.5 + side * BAR_WIDTH), ys)).into(),
+                [(column, ys)] => {
+                    [-0.5, 0.5].map(|side| (self.x(column, 0.5 + side * BAR_WIDTH), ys)).into()
+                }
                 _ => run.iter().map(|&(column, ys)| (self.x(column, 0.5), ys)).collect(),
             };
-            let edge = |side: usize| corners.iter().map(move |(x, ys)| format!(" {x:.2},{:.1}", ys[side]));
+            let edge =
+                |side: usize| corners.iter().map(move |(x, ys)| format!(" {x:.2},{:.1}", ys[side]));
             let lower = edge(0).rev().filter(|_| !matches!(mark, Mark::Line(_)));
             format!("M{}", edge(1).chain(lower).collect::<String>())
         };
@@ -123,7 +135,8 @@ impl<'a> Chart<'a> {
     }
 
     fn filled_columns(&self) -> impl Iterator<Item = usize> {
-        (0..self.labels.len()).filter(|&column| self.series.iter().any(|it| it.values[column].is_some()))
+        (0..self.labels.len())
+            .filter(|&column| self.series.iter().any(|it| it.values[column].is_some()))
     }
 
     fn text(&self, series: &Series<'_>, column: usize) -> String {
@@ -131,8 +144,11 @@ impl<'a> Chart<'a> {
     }
 
     fn plot(&self) -> Markup {
-        let tops = |series| (0..self.labels.len()).filter_map(move |column| Some(self.extent(series, column)?[1]));
-        let scale = Scale::new(self.unit, (0..self.series.len()).flat_map(tops).fold(0.0, f64::max));
+        let tops = |series| {
+            (0..self.labels.len()).filter_map(move |column| Some(self.extent(series, column)?[1]))
+        };
+        let scale =
+            Scale::new(self.unit, (0..self.series.len()).flat_map(tops).fold(0.0, f64::max));
         let every = self.labels.len().div_ceil(MAX_LABELS).max(1);
         html! {
             svg.plot aria-hidden="true" {
@@ -180,7 +196,8 @@ impl<'a> Chart<'a> {
         for column in self.filled_columns() {
             let label = &self.labels[column];
             let label = html! { @if let Some(url) = self.links.get(column) { a href=(url) { (label) } } @else { (label) } };
-            let texts: Vec<_> = self.series.iter().map(|series| self.text(series, column)).collect();
+            let texts: Vec<_> =
+                self.series.iter().map(|series| self.text(series, column)).collect();
             let mut cells: Vec<&dyn Render> = vec![&label];
             cells.extend(texts.iter().map(|text| text as &dyn Render));
             table.row(&cells);
@@ -232,7 +249,11 @@ mod tests {
 
     #[test]
     fn bars_stack() {
-        let chart = chart(1).series("a", Mark::Bars(1), [Some(1.0)]).series("b", Mark::Bars(2), [Some(3.0)]);
+        let chart = chart(1).series("a", Mark::Bars(1), [Some(1.0)]).series(
+            "b",
+            Mark::Bars(2),
+            [Some(3.0)],
+        );
         assert!(chart.render().0.contains("M 15.00,0.0 85.00,0.0 85.00,75.0 15.00,75.0"));
     }
 
@@ -245,7 +266,8 @@ mod tests {
     #[test]
     fn odd_values_and_labels_give_valid_markup() {
         for columns in 0..4 {
-            let html = chart(columns).series("a", Mark::Bars(1), [Some(0.0), Some(f64::NAN)]).render().0;
+            let html =
+                chart(columns).series("a", Mark::Bars(1), [Some(0.0), Some(f64::NAN)]).render().0;
             assert!(!["NaN", "inf", "<b>"].iter().any(|text| html.contains(text)), "{html}");
         }
     }

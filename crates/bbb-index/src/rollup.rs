@@ -63,8 +63,6 @@ pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);
 pub const BUCKET_REQUESTS: Series<u64> = Series::new("bucket_requests", 1);
 /// Bytes exchanged with clients, by `read` and `write`.
 pub const CLIENT_BYTES: Series<u64> = Series::new("client_bytes", 1);
-/// Rows by table.
-pub const ROWS: Series<u64> = Series::new("rows", 1);
 
 /// The sums of some rows of one day.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -79,14 +77,12 @@ pub struct Rollup {
     evictions: Sums<Evictions>,
     bucket_requests: Sums<u64>,
     client_bytes: Sums<u64>,
-    rows: Sums<u64>,
     test_runs: TestRuns,
 }
 
 impl Rollup {
     /// Counts a row.
     pub fn add(&mut self, fact: &Fact) {
-        self.rows.add(fact.table().name(), &1);
         match fact {
             Fact::Action(row) => self.add_action(row),
             Fact::Transfer(row) => self.add_transfer(row),
@@ -128,7 +124,6 @@ impl Rollup {
         EVICTIONS.add(db, day, &self.evictions)?;
         BUCKET_REQUESTS.add(db, day, &self.bucket_requests)?;
         CLIENT_BYTES.add(db, day, &self.client_bytes)?;
-        ROWS.add(db, day, &self.rows)?;
         self.test_runs.apply(db, day)
     }
 

@@ -72,7 +72,9 @@ impl Waits {
         Self::from_parts(self.parts().map(|part| part / builds.max(1)))
     }
 
-    fn from_parts([queue_us, fetch_us, run_us, upload_us, analysis_us, other_us]: [u64; 6]) -> Self {
+    fn from_parts(
+        [queue_us, fetch_us, run_us, upload_us, analysis_us, other_us]: [u64; 6],
+    ) -> Self {
         Self { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
     }
 }
@@ -132,7 +134,12 @@ pub(crate) enum Inputs {
 }
 
 /// Visits the builds that ended on `days`, oldest first. Holds the sums of two days at a time.
-pub(crate) fn scan(db: &Connection, days: Range<i64>, inputs: Inputs, mut visit: impl FnMut(&Build<'_>)) -> Result<()> {
+pub(crate) fn scan(
+    db: &Connection,
+    days: Range<i64>,
+    inputs: Inputs,
+    mut visit: impl FnMut(&Build<'_>),
+) -> Result<()> {
     let more = if inputs == Inputs::Read { ", commit_sha, tool_version, flags" } else { "" };
     let mut select = db.prepare_cached(&format!(
         "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us {more}
@@ -144,9 +151,12 @@ pub(crate) fn scan(db: &Connection, days: Range<i64>, inputs: Inputs, mut visit:
         BUILDS.on_day(db, day, |id, usage| drop(this_day.insert(id.to_owned(), usage)))?;
         let mut rows = select.query([day * DAY_US, (day + 1) * DAY_US])?;
         while let Some(row) = rows.next()? {
-            let text = |at: usize| -> Result<&str> { Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or("")) };
+            let text = |at: usize| -> Result<&str> {
+                Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or(""))
+            };
             let input = |at| if inputs == Inputs::Read { text(at) } else { Ok("") };
-            let time = |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
+            let time =
+                |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
             let id = text(0)?;
             let mut cluster = this_day.remove(id).unwrap_or_default();
             if let Some(earlier) = day_before.get(id) {

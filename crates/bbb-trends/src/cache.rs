@@ -113,7 +113,11 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     let mut nondeterministic = Top::new(MAX_ROWS);
     rollup::CONFLICTS.by_name(db, period.range(), |target, conflicts| {
         let count = conflicts.count;
-        nondeterministic.offer(count, &target, || Nondeterministic { target: target.clone(), count, latest: conflicts.latest.0 });
+        nondeterministic.offer(count, &target, || Nondeterministic {
+            target: target.clone(),
+            count,
+            latest: conflicts.latest.0,
+        });
     })?;
     let evicted = total.missed_for(EVICTED);
     Ok(Report {
@@ -121,18 +125,31 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         total: Lookups::of("", &total),
         series,
         mnemonics: ranking(db, &rollup::MNEMONICS, period, |_| true)?,
-        targets: ranking(db, &rollup::TARGETS, period, |name| !name.is_empty() && contains(name, filter))?,
+        targets: ranking(db, &rollup::TARGETS, period, |name| {
+            !name.is_empty() && contains(name, filter)
+        })?,
         nondeterministic: nondeterministic.into_vec(),
-        rerun_after_eviction: Misses { reason: MissReason::Evicted, actions: evicted.count, run_us: evicted.sum },
+        rerun_after_eviction: Misses {
+            reason: MissReason::Evicted,
+            actions: evicted.count,
+            run_us: evicted.sum,
+        },
         evictions: evictions(db, period)?,
     })
 }
 
-fn ranking(db: &Connection, series: &Series<Usage>, period: Period, listed: impl Fn(&str) -> bool) -> Result<Vec<Lookups>> {
+fn ranking(
+    db: &Connection,
+    series: &Series<Usage>,
+    period: Period,
+    listed: impl Fn(&str) -> bool,
+) -> Result<Vec<Lookups>> {
     let mut top = Top::new(MAX_ROWS);
     series.by_name(db, period.range(), |name, usage| {
         if listed(&name) {
-            top.offer((usage.exec_us, usage.misses(), usage.hits), &name, || Lookups::of(&name, &usage));
+            top.offer((usage.exec_us, usage.misses(), usage.hits), &name, || {
+                Lookups::of(&name, &usage)
+            });
         }
     })?;
     Ok(top.into_vec())
@@ -156,8 +173,18 @@ fn evictions(db: &Connection, period: Period) -> Result<Vec<Evictions>> {
 
 impl Lookups {
     fn of(name: &str, usage: &Usage) -> Self {
-        let mut reasons: Vec<_> = usage.reasons().map(|(reason, ran)| Misses { reason, actions: ran.count, run_us: ran.sum }).collect();
+        let mut reasons: Vec<_> = usage
+            .reasons()
+            .map(|(reason, ran)| Misses { reason, actions: ran.count, run_us: ran.sum })
+            .collect();
         reasons.sort_by_key(|misses| Reverse(misses.actions));
-        Self { name: name.to_owned(), hits: usage.hits, misses: usage.misses(), saved_us: usage.saved_us, run_us: usage.exec_us, reasons }
+        Self {
+            name: name.to_owned(),
+            hits: usage.hits,
+            misses: usage.misses(),
+            saved_us: usage.saved_us,
+            run_us: usage.exec_us,
+            reasons,
+        }
     }
 }

@@ -43,7 +43,10 @@ impl FromStr for Wait {
             _ => return Err(invalid()),
         };
         let seconds = number.trim().parse::<f64>().map_err(|_| invalid())? * unit_seconds;
-        (0.0..=86_400.0).contains(&seconds).then_some(Self((seconds * 1e6).round() as u64)).ok_or_else(invalid)
+        (0.0..=86_400.0)
+            .contains(&seconds)
+            .then_some(Self((seconds * 1e6).round() as u64))
+            .ok_or_else(invalid)
     }
 }
 
@@ -110,14 +113,22 @@ pub fn report(db: &Connection, period: Period, wait: Wait, pool: Option<&str>) -
     let period = period.last(MAX_DAYS);
     let pools = pools(db, period, wait)?;
     let named = |name: &str| pools.iter().find(|it| it.name.eq_ignore_ascii_case(name));
- let chosen = match pool { Some(name) if name.eq_ignore_ascii_case("default") => named("").or(named(name)), Some(name) => named(name), None => pools.first(), };
+    let chosen = match pool {
+        Some(name) if name.eq_ignore_ascii_case("default") => named("").or(named(name)),
+        Some(name) => named(name),
+        None => pools.first(),
+    };
     let pool = chosen.map(|pool| pool.name.clone());
     let hours = match &pool {
         Some(name) => POOLS.get(db, period.range(), name)?.hours,
         None => BTreeMap::new(),
     };
     let hour_of_day = |hour| load(hours.iter().filter(|it| it.0 % 24 == hour).collect(), wait);
-    let hour = |it: (&u64, &PoolHour)| Hour { day: Day((it.0 / 24).cast_signed()), hour: it.0 % 24, load: load(vec![it], wait) };
+    let hour = |it: (&u64, &PoolHour)| Hour {
+        day: Day((it.0 / 24).cast_signed()),
+        hour: it.0 % 24,
+        load: load(vec![it], wait),
+    };
     Ok(Report {
         period,
         wait_us: wait,
@@ -138,7 +149,11 @@ pub(crate) fn pools(db: &Connection, period: Period, wait: Wait) -> Result<Vec<P
 }
 
 /// Visits each pool with the slot time that lay above the peak demand of each hour.
-pub(crate) fn idle_slot_time(db: &Connection, period: Period, mut visit: impl FnMut(&str, u64)) -> Result<()> {
+pub(crate) fn idle_slot_time(
+    db: &Connection,
+    period: Period,
+    mut visit: impl FnMut(&str, u64),
+) -> Result<()> {
     let add = |hours: &mut BTreeMap<u64, [u64; 2]>, _, pool: PoolLoad| {
         for (number, hour) in pool.hours {
             let [supply_us, peak] = hours.entry(number).or_default();

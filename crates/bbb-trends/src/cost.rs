@@ -79,7 +79,13 @@ pub struct Group {
 }
 
 /// The costs of the cluster, or of one `target`.
-pub fn report(db: &Connection, period: Period, prices: Option<&Prices>, by: Grouping, target: Option<&str>) -> Result<Report> {
+pub fn report(
+    db: &Connection,
+    period: Period,
+    prices: Option<&Prices>,
+    by: Grouping,
+    target: Option<&str>,
+) -> Result<Report> {
     let whole = Measured::read(db, period.range())?;
     let spending = |days: Range<i64>| -> Result<Spending> {
         let used = match target {
@@ -158,13 +164,22 @@ impl Measured {
 }
 
 /// Visits the named groups, then everything else under the empty name, so that the groups add up.
-fn by_build(db: &Connection, period: Period, whole: &Measured, by: Dimension, mut visit: impl FnMut(&str, Resources)) -> Result<()> {
+fn by_build(
+    db: &Connection,
+    period: Period,
+    whole: &Measured,
+    by: Dimension,
+    mut visit: impl FnMut(&str, Resources),
+) -> Result<()> {
     let mut groups = Groups::<rollup::BuildUsage>::default();
     builds::scan(db, period.range(), Inputs::Skip, |build| {
         groups.update(build.get(by), |group| group.merge(&build.cluster));
     })?;
     let mut named = rollup::BuildUsage::default();
-    let resources = |group: &rollup::BuildUsage| Resources { downloaded_bytes: group.downloaded_bytes, ..whole.share_of(&group.usage) };
+    let resources = |group: &rollup::BuildUsage| Resources {
+        downloaded_bytes: group.downloaded_bytes,
+        ..whole.share_of(&group.usage)
+    };
     for (name, group) in groups.iter().filter(|group| !group.0.is_empty()) {
         named.merge(group);
         visit(name, resources(group));
@@ -183,7 +198,7 @@ fn by_build(db: &Connection, period: Period, whole: &Measured, by: Dimension, mu
 
 pub(crate) fn recorded_days(db: &Connection, period: Period) -> Result<u64> {
     for day in period.range() {
-        if rollup::ROWS.get(db, day..day + 1, "actions")? > 0 {
+        if rollup::MNEMONICS.total(db, day..day + 1)?.actions() > 0 {
             return Ok(period.range().end.abs_diff(day));
         }
     }

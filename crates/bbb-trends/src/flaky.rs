@@ -84,7 +84,9 @@ fn rank(db: &Connection, period: Period, wanted: impl Fn(&str) -> bool) -> Resul
             builds.entry(flake.failed.invocation.clone()).or_default().add(flake);
         }
     })?;
-    let mut wall = db.prepare_cached("SELECT wall_us / max(tests_failed, 1) FROM builds WHERE invocation = ?1")?;
+    let mut wall = db.prepare_cached(
+        "SELECT wall_us / max(tests_failed, 1) FROM builds WHERE invocation = ?1",
+    )?;
     let mut lost_us = 0;
     let mut top = Top::new(MAX_ROWS);
     for (target, builds) in &by_test {

@@ -39,7 +39,8 @@ impl FromStr for Day {
     type Err = InvalidInput;
 
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
-        let date = NaiveDate::from_str(text.trim()).ok().filter(|it| (1970..=9999).contains(&it.year()));
+        let date =
+            NaiveDate::from_str(text.trim()).ok().filter(|it| (1970..=9999).contains(&it.year()));
         let date = date.ok_or_else(|| InvalidInput("expected a date such as 2026-03-07".into()))?;
         Ok(Self(date.and_time(NaiveTime::MIN).and_utc().timestamp() / 86_400))
     }

@@ -49,7 +49,8 @@ pub struct Prices {
 impl Prices {
     /// The cost of slots, downloads, outputs and requests.
     pub fn parts(&self, used: &Resources) -> [f64; 4] {
-        let requests = used.bucket_reads as f64 * self.thousand_reads + used.bucket_writes as f64 * self.thousand_writes;
+        let requests = used.bucket_reads as f64 * self.thousand_reads
+            + used.bucket_writes as f64 * self.thousand_writes;
         [
             used.slot_us as f64 / HOUR_US as f64 * self.slot_hour,
             used.downloaded_bytes as f64 / GIB * self.gib_out,
@@ -78,7 +79,9 @@ impl Prices {
             _ => return Err(format!("unknown price {name:?}; expected {NAMES}")),
         };
         let number = value.parse().ok().filter(|it| (0.0..=MAX_PRICE).contains(it)).map(f64::abs);
-        *price = number.ok_or_else(|| format!("{name} needs a number such as 0.04, without sign or currency, not {value:?}"))?;
+        *price = number.ok_or_else(|| {
+            format!("{name} needs a number such as 0.04, without sign or currency, not {value:?}")
+        })?;
         Ok(())
     }
 }
@@ -90,7 +93,9 @@ impl FromStr for Prices {
         let mut prices = Self { currency: "$".into(), ..Self::default() };
         for item in text.trim().trim_end_matches(',').split(',') {
             let (name, value) = item.split_once('=').ok_or_else(|| {
-                InvalidInput(format!("expected NAME=PRICE with a decimal point, such as slot_hour=0.04, not {item:?}"))
+                InvalidInput(format!(
+                    "expected NAME=PRICE with a decimal point, such as slot_hour=0.04, not {item:?}"
+                ))
             })?;
             prices.set(name.trim(), value.trim()).map_err(InvalidInput)?;
         }

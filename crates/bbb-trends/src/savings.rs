@@ -117,7 +117,10 @@ impl Ranking<'_> {
         for Avoidable { kind, change, reasons, because, percent } in AVOIDABLE {
             let ran = usage.missed_for(reasons);
             self.offer(kind, target, slot_time(scaled(ran.sum, percent, 100)), || {
-                let method = format!("{} because {because}; assumes that {percent}% are avoided.", runs(ran));
+                let method = format!(
+                    "{} because {because}; assumes that {percent}% are avoided.",
+                    runs(ran)
+                );
                 (change, Subject::Target(target.into()), method)
             });
         }
@@ -155,7 +158,8 @@ impl Ranking<'_> {
             if totals.failed.count == 0 && passed.count >= MIN_RUNS {
                 let spared_us = scaled(passed.sum, passed.count.saturating_sub(days), passed.count);
                 self.offer("stable_test", &target, slot_time(spared_us), || {
-                    let method = format!("{} without a failure, less one run for each day.", runs(passed));
+                    let method =
+                        format!("{} without a failure, less one run for each day.", runs(passed));
                     ("Run the test only once a day", Subject::Target(target.clone()), method)
                 });
             }
@@ -166,7 +170,11 @@ impl Ranking<'_> {
         for worker in slowdown::slow_workers(db, period.range())? {
             let [usual, own] = worker.work_us.map(|sum| Tally { count: worker.actions, sum });
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {
-                let method = format!("{}, less the {} that other workers take.", runs(own), seconds(usual.mean()));
+                let method = format!(
+                    "{}, less the {} that other workers take.",
+                    runs(own),
+                    seconds(usual.mean())
+                );
                 ("Repair or replace the slow worker", Subject::Node(worker.name.clone()), method)
             });
         }
@@ -182,7 +190,13 @@ impl Ranking<'_> {
     }
 
     /// `describe` returns the change, its subject and the method.
-    fn offer(&mut self, kind: &'static str, name: &str, used: Resources, describe: impl FnOnce() -> (&'static str, Subject, String)) {
+    fn offer(
+        &mut self,
+        kind: &'static str,
+        name: &str,
+        used: Resources,
+        describe: impl FnOnce() -> (&'static str, Subject, String),
+    ) {
         if used != Resources::default() {
             let estimate = Spending::new(used, self.prices);
             self.top.offer(estimate, name, || {

@@ -92,7 +92,8 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         steps.iter().for_each(|step| sum.merge(step));
         tests += 1;
         total.merge(&sum);
-        let row = || GridRow { target: target.clone(), results: steps.iter().map(Results::of).collect() };
+        let row =
+            || GridRow { target: target.clone(), results: steps.iter().map(Results::of).collect() };
         grid.offer((sum.failed.count, sum.passed.count, sum.cached), &target, row);
         let make = || Test::of(&target, &sum);
         let test = make();
@@ -106,8 +107,14 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         }
     })?;
     Ok(Report {
-        period, tests, total: Results::of(&total), days,
-        grid: grid.into_vec(), slowest: slowest.into_vec(), near_timeout: near_timeout.into_vec(), never_failed: never_failed.into_vec(),
+        period,
+        tests,
+        total: Results::of(&total),
+        days,
+        grid: grid.into_vec(),
+        slowest: slowest.into_vec(),
+        near_timeout: near_timeout.into_vec(),
+        never_failed: never_failed.into_vec(),
     })
 }
 

@@ -69,9 +69,16 @@ pub struct Group {
 }
 
 /// The times of the selected builds, and what changed on `day` if one is given.
-pub fn report(db: &Connection, period: Period, selection: &Selection, by: Dimension, day: Option<Day>) -> Result<Report> {
+pub fn report(
+    db: &Connection,
+    period: Period,
+    selection: &Selection,
+    by: Dimension,
+    day: Option<Day>,
+) -> Result<Report> {
     let mut total = TimeSums::default();
-    let mut steps: Vec<_> = period.steps().iter().map(|days| (Day(days.start), TimeSums::default())).collect();
+    let mut steps: Vec<_> =
+        period.steps().iter().map(|days| (Day(days.start), TimeSums::default())).collect();
     let mut groups = Groups::<TimeSums>::default();
     let mut detector = Detector::default();
     builds::scan(db, period.range(), Inputs::Skip, |build| {
@@ -94,7 +101,10 @@ pub fn report(db: &Connection, period: Period, selection: &Selection, by: Dimens
         series: steps.iter().map(|(day, sums)| Point { day: *day, times: sums.times() }).collect(),
         by,
         groups: top.into_vec(),
-        change: window.map(|window| slowdown::explain(db, selection, &window)).transpose()?.filter(|change| change.slower || day.is_some()),
+        change: window
+            .map(|window| slowdown::explain(db, selection, &window))
+            .transpose()?
+            .filter(|change| change.slower || day.is_some()),
     })
 }
 
@@ -114,8 +124,18 @@ impl TimeSums {
 
     pub(crate) fn times(&self) -> Times {
         let builds = self.wall_us.count();
-        let [p25_us, p50_us, p75_us, p95_us] = [25, 50, 75, 95].map(|it| self.wall_us.percentile(it));
+        let [p25_us, p50_us, p75_us, p95_us] =
+            [25, 50, 75, 95].map(|it| self.wall_us.percentile(it));
         let mean = self.waits.per(builds);
-        Times { builds, failed: self.failed, total_us: self.wall_us.sum(), p25_us, p50_us, p75_us, p95_us, mean }
+        Times {
+            builds,
+            failed: self.failed,
+            total_us: self.wall_us.sum(),
+            p25_us,
+            p50_us,
+            p75_us,
+            p95_us,
+            mean,
+        }
     }
 }

@@ -59,5 +59,6 @@ pub(crate) fn scaled(amount: u64, part: u64, whole: u64) -> u64 {
 
 /// Whether `name` contains `text`, ignoring ASCII case.
 pub(crate) fn contains(name: &str, text: &str) -> bool {
-    text.is_empty() || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text.as_bytes()))
+    text.is_empty()
+        || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text.as_bytes()))
 }

@@ -27,9 +27,13 @@ impl Unit<'_> {
         match self {
             Self::Count => decimal(value, 0),
             Self::Percent => format!("{value:.1}%"),
-            Self::Hours if value >= HOUR_US => format!("{} h", decimal(value / HOUR_US, usize::from(value < 100.0 * HOUR_US))),
+            Self::Hours if value >= HOUR_US => {
+                format!("{} h", decimal(value / HOUR_US, usize::from(value < 100.0 * HOUR_US)))
+            }
             Self::Hours | Self::Micros => format::micros(value as u64),
-            Self::Money(currency) if value > 0.0 && value < 0.005 => format!("<{}", money("0.01", currency)),
+            Self::Money(currency) if value > 0.0 && value < 0.005 => {
+                format!("<{}", money("0.01", currency))
+            }
             Self::Money(currency) => money(&decimal(value, 2), currency),
         }
     }
@@ -48,7 +52,10 @@ impl<'a> Scale<'a> {
     pub(super) fn new(unit: Unit<'a>, max: f64) -> Self {
         let times = [(HOUR_US, " h"), (6e7, " min"), (1e6, " s")];
         let (base, max) = match unit {
-            Unit::Micros | Unit::Hours => (times.into_iter().find(|it| max > 2.5 * it.0).unwrap_or((1e3, " ms")), max.max(4e3)),
+            Unit::Micros | Unit::Hours => (
+                times.into_iter().find(|it| max > 2.5 * it.0).unwrap_or((1e3, " ms")),
+                max.max(4e3),
+            ),
             Unit::Percent => ((1.0, "%"), 100.0),
             Unit::Count => ((1.0, ""), max.max(4.0)),
             Unit::Money(_) => ((1.0, ""), max.max(0.04)),
@@ -88,7 +95,11 @@ fn decimal(value: f64, places: usize) -> String {
 }
 
 fn money(number: &str, currency: &str) -> String {
-    if currency.ends_with(char::is_alphabetic) { format!("{number} {currency}") } else { format!("{currency}{number}") }
+    if currency.ends_with(char::is_alphabetic) {
+        format!("{number} {currency}")
+    } else {
+        format!("{currency}{number}")
+    }
 }
 
 #[cfg(test)]
@@ -97,7 +108,8 @@ mod tests {
 
     #[test]
     fn axes_have_round_steps() {
-        let labels = |unit, max| Scale::new(unit, max).ticks().map(|tick| tick.1).collect::<Vec<_>>();
+        let labels =
+            |unit, max| Scale::new(unit, max).ticks().map(|tick| tick.1).collect::<Vec<_>>();
         assert_eq!(labels(Unit::Micros, 7e8), ["0", "5 min", "10 min", "15 min"]);
         assert_eq!(labels(Unit::Money("$"), 1.2), ["0", "$0.50", "$1.00", "$1.50"]);
         assert_eq!(labels(Unit::Count, 0.0), ["0", "1", "2", "3", "4"]);

@@ -110,9 +110,15 @@ pub fn flakes(db: &Connection, days: Range<i64>, mut visit: impl FnMut(Flake)) -
                 let number = |column: usize| row.get(column).map(i64::unsigned_abs);
                 let failures = Tally { count: number(7)?, sum: number(8)? };
                 let target: String = row.get(6)?;
-let failed = run_of(row)?;
-let same = match key { (_, NO_VARIANT) => Same::Action, (inputs, _) if inputs == fingerprint(&target, &failed.invocation) => Same::Invocation, _ => Same::InputsHash, };
-visit(Flake { target, failures, failed, passed, same });
+                let failed = run_of(row)?;
+                let same = match key {
+                    (_, NO_VARIANT) => Same::Action,
+                    (inputs, _) if inputs == fingerprint(&target, &failed.invocation) => {
+                        Same::Invocation
+                    }
+                    _ => Same::InputsHash,
+                };
+                visit(Flake { target, failures, failed, passed, same });
                 break;
             }
         }

@@ -58,7 +58,13 @@ impl CauseKind {
         matches!(self, Self::Node | Self::Slots)
     }
 
-    pub(super) fn shown_by(self, name: &str, measure: &'static str, unit: Unit, values: [u64; 2]) -> Cause {
+    pub(super) fn shown_by(
+        self,
+        name: &str,
+        measure: &'static str,
+        unit: Unit,
+        values: [u64; 2],
+    ) -> Cause {
         Cause { kind: self, name: name.to_owned(), measure, unit, values }
     }
 }

@@ -35,7 +35,11 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
         let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
         if accounts_for(waited_us, wall_us) {
             let cause = kind.shown_by("", "Wait per build", Unit::Us, waited_us);
-            causes.push(if kind == CauseKind::Queue { name_pool(db, window, cause)? } else { cause });
+            causes.push(if kind == CauseKind::Queue {
+                name_pool(db, window, cause)?
+            } else {
+                cause
+            });
         }
     }
     let all = [MNEMONICS.total(db, window[0].clone())?, MNEMONICS.total(db, window[1].clone())?];
@@ -65,12 +69,19 @@ pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<Slow
         for (mnemonic, own) in &times {
             if let Some(all) = all.get(mnemonic).filter(|all| all.count > own.count) {
                 compared.merge(own);
-                expected_us += scaled(all.sum.saturating_sub(own.sum), own.count, all.count - own.count);
+                expected_us +=
+                    scaled(all.sum.saturating_sub(own.sum), own.count, all.count - own.count);
             }
         }
-        if compared.count >= MIN_WORKER_ACTIONS && compared.sum >= scaled(expected_us, SLOW_WORKER, 100) {
+        if compared.count >= MIN_WORKER_ACTIONS
+            && compared.sum >= scaled(expected_us, SLOW_WORKER, 100)
+        {
             let work_us = [expected_us, compared.sum];
-            slow.offer(growth(work_us), &name, || SlowWorker { name: name.clone(), actions: compared.count, work_us });
+            slow.offer(growth(work_us), &name, || SlowWorker {
+                name: name.clone(),
+                actions: compared.count,
+                work_us,
+            });
         }
     })?;
     Ok(slow.into_vec())
@@ -89,7 +100,9 @@ fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cau
         return Ok(Vec::new());
     }
     let measure = "Mean action, on other workers and on this one";
-    let cause = |it: &SlowWorker| CauseKind::Node.shown_by(&it.name, measure, Unit::Us, it.work_us.map(|us| us / it.actions));
+    let cause = |it: &SlowWorker| {
+        CauseKind::Node.shown_by(&it.name, measure, Unit::Us, it.work_us.map(|us| us / it.actions))
+    };
     Ok(slow.iter().map(cause).collect())
 }
 
@@ -127,26 +140,38 @@ fn longest_target(evidence: &Evidence, wall_us: [u64; 2]) -> Option<Cause> {
         let own_us = evidence.per_build(*sums);
         if accounts_for(own_us, wall_us) && outgrows(own_us, run_us) {
             let measure = "Time per build as the longest action";
-            best.offer(growth(own_us), name, || CauseKind::Target.shown_by(name, measure, Unit::Us, own_us));
+            best.offer(growth(own_us), name, || {
+                CauseKind::Target.shown_by(name, measure, Unit::Us, own_us)
+            });
         }
     }
     best.into_vec().pop()
 }
 
 /// Many short actions of one target.
-fn busiest_target(db: &Connection, window: &Window, all: &[Usage; 2], evidence: &Evidence) -> Result<Option<Cause>> {
+fn busiest_target(
+    db: &Connection,
+    window: &Window,
+    all: &[Usage; 2],
+    evidence: &Evidence,
+) -> Result<Option<Cause>> {
     let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
     if growth(selected_us) * 10 <= selected_us[0] {
         return Ok(None);
     }
-    let add = |sums: &mut [u64; 2], day, usage: Usage| sums[usize::from(window[1].contains(&day))].merge(&usage.exec_us);
+    let add = |sums: &mut [u64; 2], day, usage: Usage| {
+        sums[usize::from(window[1].contains(&day))].merge(&usage.exec_us)
+    };
     let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
     let mut best = Top::new(1);
     TARGETS.fold(db, window[0].start..window[1].end, add, |name, sums| {
         let own_us = at_equal_load(all, sums);
         if !name.is_empty() && accounts_for(own_us, run_us) && outgrows(own_us, run_us) {
-            let daily_us = [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
-            best.offer(growth(own_us), &name, || CauseKind::Target.shown_by(&name, "Run time per day", Unit::Us, daily_us));
+            let daily_us =
+                [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
+            best.offer(growth(own_us), &name, || {
+                CauseKind::Target.shown_by(&name, "Run time per day", Unit::Us, daily_us)
+            });
         }
     })?;
     Ok(best.into_vec().pop())
@@ -162,7 +187,8 @@ fn misses(evidence: &Evidence) -> Option<Cause> {
         return None;
     }
     let reasons = MissReason::ALL.iter().chain([&MissReason::Unknown]);
-    let reason = reasons.max_by_key(|&&reason| growth(count(&|side| side.missed_for(&[reason]).count)))?;
+    let reason =
+        reasons.max_by_key(|&&reason| growth(count(&|side| side.missed_for(&[reason]).count)))?;
     Some(CauseKind::CacheMisses.shown_by(reason.as_str(), "Hit rate", Unit::Percent, hit_rates))
 }
 

@@ -70,7 +70,9 @@ impl Detector {
 }
 
 fn clearest_step(days: &[(i64, Moments)], min_before: usize, earliest: Day) -> Option<Window> {
-    let sum = |days: &[(i64, Moments)]| days.iter().map(|day| day.1).fold(Moments::default(), Moments::with);
+    let sum = |days: &[(i64, Moments)]| {
+        days.iter().map(|day| day.1).fold(Moments::default(), Moments::with)
+    };
     let mut steps = Vec::new();
     for first in (min_before..days.len()).filter(|&first| days[first].0 >= earliest.0) {
         let (day, times) = days[first];

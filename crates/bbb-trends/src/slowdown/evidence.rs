@@ -96,9 +96,11 @@ impl Evidence {
         self.usage[side].merge(&build.cluster.usage);
         let (longest_us, target) = &build.cluster.longest.0;
         self.longest_us.update(target, |sums| sums[side].merge(longest_us));
-        self.workloads.update([build.command, build.pattern].join(" ").trim(), |it| it[side].add(time));
+        self.workloads
+            .update([build.command, build.pattern].join(" ").trim(), |it| it[side].add(time));
         self.versions.update(build.tool_version, join);
-        self.commits.update(&[build.repo, build.branch].join("\n"), |it| it.update(build.commit, join));
+        self.commits
+            .update(&[build.repo, build.branch].join("\n"), |it| it.update(build.commit, join));
         if self.flag_uses <= MAX_FLAG_USES {
             for flag in build.flags.lines().filter(|flag| !only_labels_the_build(flag)) {
                 self.flag_uses += 1;
@@ -109,5 +111,7 @@ impl Evidence {
 }
 
 fn only_labels_the_build(flag: &str) -> bool {
-    ["--build_metadata", "--invocation_id", "--build_request_id", "--bes_keywords"].iter().any(|name| flag.starts_with(name))
+    ["--build_metadata", "--invocation_id", "--build_request_id", "--bes_keywords"]
+        .iter()
+        .any(|name| flag.starts_with(name))
 }

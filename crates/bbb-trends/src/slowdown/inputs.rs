@@ -49,14 +49,22 @@ pub(super) fn commit(evidence: &Evidence) -> Option<Cause> {
         let mut commits: Vec<_> = branch.iter().filter(|commit| !commit.0.is_empty()).collect();
         commits.sort_unstable_by_key(|commit| commit.1.first());
         let times: Vec<_> = commits.iter().map(|commit| evidence.times_of(commit.1)).collect();
-        let sides = [0, 1].map(|side| times.iter().map(|it| it[side]).fold(Moments::default(), Moments::with));
+        let sides = [0, 1]
+            .map(|side| times.iter().map(|it| it[side]).fold(Moments::default(), Moments::with));
         let Some(by_date) = separation(sides) else { continue };
         let mut earlier = Moments::default();
         for ((name, _), [early, late]) in commits.into_iter().zip(times) {
             let split = [earlier, sides[0].with(sides[1]).without(earlier)];
             if let Some(fit) = separation(split).filter(|fit| *fit >= MIN_FIT * by_date) {
                 let measure = "Typical build, before it and from it on";
-                best.offer(fit, name, || CauseKind::Commit.shown_by(name, measure, Unit::Us, split.map(Moments::typical_us)));
+                best.offer(fit, name, || {
+                    CauseKind::Commit.shown_by(
+                        name,
+                        measure,
+                        Unit::Us,
+                        split.map(Moments::typical_us),
+                    )
+                });
             }
             earlier = earlier.with(early).with(late);
         }
@@ -71,7 +79,9 @@ pub(super) fn workload(evidence: &Evidence) -> Option<Cause> {
     for (name, times) in evidence.workloads.iter().filter(|it| !it.0.is_empty()) {
         let shares = evidence.per_build(times.map(|side| side.count as u64 * 100));
         let effect = shares[1].saturating_sub(shares[0]) as f64 * (times[1].mean() - usual.mean());
-        best.offer(effect, name, || CauseKind::Workload.shown_by(name, "Share of builds", Unit::Percent, shares));
+        best.offer(effect, name, || {
+            CauseKind::Workload.shown_by(name, "Share of builds", Unit::Percent, shares)
+        });
     }
     best.into_vec().pop()
 }

@@ -28,7 +28,11 @@ impl Moments {
     }
 
     pub(super) fn with(self, other: Self) -> Self {
-        Self { count: self.count + other.count, sum: self.sum + other.sum, squares: self.squares + other.squares }
+        Self {
+            count: self.count + other.count,
+            sum: self.sum + other.sum,
+            squares: self.squares + other.squares,
+        }
     }
 
     pub(super) fn without(self, part: Self) -> Self {
