@@ -47,7 +47,7 @@ impl Cas for DiskCas {
             blob(Content::Bytes(bytes.slice(range.start as usize..range.end as usize)))
         };
         for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find(Kind::Blob, digest).await? else {
+            let Some(key) = self.0.find_to_read(Kind::Blob, digest).await? else {
                 disk.counters.misses.fetch_add(1, Ordering::Relaxed);
                 return Err(Error::Missing(digest));
             };

@@ -105,6 +105,12 @@ impl Disk {
         }
     }
 
+    /// Counts a blob as read, because it was served while it was being stored.
+    pub fn mark_read(&self, instance: &InstanceName, digest: Digest) {
+        let key = self.blob_key(instance, digest);
+        self.index().read_entry(&key);
+    }
+
     fn blob_key(&self, instance: &InstanceName, digest: Digest) -> Key {
         let instance = self.segments.intern(&segment(instance, ESCAPE));
         Key { instance, kind: Kind::Blob, digest }

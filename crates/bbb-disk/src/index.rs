@@ -21,7 +21,10 @@ use std::{
 
 use hashbrown::HashTable;
 
-use super::layout::Kind;
+use super::{
+    evictions::{Eviction, EvictionLog},
+    layout::Kind,
+};
 use entry::Entry;
 pub(super) use entry::{BLOCK_BYTES, InstanceId, Key, charge};
 use external::ExternalEntries;
@@ -60,6 +63,7 @@ pub(super) struct Index {
     counts: [u64; Kind::ALL.len()],
     /// How many entries each instance has, by its number.
     instance_counts: Vec<u32>,
+    pub(super) evictions: EvictionLog,
     externals: ExternalEntries,
 }
 
@@ -86,6 +90,8 @@ const SEEN: u8 = 2;
 const DEAD: u8 = 4;
 /// The entry reached the top of the heap while pinned, and has no heap node.
 const OFF_HEAP: u8 = 8;
+/// This process wrote the entry and has not read it since.
+const UNREAD: u8 = 16;
 
 const CHUNK_LEN: usize = 4096;
 
@@ -107,6 +113,7 @@ impl Index {
             remembered: 0,
             counts: [0; Kind::ALL.len()],
             instance_counts: Vec::new(),
+            evictions: EvictionLog::default(),
             externals: ExternalEntries::default(),
         }
     }
@@ -145,6 +152,17 @@ impl Index {
             self.touch(known.slot);
         }
         Some(known)
+    }
+
+    /// Like [`Self::use_entry`], and counts the entry as read.
+    pub(super) fn read_entry(&mut self, key: &Key) -> Option<Known> {
+        self.use_entry(key).inspect(|known| self.set_unread(known.slot, false))
+    }
+
+    /// Marks whether an entry is still unread after its write.
+    pub(super) fn set_unread(&mut self, slot: Slot, unread: bool) {
+        let entry = self.entry_mut(slot.0);
+        entry.flags = entry.flags & !UNREAD | if unread { UNREAD } else { 0 };
     }
 
     /// Counts an entry as used now.
@@ -293,6 +311,15 @@ impl Index {
         self.order.pop();
         let key = self.entry(slot).key()?;
         let bytes = self.entry(slot).charge();
+        if key.kind != Kind::Executable {
+            self.evictions.add(Eviction {
+                digest: Some(key.digest),
+                is_result: key.kind == Kind::Result,
+                never_read: self.entry(slot).flags & UNREAD != 0,
+                entries: 1,
+                bytes,
+            });
+        }
         self.unlink(slot, &key);
         self.free.push(slot);
         self.reserved_bytes += bytes;

@@ -18,6 +18,7 @@
 
 mod blobs;
 mod checksums;
+mod evictions;
 mod external;
 mod file;
 mod free_space;
@@ -67,6 +68,7 @@ use load::{LastSession, Loading};
 use snapshot::Snapshot;
 use view::{Segments, View};
 
+pub use evictions::Eviction;
 pub use external::{ExternalEntry, ExternalPin};
 pub use file::open as open_stored;
 pub use growing::{Growing, Spool};
@@ -300,6 +302,11 @@ impl Disk {
     /// The folder of the store.
     pub fn dir(&self) -> &Path {
         self.layout.root()
+    }
+
+    /// What was evicted since the last call.
+    pub fn take_evictions(&self) -> Vec<Eviction> {
+        self.index().evictions.take()
     }
 
     /// The current size and counters.

@@ -52,7 +52,7 @@ impl LocalFiles for Links {
             return Ok(Arc::new(EmptyFile { kind }));
         }
         for _ in 0..ATTEMPTS {
-            let Some(blob) = self.0.find(Kind::Blob, digest).await? else { break };
+            let Some(blob) = self.0.find_to_read(Kind::Blob, digest).await? else { break };
             let key = Key { kind, ..blob };
             if executable {
                 let Some(_source) = disk.pin(&blob) else { continue };

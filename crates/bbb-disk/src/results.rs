@@ -44,7 +44,7 @@ impl ActionCache for Results {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let disk = &self.0.disk;
         for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find(Kind::Result, action).await? else { break };
+            let Some(key) = self.0.find_to_read(Kind::Result, action).await? else { break };
             let hit = |result| {
                 disk.counters.hits.fetch_add(1, Ordering::Relaxed);
                 Ok(Some(result))

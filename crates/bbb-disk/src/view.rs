@@ -107,11 +107,24 @@ impl View {
     /// Finds an intact entry and marks it as used. Checks the file if the entry is unchecked. While
     /// the index is incomplete, an index miss is checked on disk.
     pub(super) async fn find(&self, kind: Kind, digest: Digest) -> Result<Option<Key>> {
+        self.look_up(kind, digest, false).await
+    }
+
+    /// Like [`Self::find`], and counts the entry as read.
+    pub(super) async fn find_to_read(&self, kind: Kind, digest: Digest) -> Result<Option<Key>> {
+        self.look_up(kind, digest, true).await
+    }
+
+    async fn look_up(&self, kind: Kind, digest: Digest, is_read: bool) -> Result<Option<Key>> {
         // Read this before the index, or an entry that is loaded in between would be reported as
         // missing.
         let is_complete = self.disk.is_complete();
         if let Some(key) = self.key(kind, digest) {
-            let known = self.disk.index().use_entry(&key);
+            let known = if is_read {
+                self.disk.index().read_entry(&key)
+            } else {
+                self.disk.index().use_entry(&key)
+            };
             match known {
                 Some(known) if known.checked => return Ok(Some(key)),
                 Some(_) => return Ok(self.disk.check(key).await?.then_some(key)),

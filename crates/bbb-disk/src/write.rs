@@ -165,7 +165,8 @@ impl Disk {
         }
         let mut index = self.index();
         reservation.settle(&mut index);
-        index.insert(key, size_bytes, true);
+        let slot = index.insert(key, size_bytes, true);
+        index.set_unread(slot, true);
         drop(index);
         // Removes the previous file's cached content, and invalidates the placeholder of a reader
         // that is about to cache it.

@@ -317,6 +317,7 @@ impl Fetch {
         }
         match growing.finish().await {
             Ok(file) => {
+                local.mark_read(instance, digest);
                 self.fetches.completed.fetch_add(1, Ordering::Release);
                 Ok(End::File(file, frames()))
             }
@@ -330,6 +331,7 @@ impl Fetch {
         let (instance, _) = &self.id;
         match self.fetches.local.keep(instance, checked).await {
             Ok(()) => {
+                self.fetches.local.mark_read(instance, checked.digest());
                 self.fetches.completed.fetch_add(1, Ordering::Release);
                 true
             }
