@@ -13,12 +13,19 @@ pub struct Complete {
     results: Arc<dyn ActionCache>,
     cas: Arc<dyn Cas>,
     trees: Arc<Trees>,
+    on_incomplete: Box<dyn Fn(Digest) + Send + Sync>,
 }
 
 impl Complete {
     /// Wraps `results`. `trees` must read from `cas`.
     pub fn new(results: Arc<dyn ActionCache>, cas: Arc<dyn Cas>, trees: Arc<Trees>) -> Self {
-        Self { results, cas, trees }
+        Self { results, cas, trees, on_incomplete: Box::new(|_| ()) }
+    }
+
+    /// Calls `report` with each action whose result is withheld because a blob is missing.
+    #[must_use]
+    pub fn on_incomplete(self, report: impl Fn(Digest) + Send + Sync + 'static) -> Self {
+        Self { on_incomplete: Box::new(report), ..self }
     }
 
     /// Lists the blobs that a result references and finds the missing ones. Counts as a use of the
@@ -59,6 +66,7 @@ impl ActionCache for Complete {
             Ok(Needs { missing, .. }) if missing.is_empty() => Ok(Some(result)),
             Ok(Needs { missing, .. }) => {
                 tracing::debug!(%action, missing = missing.len(), "Result references missing blobs; reporting a miss");
+                (self.on_incomplete)(action);
                 Ok(None)
             }
             // A result with invalid messages can never be served, so treat it as a miss.

@@ -38,6 +38,8 @@ pub async fn explain(
     }
     let same = earlier(row, history)
         .filter(|other| other.action == row.action)
+        // A hit during the run was served by that run.
+        .filter(|other| other.outcome != Outcome::Hit || other.ts < row.started())
         .max_by_key(|other| other.ts);
     let unchanged = match (row.miss_reason, same) {
         (NotCacheable | Skipped | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
@@ -112,8 +114,9 @@ fn earlier<'a>(
     history.iter().filter(|other| {
         // A merged request shares its run with `row`, or with another row of the history.
         other.ts < row.ts
+            && other.exit_code.is_some()
             && other.instance == row.instance
-            && !matches!(other.outcome, Outcome::Miss | Outcome::Merged)
+            && other.outcome != Outcome::Merged
     })
 }
 

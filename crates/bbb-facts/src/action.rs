@@ -71,7 +71,7 @@ table! {
         timeout_us: u64,
         /// User and system CPU time of the command.
         cpu_us: u64,
-        /// Peak memory of the command.
+        /// Peak memory of the command's largest process.
         max_rss_bytes: u64,
         /// The number of input files.
         input_files: u64,
@@ -85,6 +85,8 @@ table! {
         stdout_bytes: u64,
         /// The size of the standard error.
         stderr_bytes: u64,
+        /// For `executed`, when the command started, by the worker's clock.
+        exec_started: Timestamp,
     }
 }
 
@@ -197,7 +199,7 @@ table! {
         second_worker: String,
         /// The number of outputs that differ.
         differing: u64,
-        /// The paths of the first 20 of them, one on each line.
+        /// The paths of the first 20 of them, one on each line. The path of a `Tree` ends in `/`.
         paths: String,
         /// Their digests in the first result, line by line; an empty line for an absent output or a symlink.
         first_digests: String,

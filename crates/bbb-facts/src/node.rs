@@ -3,7 +3,7 @@
 use crate::declare::{table, words};
 
 table! {
-    /// The requests of one kind that a node served or made during at most a minute.
+    /// The requests of one kind that a node served or made during a period: at most a minute, unless it is idle.
     TransferRow = "transfers" {
         /// The end of the period.
         ts,
@@ -11,11 +11,12 @@ table! {
         invocation: String,
         /// The other side.
         peer: Peer,
-        /// For clients `read` (they download) or `write` (they upload); for the bucket the request, such as `get` or `put`.
+        /// For clients `read`, `write`, or the answer to an existence check: `present` or `missing`.
+        /// For the bucket `get`, `put`, `head`, `list`, `copy`, `delete`, or `fault` in a row that only counts errors.
         op: String,
-        /// The number of requests.
+        /// The number of requests to the bucket; for clients, the number of blobs.
         requests: u64,
-        /// The bytes moved.
+        /// The bytes moved; for clients, the uncompressed size of the blobs.
         bytes: u64,
         /// The number of failed requests to the bucket.
         errors: u64,
@@ -47,7 +48,7 @@ table! {
         reason: EvictionReason,
         /// The number of entries that the row stands for.
         entries: u64,
-        /// Their size.
+        /// Their size; 0 for the bucket.
         bytes: u64,
         /// The mean time since their last use; 0 if not known.
         idle_us: u64,

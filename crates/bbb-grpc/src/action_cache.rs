@@ -7,10 +7,11 @@ use std::sync::Arc;
 use axum::{Router, routing::any};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{
-    Invalid, OutputPath, parts,
+    Invalid, OutputPath, RequestMetadata, parts,
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
     requested_function, required_digest,
 };
+use bbb_record::ActionRequest;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
@@ -42,26 +43,34 @@ pub fn routes(context: ServiceContext, client_results: bool) -> Router {
 }
 
 async fn get(context: &ServiceContext, request: Request) -> Response {
-    context.wire.unary(request, async |message| look_up(context, message).await).await
+    let metadata = context.metadata(&request);
+    context.wire.unary(request, async |message| look_up(context, metadata, message).await).await
 }
 
-async fn look_up(context: &ServiceContext, message: Bytes) -> Result<Message, Status> {
+async fn look_up(
+    context: &ServiceContext,
+    metadata: RequestMetadata,
+    message: Bytes,
+) -> Result<Message, Status> {
     check_parts(parts::GET_ACTION_RESULT, &message)?;
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
-    let stores = context.stores(&request.instance_name)?;
-    let load = || async {
-        let result = stores.action_cache.get(action).await.map_err(|error| error.into_status())?;
-        result.ok_or_else(|| not_found(format!("no cached result for action {action}")))
-    };
+    let instance = context.instance(&request.instance_name)?;
+    let stores = context.instances.get(&instance);
+    let tracked = ActionRequest::new(instance, action, metadata);
+    let load =
+        || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
+    let unknown = || not_found(format!("no cached result for action {action}"));
     let hints = Hints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
         files: request.inline_output_files,
     };
     let inlining = Inlining::new(&stores.cas, action.function(), hints);
-    let mut result = load().await?;
+    let found = load().await?;
+    context.tracker.looked_up(tracked, found.as_deref());
+    let mut result = found.ok_or_else(unknown)?;
     let inlined_bytes = inlining.as_ref().map_or(0, |inlining| inlining.added_bytes(&result));
     let reply_bytes = result.encoded_len() as u64 + inlined_bytes;
     let memory = match context.replies.try_reserve_reply(reply_bytes) {
@@ -70,7 +79,7 @@ async fn look_up(context: &ServiceContext, message: Bytes) -> Result<Message, St
             // A waiting call must not hold the memory that it waits for.
             drop(result);
             let memory = context.replies.reserve(reply_bytes).await?;
-            result = load().await?;
+            result = load().await?.ok_or_else(unknown)?;
             memory
         }
     };
@@ -86,11 +95,12 @@ fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
 }
 
 async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
+    let metadata = context.metadata(&request);
     context
         .wire
         .unary(request, async |message| {
             if client_results {
-                store(context, message).await
+                store(context, metadata, message).await
             } else {
                 Err(permission_denied(
                     "this server accepts results only from its workers (--client_results=false)",
@@ -100,7 +110,11 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
         .await
 }
 
-async fn store(context: &ServiceContext, message: Bytes) -> Result<Message, Status> {
+async fn store(
+    context: &ServiceContext,
+    metadata: RequestMetadata,
+    message: Bytes,
+) -> Result<Message, Status> {
     check_parts(parts::UPDATE_ACTION_RESULT, &message)?;
     let request = UpdateActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
@@ -111,9 +125,15 @@ async fn store(context: &ServiceContext, message: Bytes) -> Result<Message, Stat
     restore_dot_targets(&mut result);
     check(action.function(), &result)
         .map_err(|error| error.within("action_result").into_status())?;
-    let stores = context.stores(&request.instance_name)?;
+    let instance = context.instance(&request.instance_name)?;
+    let stores = context.instances.get(&instance);
+    let tracked = ActionRequest::new(instance, action, metadata);
     let response = context.reply(&result).await?;
+    let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;
+    if let Some(upload) = upload {
+        upload.stored();
+    }
     Ok(response)
 }
 

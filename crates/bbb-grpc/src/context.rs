@@ -4,14 +4,16 @@ use std::{fmt, sync::Arc};
 
 use bbb_cas::{Instances, Stores};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
-use bbb_reapi::{Invalid, parts};
+use bbb_reapi::{Invalid, RequestMetadata, parts};
+use bbb_record::{Meter, Tracker};
 use tonic::Status;
 
 use crate::{
     Budget,
     limits::MAX_ACCEPTED_BATCH_BYTES,
+    request_metadata,
     status::IntoStatus as _,
-    wire::{Message, Wire},
+    wire::{Message, Request, Wire},
 };
 
 /// A message that cannot be decoded is the client's fault.
@@ -35,6 +37,8 @@ pub struct ServiceContext {
     pub instances: Arc<Instances>,
     /// The maximum blob size in bytes.
     pub max_blob_bytes: u64,
+    /// Records the calls of clients.
+    pub tracker: Tracker,
 }
 
 impl ServiceContext {
@@ -47,6 +51,20 @@ impl ServiceContext {
     /// The stores of the instance that a message names.
     pub(crate) fn stores(&self, instance_name: &str) -> Result<Stores, Status> {
         Ok(self.instances.get(&self.instance(instance_name)?))
+    }
+
+    /// The metadata of a request, for the tracker. It is not decoded if nothing is recorded.
+    pub(crate) fn metadata(&self, request: &Request) -> RequestMetadata {
+        if self.tracker.is_on() {
+            request_metadata::of(request.headers())
+        } else {
+            RequestMetadata::default()
+        }
+    }
+
+    /// Counts the blobs of a request for its invocation.
+    pub(crate) fn meter(&self, request: &Request) -> Meter<'_> {
+        self.tracker.meter(self.metadata(request).invocation)
     }
 
     /// Encodes a reply whose memory stays reserved until it is sent.

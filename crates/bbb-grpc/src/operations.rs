@@ -175,7 +175,7 @@ fn parse(request: &ListOperationsRequest) -> Result<(Filter, Page), Invalid> {
                 .map_err(|_| Invalid::new("page_token", "was not issued by ListOperations"))?,
         ),
     };
-    Ok((Filter { instance, stage }, Page { after, size }))
+    Ok((Filter { instance: Some(instance), stage }, Page { after, size }))
 }
 
 fn parse_filter(filter: &str) -> Result<Option<StageKind>, Invalid> {

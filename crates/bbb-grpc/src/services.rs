@@ -15,6 +15,7 @@ use axum::{
 use bbb_cas::Instances;
 use bbb_lifecycle::Stop;
 use bbb_logs::Logs;
+use bbb_record::Tracker;
 use http::{HeaderMap, StatusCode, header};
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
@@ -42,6 +43,8 @@ pub struct Settings {
     pub required_header: Option<RequiredHeader>,
     /// The maximum blob size in bytes.
     pub max_blob_bytes: u64,
+    /// Records cache lookups and transfers.
+    pub tracker: Tracker,
 }
 
 /// The memory budgets that all services of a process share.
@@ -111,12 +114,14 @@ impl Services {
         instances: Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let served = Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs);
+        let served =
+            Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs, &settings.tracker);
         let context = |max_message_bytes| ServiceContext {
             wire: Wire::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
             instances: Arc::clone(&instances),
             max_blob_bytes: settings.max_blob_bytes,
+            tracker: settings.tracker.clone(),
         };
         let router = (served.router)
             .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
@@ -150,10 +155,17 @@ impl Services {
         instances: Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let mut served = Self::over_blobs(max_blob_bytes, budgets, &instances, logs);
+        let mut served =
+            Self::over_blobs(max_blob_bytes, budgets, &instances, logs, &Tracker::default());
         let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
-        let context = ServiceContext { wire, replies, instances, max_blob_bytes };
+        let context = ServiceContext {
+            wire,
+            replies,
+            instances,
+            max_blob_bytes,
+            tracker: Tracker::default(),
+        };
         served.router = served.router.merge(action_cache::routes(context, true));
         served
     }
@@ -164,7 +176,7 @@ impl Services {
         budgets: &Budgets,
         instances: Arc<Instances>,
     ) -> Self {
-        Self::over_blobs(max_blob_bytes, budgets, &instances, None)
+        Self::over_blobs(max_blob_bytes, budgets, &instances, None, &Tracker::default())
     }
 
     fn over_blobs(
@@ -172,12 +184,14 @@ impl Services {
         budgets: &Budgets,
         instances: &Arc<Instances>,
         logs: Option<Arc<dyn Logs>>,
+        tracker: &Tracker,
     ) -> Self {
         let context = || ServiceContext {
             wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
             replies: budgets.replies.clone(),
             instances: Arc::clone(instances),
             max_blob_bytes,
+            tracker: tracker.clone(),
         };
         let uploads = Arc::new(Uploads::new(budgets.uploads.clone()));
         let router = Router::new()

@@ -26,6 +26,8 @@ pub struct RequestMetadata {
     pub mnemonic: String,
     /// The target that the action belongs to.
     pub target: String,
+    /// The id of the target's configuration.
+    pub configuration: String,
 }
 
 impl RequestMetadata {
@@ -40,6 +42,7 @@ impl RequestMetadata {
             correlated_invocations: truncated(message.correlated_invocations_id),
             mnemonic: truncated(message.action_mnemonic),
             target: truncated(message.target_id),
+            configuration: truncated(message.configuration_id),
         }
     }
 }

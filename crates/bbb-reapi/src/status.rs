@@ -17,6 +17,8 @@ use crate::{
 pub enum Code {
     /// Success.
     Ok = 0,
+    /// The operation was cancelled.
+    Cancelled = 1,
     /// The request can never be fulfilled as it is.
     InvalidArgument = 3,
     /// The action timed out.
@@ -25,6 +27,10 @@ pub enum Code {
     ResourceExhausted = 8,
     /// A precondition is not met, such as a missing input.
     FailedPrecondition = 9,
+    /// The server failed.
+    Internal = 13,
+    /// The server cannot answer now.
+    Unavailable = 14,
 }
 
 /// `google.rpc.PreconditionFailure`.

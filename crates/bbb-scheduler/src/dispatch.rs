@@ -83,8 +83,8 @@ pub enum DispatchError {
 /// Which operations to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
-    /// Only operations of this instance.
-    pub instance: InstanceName,
+    /// If set, only operations of this instance.
+    pub instance: Option<InstanceName>,
     /// If set, only operations in this stage.
     pub stage: Option<StageKind>,
 }

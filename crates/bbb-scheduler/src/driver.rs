@@ -287,8 +287,9 @@ impl Driver {
         };
         for (scanned, (id, states)) in self.states.range(from).enumerate() {
             let state = Arc::clone(&states.borrow());
-            let wanted = state.key.instance == filter.instance
-                && filter.stage.is_none_or(|stage| stage == kind(&state.stage));
+            let wanted =
+                filter.instance.as_ref().is_none_or(|instance| *instance == state.key.instance)
+                    && filter.stage.is_none_or(|stage| stage == kind(&state.stage));
             if wanted {
                 listing.operations.push(state);
             }

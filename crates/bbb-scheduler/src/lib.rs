@@ -23,7 +23,7 @@ pub use ids::{Ids, OwnIds};
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use types::{
-    ActionKey, AttemptId, Demand, FromWorker, Holding, HoldingState, InputPart, Known, Lease,
-    MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES, Platform, Progress, Staged,
-    Submission, Task, ToWorker, WorkerOffer,
+    ActionKey, AttemptId, Demand, Description, FromWorker, Holding, HoldingState, InputPart, Known,
+    Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES, Platform, Progress,
+    Staged, Submission, Task, ToWorker, WorkerOffer,
 };

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 
-use crate::{ActionKey, AttemptId, OperationId, Progress};
+use crate::{ActionKey, AttemptId, Description, OperationId, Progress};
 
 /// An operation at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub struct OperationState {
     pub key: Arc<ActionKey>,
     /// The build that first submitted the action; empty if unknown.
     pub invocation: Arc<str>,
+    /// What the action is, for people.
+    pub description: Arc<Description>,
     /// The most urgent priority among its submissions.
     pub priority: i32,
     /// When it was queued first.

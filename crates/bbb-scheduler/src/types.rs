@@ -35,15 +35,22 @@ impl fmt::Debug for OperationId {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct AttemptId(pub u128);
 
+/// How many bits of an attempt id come from the operation id.
+const RANDOM_BITS: u32 = 88;
+
 impl AttemptId {
     /// Builds the id from the grant time, 8 bits of the attempt number and 88 bits of the operation
     /// id.
     pub fn granted(operation: OperationId, attempt: u32, at: SystemTime) -> Self {
-        const RANDOM_BITS: u32 = 88;
         let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let random = operation.0 & ((1 << RANDOM_BITS) - 1);
         let attempt = u128::from(attempt as u8) << RANDOM_BITS;
         Self(u128::from(seconds as u32) << 96 | attempt | random)
+    }
+
+    /// Whether the attempt was granted under this id, and not under that of an operation merged with it.
+    pub fn belongs_to(self, operation: OperationId) -> bool {
+        (self.0 ^ operation.0).trailing_zeros() >= RANDOM_BITS
     }
 }
 
@@ -106,6 +113,26 @@ impl fmt::Debug for Platform {
     }
 }
 
+/// Names an action in lists. The scheduler only passes it on. Unknown parts are empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Description {
+    /// The label of the target.
+    pub target: String,
+    /// The kind of action.
+    pub mnemonic: String,
+    /// The first output path.
+    pub output: String,
+    /// The pool that the action asks for.
+    pub pool: String,
+}
+
+impl Description {
+    /// The length of all parts.
+    pub fn text_bytes(&self) -> usize {
+        self.target.len() + self.mnemonic.len() + self.output.len() + self.pool.len()
+    }
+}
+
 /// A request to execute an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submission {
@@ -123,6 +150,8 @@ pub struct Submission {
     /// The build that the action belongs to; empty if unknown. Slots are shared fairly between
     /// builds.
     pub invocation: Arc<str>,
+    /// What the action is, for people.
+    pub description: Arc<Description>,
     /// The resources that the action needs in addition to a slot.
     pub demand: Demand,
     /// The largest parts of the input tree, at most [`MAX_INPUT_PARTS`]. Workers that have them
@@ -143,6 +172,7 @@ impl Submission {
             timeout: Duration::from_secs(3600),
             priority: 0,
             invocation: "".into(),
+            description: Arc::default(),
             demand: Demand::default(),
             inputs: Arc::default(),
             known: None,

@@ -10,6 +10,8 @@ pub(crate) struct Groups {
     /// Has no tasks. Its stop ends the reads of logs that could grow indefinitely.
     pub(crate) log_readers: TaskGroup,
     pub(crate) services: TaskGroup,
+    /// The tasks that make rows. They record their last ones when they stop.
+    pub(crate) recording: TaskGroup,
     /// Fetches of remote assets.
     pub(crate) assets: TaskGroup,
     pub(crate) scheduler: TaskGroup,
@@ -29,6 +31,7 @@ impl Groups {
             worker: TaskGroup::new("worker"),
             log_readers: TaskGroup::new("log readers"),
             services: TaskGroup::new("services"),
+            recording: TaskGroup::new("recording"),
             assets: TaskGroup::new("assets"),
             scheduler: TaskGroup::new("scheduler"),
             cleaning: TaskGroup::new("cleaning"),
@@ -41,12 +44,13 @@ impl Groups {
     }
 
     /// All of them, in the order in which they stop.
-    pub(crate) const fn in_order(&self) -> [&TaskGroup; 12] {
+    pub(crate) const fn in_order(&self) -> [&TaskGroup; 13] {
         [
             &self.meeting,
             &self.worker,
             &self.log_readers,
             &self.services,
+            &self.recording,
             &self.assets,
             &self.scheduler,
             &self.cleaning,

@@ -11,6 +11,7 @@ use buildbuildbuild::{
     distrust,
     flags::{self, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
     follow,
+    inspect::{replay, why},
     log_writer::LossyWriter,
     node,
 };
@@ -47,6 +48,10 @@ fn run() -> anyhow::Result<()> {
         Invocation::Tool(Tool::Distrust(args)) => {
             block_on(async { distrust::run(args).await.map(|answer| print(&answer)) })?;
         }
+        Invocation::Tool(Tool::Why(args)) => {
+            block_on(async { why::run(*args).await.map(|answer| print(&answer)) })?;
+        }
+        Invocation::Tool(Tool::Replay(args)) => block_on(replay::run(*args))?,
         Invocation::Tool(Tool::Bench(args)) => block_on(bbb_bench::run(*args))?,
         Invocation::Node(flags) => {
             let settings = Settings::resolve(&flags, &machine()?)?;

@@ -76,6 +76,11 @@ impl MemorySplit {
         WITH_BUCKET.of(memory_bytes)
     }
 
+    /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.
+    pub(crate) const fn history_bytes(self) -> u64 {
+        self.blobs_bytes / 4
+    }
+
     /// Scales a table of shares to bytes.
     const fn of(self, memory_bytes: u64) -> Self {
         let part = memory_bytes / PARTS;

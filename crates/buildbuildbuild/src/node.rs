@@ -10,6 +10,7 @@ use bbb_cas::{TrustCutoff, Trusted};
 use bbb_digest::InstanceName;
 use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_peer::PeerTier;
+use bbb_record::Tracker;
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Demand, Dispatch, Scheduler, WorkerOffer, core::Limits, steering::INPUT_ROOT};
 use bbb_storage::{
@@ -31,6 +32,7 @@ use crate::{
     membership::Membership,
     memory::MemorySplit,
     open_files,
+    sampling::Sampler,
     services::{self, Dependencies},
     shutdown::Shutdown,
     summary::{Bound, WorkerCapabilities, summary},
@@ -79,12 +81,23 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
     let cutoff = Cutoff::start(settings.distrust_results_before, stored, &groups.bucket).await?;
     let synced = must_sync(&settings).then_some(&disk);
-    let instances = instances(&storage, synced, memory, Arc::clone(&cutoff) as _);
     let work = match &membership {
         Some(membership) => Work::Shared(membership.share_work(&groups.scheduler, &groups.peers)),
         None => Work::Alone(Scheduler::start(&groups.scheduler, Limits::default())),
     };
     let dispatch = work.dispatch();
+    let recorder = bbb_facts::Recorder::off();
+    let tracker = Tracker::new(recorder.clone(), work.dispatch(), memory.history_bytes() as usize);
+    let instances = instances(&storage, synced, memory, Arc::clone(&cutoff) as _, tracker.clone());
+    tracker.spawn(Arc::clone(&instances), &groups.recording);
+    let sampler = Sampler {
+        recorder,
+        work: work.clone(),
+        disk: Arc::clone(&disk),
+        bucket: bucket.clone(),
+        offer: offer(&settings)?,
+    };
+    sampler.spawn(&groups.recording);
     let logs = NodeLogs::start(
         &settings.node_name,
         &disk,
@@ -120,6 +133,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         tiered: storage.tiered(),
         instances: &instances,
         work: &work,
+        tracker: &tracker,
         logs: &logs,
         assets: &assets,
         cutoff: &cutoff,
@@ -277,7 +291,7 @@ async fn open_disk(
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Disk>> {
     let disk_settings = DiskSettings {
-        memory_bytes: memory.blobs_bytes,
+        memory_bytes: memory.blobs_bytes - memory.history_bytes(),
         ..DiskSettings::new(&settings.cache_dir, settings.cache_size_bytes)
     };
     let tasks = tasks.clone();
@@ -301,6 +315,7 @@ fn instances(
     synced: Option<&Arc<Disk>>,
     memory: MemorySplit,
     cutoff: Arc<dyn TrustCutoff>,
+    tracker: Tracker,
 ) -> Arc<Instances> {
     let storage = storage.clone();
     let synced = synced.cloned();
@@ -314,7 +329,10 @@ fn instances(
         }
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
         let results = Arc::new(Trusted::new(results, Arc::clone(&cutoff)));
-        let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees));
+        let tracker = tracker.clone();
+        let name = name.clone();
+        let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees))
+            .on_incomplete(move |action| tracker.found_incomplete(name.clone(), action));
         Stores { cas, action_cache: Arc::new(complete), trees }
     }))
 }

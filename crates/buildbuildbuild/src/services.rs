@@ -15,6 +15,7 @@ use bbb_grpc::{
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::WorkService;
+use bbb_record::Tracker;
 use bbb_storage::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
 
 use crate::{
@@ -41,6 +42,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) tiered: Option<&'a Arc<Tiered>>,
     pub(crate) instances: &'a Arc<Instances>,
     pub(crate) work: &'a Work,
+    pub(crate) tracker: &'a Tracker,
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
     pub(crate) cutoff: &'a Arc<Cutoff>,
@@ -101,11 +103,13 @@ impl Dependencies<'_> {
             exec_enabled,
             required_header,
             max_blob_bytes: max_blob_bytes(settings),
+            tracker: self.tracker.clone(),
         };
         let all = Arc::clone(&logs.all);
         Ok(Services::with_logs(for_clients, budgets, Arc::clone(instances), all)
             .with_service(
                 Execution::new(Arc::clone(instances), Arc::clone(&dispatch), execution)
+                    .with_tracker(self.tracker.clone())
                     .into_server(),
             )
             .with_service(Operations::new(dispatch).into_server())

@@ -117,6 +117,7 @@ impl Shutdown<'_> {
         let groups = self.groups;
         tracing::info!("Closing the port");
         groups.services.shut_down(STOP_GRACE).await;
+        groups.recording.shut_down(STOP_GRACE).await;
         for group in [&groups.assets, &groups.scheduler, &groups.cleaning, &groups.tiers] {
             group.shut_down(time_left(deadline).max(CUT_GRACE)).await;
         }

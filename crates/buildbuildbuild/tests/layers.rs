@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, process::Command};
 
 use serde_json::Value;
 
-const LAYERS: [(&str, u8); 32] = [
+const LAYERS: [(&str, u8); 33] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -29,6 +29,7 @@ const LAYERS: [(&str, u8); 32] = [
     ("bbb-explain", 3),
     ("bbb-index", 3),
     ("bbb-logs", 4),
+    ("bbb-record", 4),
     ("bbb-trends", 4),
     ("bbb-storage", 5),
     ("bbb-asset", 6),

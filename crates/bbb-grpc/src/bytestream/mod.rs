@@ -69,21 +69,28 @@ struct ByteStream {
 
 impl ByteStream {
     async fn read(&self, request: Request) -> Response {
+        let meter = self.context.meter(&request);
         self.context
             .wire
             .one_message(request, async |message, deadline| {
-                read::read(&self.context, self.logs.as_deref(), message, deadline).await
+                read::read(&self.context, &meter, self.logs.as_deref(), message, deadline).await
             })
             .await
     }
 
     async fn write(&self, request: Request) -> Response {
+        let meter = self.context.meter(&request);
         self.context
             .wire
             .stream(request, async |requests, _| {
-                let committed_size =
-                    write::write(&self.context, &self.uploads, self.logs.as_deref(), requests)
-                        .await?;
+                let committed_size = write::write(
+                    &self.context,
+                    &meter,
+                    &self.uploads,
+                    self.logs.as_deref(),
+                    requests,
+                )
+                .await?;
                 let response = WriteResponse { committed_size };
                 Ok(unary(Message::encoded(response.encode_to_vec())))
             })

@@ -3,6 +3,7 @@
 use bbb_cas::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
+use bbb_record::{Meter, Transfer};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream, stream::BoxStream};
 use prost::Message as _;
@@ -24,6 +25,7 @@ use crate::{
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
     context: &ServiceContext,
+    meter: &Meter<'_>,
     logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
@@ -48,6 +50,8 @@ pub(super) async fn read(
     let stores = context.instances.get(&resource.instance);
     let blob = stores.cas.get(resource.digest, wanted).await;
     let blob = blob.map_err(|error| error.into_status())?;
+    let range = wanted.within(resource.digest.size_bytes());
+    meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
     match resource.compressor {
         Compressor::Identity => identity(blob, context.wire.budget(), deadline).await,
         Compressor::Zstd => Ok(stream_of(compressed(blob, context.wire.budget()), deadline)),

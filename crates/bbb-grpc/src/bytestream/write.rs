@@ -5,6 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use bbb_cas::{Cas, Encoding, Source, SourceContent};
 use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
+use bbb_record::{Meter, Transfer};
 use bytes::{Buf as _, Bytes};
 use futures::FutureExt as _;
 use tokio::time::timeout;
@@ -33,6 +34,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// Receives an upload and returns its `committed_size`.
 pub(super) async fn write(
     context: &ServiceContext,
+    meter: &Meter<'_>,
     uploads: &Arc<Uploads>,
     logs: Option<&dyn Logs>,
     mut requests: Requests,
@@ -51,12 +53,15 @@ pub(super) async fn write(
     let offset = u64::try_from(first.write_offset)
         .map_err(|_| Invalid::new("write_offset", "is negative").into_status())?;
     let cas = context.instances.get(&upload.blob.instance).cas;
+    let blob = upload.blob.clone();
+    let count =
+        |_: &i64| meter.count(blob.instance.as_str(), Transfer::Write, 1, blob.digest.size_bytes());
     if first.finish_write && offset == 0 {
         let _held = match upload.blob.compressor {
             Compressor::Identity => None,
             Compressor::Zstd => Some(uploads.reserve(&upload, &mut requests).await?),
         };
-        return write_whole(&cas, &upload, first, requests).await;
+        return write_whole(&cas, &upload, first, requests).await.inspect(count);
     }
     let missing = cas.find_missing(&[upload.blob.digest]).await;
     if missing.map_err(|error| error.into_status())?.is_empty() {
@@ -79,7 +84,7 @@ pub(super) async fn write(
         next_offset: offset,
         position: offset,
     };
-    writing.run(first, requests).await
+    writing.run(first, requests).await.inspect(count)
 }
 
 /// The `committed_size` to report if the blob exists before the upload ends.

@@ -12,6 +12,7 @@ use bbb_reapi::{
     },
     requested_function,
 };
+use bbb_record::Transfer;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::{
@@ -44,6 +45,7 @@ const MIN_COMPRESSED_BYTES: u64 = 256;
 
 /// Handles `BatchReadBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let meter = context.meter(&request);
     context
         .wire
         .unary(request, async |message| {
@@ -63,6 +65,11 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
                 .buffered(CONCURRENT_BLOBS)
                 .collect()
                 .await;
+            let sizes = found
+                .iter()
+                .filter(|found| found.data.is_ok())
+                .map(|found| found.digest.size_bytes());
+            meter.count(&request.instance_name, Transfer::Read, sizes.clone().count(), sizes.sum());
             respond(found, zstd, total, memory).await
         })
         .await

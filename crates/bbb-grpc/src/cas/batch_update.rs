@@ -12,6 +12,7 @@ use bbb_reapi::{
     },
     requested_function, required_digest,
 };
+use bbb_record::Transfer;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
@@ -49,6 +50,7 @@ struct Update {
 
 /// Handles `BatchUpdateBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let meter = context.meter(&request);
     Wire::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES)
         .unary(request, async |message| {
             check_parts(parts::BATCH, &message)?;
@@ -57,7 +59,9 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let function = requested_function(batch.digest_function, example);
             let function = function.map_err(|error| error.into_status())?;
             let cas = context.stores(&batch.instance_name)?.cas;
-            check_batch("requests", total_bytes(&batch))?;
+            let bytes = total_bytes(&batch);
+            check_batch("requests", bytes)?;
+            meter.count(&batch.instance_name, Transfer::Write, batch.requests.len(), bytes);
             let responses = stream::iter(batch.requests)
                 .map(|update| store(&context, &cas, function, update))
                 .buffered(CONCURRENT_BLOBS)

@@ -4,6 +4,7 @@ use std::{str, sync::Arc};
 
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{Invalid, proto::reapi, requested_function};
+use bbb_record::Transfer;
 use bytes::Bytes;
 use tonic::Status;
 
@@ -16,6 +17,7 @@ use crate::{
 
 /// Handles `FindMissingBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let meter = context.meter(&request);
     context
         .wire
         .unary(request, async |message| {
@@ -24,6 +26,15 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let cas = context.stores(&instance)?.cas;
             let missing = cas.find_missing(&digests).await;
             let missing = missing.map_err(|error| error.into_status())?;
+            let [asked_bytes, missing_bytes] =
+                [&digests, &missing].map(|blobs| blobs.iter().map(Digest::size_bytes).sum::<u64>());
+            meter.count(&instance, Transfer::Missing, missing.len(), missing_bytes);
+            meter.count(
+                &instance,
+                Transfer::Present,
+                digests.len().saturating_sub(missing.len()),
+                asked_bytes.saturating_sub(missing_bytes),
+            );
             // Each digest has a key and a length of up to two bytes before it.
             let len: usize = missing.iter().map(|digest| digest_len(digest) + 3).sum();
             let memory = context.replies.reserve_reply(len as u64).await?;

@@ -3,14 +3,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_cas::{CasExt as _, Error, Found, Instances, Stores};
+use bbb_cas::{CasExt as _, Error, Found, Instances, Stores, Totals};
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::{Options, Resources, Routing, routing};
 use bbb_reapi::{
-    Action, Command, Invalid,
+    Action, Command, Invalid, RequestMetadata,
     proto::{longrunning::Operation, reapi::ExecuteRequest},
     requested_function, required_digest,
 };
+use bbb_record::{ActionRequest, Admitted, PendingExecution, Tracker, describe};
 use bbb_scheduler::{ActionKey, Demand, InputPart, Platform, Submission};
 use bytes::Bytes;
 use tonic::Status;
@@ -28,25 +29,26 @@ const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 pub(super) struct Admission<'a> {
     pub(super) instances: &'a Instances,
     pub(super) settings: ExecutionSettings,
+    pub(super) tracker: &'a Tracker,
 }
 
 pub(super) enum Verdict {
     /// A cache hit or missing inputs: the finished operation to return.
     Answered(Box<Operation>),
     /// The action is to be submitted, and its outputs inlined when it completes.
-    Admitted(Box<Submission>, Option<Inlining>),
+    Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>),
 }
 
 impl Admission<'_> {
-    /// Checks a request. `invocation` returns the build's id and is called only for admitted
-    /// actions.
+    /// Checks a request.
     pub(super) async fn admit(
         &self,
         request: ExecuteRequest,
-        invocation: impl FnOnce() -> String,
+        metadata: RequestMetadata,
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores = self.instances.get(&instance);
+        let tracked = ActionRequest::new(instance.clone(), digest, metadata);
         let hints = Hints {
             stdout: request.inline_stdout,
             stderr: request.inline_stderr,
@@ -54,18 +56,25 @@ impl Admission<'_> {
         };
         let inlining = Inlining::new(&stores.cas, digest.function(), hints);
         if !request.skip_cache_lookup
-            && let Some(operation) = cached(&stores, &instance, digest, inlining.as_ref()).await?
+            && let Some(mut result) =
+                stores.action_cache.get(digest).await.map_err(|error| error.into_status())?
         {
+            self.tracker.looked_up(tracked, Some(&result));
+            if let Some(inlining) = inlining {
+                inlining.fill(Arc::make_mut(&mut result)).await;
+            }
+            let operation = message::cached(instance, digest, &result);
             return Ok(Verdict::Answered(Box::new(operation)));
         }
         if !self.settings.enabled {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let Whole { action, command, inputs } = match read(&stores, &instance, digest).await? {
-            Read::Whole(whole) => *whole,
-            Read::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
-        };
+        let Whole { action, command, inputs, totals } =
+            match read(&stores, &instance, digest).await? {
+                Read::Whole(whole) => *whole,
+                Read::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
+            };
         let properties = action.properties(&command);
         let options = properties.options().map_err(|invalid| invalid.into_status())?;
         let timeout = self.timeout(&action, &options).map_err(|invalid| invalid.into_status())?;
@@ -78,12 +87,21 @@ impl Admission<'_> {
             requirement: required.map(owned).collect::<Platform>(),
             timeout,
             priority,
-            invocation: invocation().into(),
+            invocation: tracked.metadata().invocation.as_str().into(),
+            description: describe(tracked.metadata(), &action, &command).into(),
             demand: Demand { millicpus, memory_bytes },
             inputs,
             ..Submission::of(ActionKey { instance, action: digest })
         };
-        Ok(Verdict::Admitted(Box::new(submission), inlining))
+        let admitted = Admitted {
+            action: &action,
+            command: &command,
+            description: &submission.description,
+            inputs: totals,
+            skip_cache_lookup: request.skip_cache_lookup,
+        };
+        let pending = self.tracker.execute(tracked, admitted);
+        Ok(Verdict::Admitted(Box::new(submission), inlining, pending))
     }
 
     /// How long the command may run. A timeout of zero counts as none, since nothing could run with it.
@@ -113,21 +131,6 @@ fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
     Ok((instance, required_digest(function, "action_digest", wire)?))
 }
 
-/// Returns a finished operation if the action cache has a result.
-async fn cached(
-    stores: &Stores,
-    instance: &InstanceName,
-    action: Digest,
-    inlining: Option<&Inlining>,
-) -> Result<Option<Operation>, Status> {
-    let found = stores.action_cache.get(action).await.map_err(|error| error.into_status())?;
-    let Some(mut result) = found else { return Ok(None) };
-    if let Some(inlining) = inlining {
-        inlining.fill(Arc::make_mut(&mut result)).await;
-    }
-    Ok(Some(message::cached(instance.clone(), action, &result)))
-}
-
 enum Read {
     Whole(Box<Whole>),
     Missing(Vec<Digest>),
@@ -138,6 +141,7 @@ struct Whole {
     action: Action,
     command: Command,
     inputs: Arc<[InputPart]>,
+    totals: Totals,
 }
 
 /// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
@@ -148,9 +152,9 @@ async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Resul
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
         futures::join!(message(stores, action.command), stores.trees.find(action.input_root));
-    let (inputs, mut missing) = match tree.map_err(|error| error.into_status())? {
-        Found::Whole(tree) => (parts(instance, &tree), Vec::new()),
-        Found::Missing(missing) => (Arc::default(), missing),
+    let (inputs, totals, mut missing) = match tree.map_err(|error| error.into_status())? {
+        Found::Whole(tree) => (parts(instance, &tree), tree.totals(), Vec::new()),
+        Found::Missing(missing) => (Arc::default(), Totals::default(), missing),
     };
     let command = match command? {
         Some(bytes) => Some(Command::decode(&bytes).map_err(|error| error.into_status())?),
@@ -161,7 +165,7 @@ async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Resul
     };
     match command {
         Some(command) if missing.is_empty() => {
-            Ok(Read::Whole(Box::new(Whole { action, command, inputs })))
+            Ok(Read::Whole(Box::new(Whole { action, command, inputs, totals })))
         }
         _ => {
             missing.sort();

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{
-    Channel, LogHost, LogId, LogResource, ToProto as _, function_code,
+    ToProto as _, function_code,
     proto::{
         longrunning::{Operation, operation},
         protobuf::{Any, StringValue},
@@ -17,9 +17,9 @@ use bbb_reapi::{
     },
     to_timestamp,
 };
+use bbb_record::log_names;
 use bbb_scheduler::{
-    AttemptId, DispatchError, End, Failure, OperationId, OperationState, Progress, QueuePosition,
-    Stage,
+    DispatchError, End, Failure, OperationId, OperationState, Progress, QueuePosition, Stage,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -165,15 +165,6 @@ fn metadata(state: &OperationState) -> Any {
     encoded_metadata(stage, state.key.action, Some(so_far), logs)
 }
 
-/// The resource names of an attempt's stdout and stderr. The worker derives the same names.
-fn log_names(instance: &InstanceName, worker: &str, attempt: AttemptId) -> [String; 2] {
-    let host = LogHost::of_node(worker);
-    [Channel::Stdout, Channel::Stderr].map(|channel| {
-        let id = LogId { host, number: attempt.0, channel };
-        LogResource { instance: instance.clone(), id }.to_string()
-    })
-}
-
 fn encoded_metadata(
     stage: WireStage,
     action: Digest,
@@ -283,6 +274,7 @@ mod tests {
             id: OperationId(1),
             key: Arc::new(ActionKey { instance: "main".parse().unwrap(), action }),
             invocation: "".into(),
+            description: Default::default(),
             priority: 0,
             queued_at: since,
             stage: Stage::Executing { worker, progress, attempt: 1, since, attempt_id },

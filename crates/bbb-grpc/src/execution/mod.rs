@@ -26,10 +26,11 @@ use bbb_reapi::{
         },
     },
 };
+use bbb_record::{TrackedExecution, Tracker};
 use bbb_scheduler::{Dispatch, End, OperationState, Stage, Watch};
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::time;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use self::{
     admission::{Admission, Verdict},
@@ -63,6 +64,7 @@ pub struct Execution {
     instances: Arc<Instances>,
     dispatch: Arc<dyn Dispatch>,
     settings: ExecutionSettings,
+    tracker: Tracker,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -74,7 +76,13 @@ impl Execution {
         dispatch: Arc<dyn Dispatch>,
         settings: ExecutionSettings,
     ) -> Self {
-        Self { instances, dispatch, settings }
+        Self { instances, dispatch, settings, tracker: Tracker::default() }
+    }
+
+    /// Records cache hits and executions.
+    #[must_use]
+    pub fn with_tracker(self, tracker: Tracker) -> Self {
+        Self { tracker, ..self }
     }
 
     /// Converts into a tonic server.
@@ -92,13 +100,20 @@ impl execution_server::Execution for Execution {
         &self,
         request: Request<ExecuteRequest>,
     ) -> Result<Response<Operations>, Status> {
-        let (_, extensions, request) = request.into_parts();
-        let admission = Admission { instances: &self.instances, settings: self.settings };
-        let operations = match admission.admit(request, || invocation(&extensions)).await? {
+        let (_, mut extensions, request) = request.into_parts();
+        let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
+        let admission = Admission {
+            instances: &self.instances,
+            settings: self.settings,
+            tracker: &self.tracker,
+        };
+        let operations = match admission.admit(request, metadata).await? {
             Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
-            Verdict::Admitted(submission, inlining) => {
+            Verdict::Admitted(submission, inlining, pending) => {
                 let watch = self.dispatch.submit(*submission).await;
-                updates(watch.map_err(|error| error.into_status())?, inlining)
+                let mut watch = watch.map_err(|error| error.into_status())?;
+                let tracked = pending.map(|pending| pending.submitted(&watch.current()));
+                updates(watch, inlining, tracked)
             }
         };
         Ok(Response::new(operations))
@@ -109,7 +124,7 @@ impl execution_server::Execution for Execution {
         request: Request<WaitExecutionRequest>,
     ) -> Result<Response<Operations>, Status> {
         let watch = find(&*self.dispatch, &request.into_inner().name).await?;
-        Ok(Response::new(updates(watch, None)))
+        Ok(Response::new(updates(watch, None, None)))
     }
 }
 
@@ -126,17 +141,14 @@ pub(crate) async fn find(dispatch: &dyn Dispatch, name: &str) -> Result<Watch, S
     if watch.current().key.instance == name.instance { Ok(watch) } else { Err(unknown()) }
 }
 
-/// The invocation id from the `RequestMetadata` that the router attached. Empty if the client sent
-/// none.
-fn invocation(extensions: &Extensions) -> String {
-    let metadata = extensions.get::<RequestMetadata>();
-    metadata.map(|metadata| metadata.invocation.clone()).unwrap_or_default()
-}
-
 /// Streams an operation's current state and its changes until it ends. Dropping the stream drops
 /// the watch.
-fn updates(watch: Watch, inlining: Option<Inlining>) -> Operations {
-    let begin = Update { watch, inlining, next: Next::Current };
+fn updates(
+    watch: Watch,
+    inlining: Option<Inlining>,
+    tracked: Option<TrackedExecution>,
+) -> Operations {
+    let begin = Update { watch, inlining, tracked, next: Next::Current };
     stream::unfold(begin, |mut update| async move {
         let state = match update.next {
             Next::Current => Some(update.watch.current()),
@@ -148,6 +160,9 @@ fn updates(watch: Watch, inlining: Option<Inlining>) -> Operations {
             let gone = "the scheduler is gone or has forgotten the operation: call Execute again";
             return Some((Err(status::unavailable(gone)), update));
         };
+        if let Some(tracked) = &mut update.tracked {
+            tracked.observe(&state);
+        }
         update.next = if state.stage.is_completed() { Next::End } else { Next::Changed };
         let operation = update.operation(&state).await;
         Some((Ok(operation), update))
@@ -158,6 +173,7 @@ fn updates(watch: Watch, inlining: Option<Inlining>) -> Operations {
 struct Update {
     watch: Watch,
     inlining: Option<Inlining>,
+    tracked: Option<TrackedExecution>,
     next: Next,
 }
 

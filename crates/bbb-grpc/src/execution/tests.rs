@@ -121,6 +121,7 @@ async fn rig(enabled: bool) -> Rig {
         client_results: true,
         exec_enabled: true,
         required_header: None,
+        tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     };
     let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), Arc::clone(&instances))

@@ -172,6 +172,7 @@ pub(crate) fn settings() -> Settings {
         client_results: true,
         exec_enabled: true,
         required_header: None,
+        tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     }
 }

@@ -112,7 +112,7 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         },
         Stage::Queued(_) | Stage::Executing { .. } => 0,
     };
-    ITEM_BYTES + state.invocation.len() + end
+    ITEM_BYTES + state.invocation.len() + state.description.text_bytes() + end
 }
 
 /// The estimated encoded size of a submission. Clients control it, and an oversized message would
@@ -121,7 +121,10 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
     const PROPERTY_BYTES: usize = 16;
     let requirement = submission.requirement.iter();
     let requirement = requirement.map(|(name, value)| PROPERTY_BYTES + name.len() + value.len());
-    2 * ITEM_BYTES + submission.invocation.len() + requirement.sum::<usize>()
+    2 * ITEM_BYTES
+        + submission.invocation.len()
+        + submission.description.text_bytes()
+        + requirement.sum::<usize>()
 }
 
 impl StreamItem for ToScheduler {
@@ -255,6 +258,7 @@ mod tests {
                 id: OperationId(1),
                 key: Arc::new(key.clone()),
                 invocation: "".into(),
+                description: Default::default(),
                 priority: 0,
                 queued_at: SystemTime::UNIX_EPOCH,
                 stage: Stage::Completed { at: SystemTime::UNIX_EPOCH, end },

@@ -117,7 +117,8 @@ impl Work for Remote {
             Question::Forget(name) => self.call_with_id("/bbb.peer.v1.Work/Forget", name).await,
             Question::List(filter, page) => {
                 let request = proto::ListRequest {
-                    instance_name: filter.instance.to_string(),
+                    all_instances: filter.instance.is_none(),
+                    instance_name: filter.instance.unwrap_or_default().to_string(),
                     stage: proto::StageKind::from(filter.stage).into(),
                     after: page.after.map(id).unwrap_or_default(),
                     size: u32::try_from(page.size).unwrap_or(u32::MAX),

@@ -109,6 +109,7 @@ impl work_server::Work for WorkService {
         let request = request.into_inner();
         let instance = request.instance_name.parse();
         let instance = instance.map_err(|_| garbled(Garbled("instance")))?;
+        let instance = (!request.all_instances).then_some(instance);
         let filter = Filter { instance, stage: read(request.stage).map_err(garbled)? };
         let after = read(request.after).map_err(garbled)?;
         let page = Page { after, size: request.size as usize };

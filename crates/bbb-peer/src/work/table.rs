@@ -158,6 +158,7 @@ impl Table {
             id,
             key: Arc::clone(&key),
             invocation: Arc::clone(&submission.invocation),
+            description: Arc::clone(&submission.description),
             priority: submission.priority,
             queued_at: wall,
             stage: Stage::Queued(QueuePosition::default()),

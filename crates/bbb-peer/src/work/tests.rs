@@ -367,7 +367,7 @@ async fn operations_are_cancelled_forgotten_and_listed_through_any_node() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let mut watch = rig.on("b").submit(submission("x")).await.unwrap();
     let id = id(&mut watch);
-    let filter = || Filter { instance: InstanceName::default(), stage: None };
+    let filter = || Filter { instance: Some(InstanceName::default()), stage: None };
     let listed = || async {
         let page = Page { after: None, size: 10 };
         rig.on("c").list(filter(), page).await.unwrap().operations.len()

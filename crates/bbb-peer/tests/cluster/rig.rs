@@ -336,6 +336,7 @@ fn port(
         client_results: true,
         exec_enabled: false,
         required_header: None,
+        tracker: Default::default(),
         max_blob_bytes: MAX_BLOB_BYTES,
     };
     let for_clients = Arc::clone(tiered);

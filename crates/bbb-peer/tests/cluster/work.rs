@@ -116,7 +116,7 @@ async fn any_node_accepts_and_equal_work_runs_once() {
     }
     assert_eq!(work.of("x"), 1);
     let page = Page { after: None, size: 10 };
-    let filter = Filter { instance: instance(), stage: None };
+    let filter = Filter { instance: Some(instance()), stage: None };
     let listing = rig.node("b").dispatch.list(filter, page).await.unwrap();
     assert_eq!(listing.operations.len(), 3, "one for each name");
     assert_eq!(rig.node("b").dispatch.snapshot().await.unwrap().workers.len(), 1);

@@ -144,6 +144,7 @@ impl Core {
             timeout: submission.timeout,
             priority: clamped(submission.priority),
             flow,
+            description: submission.description,
             inputs: bounded(submission.inputs),
             pool: pool_id,
             queued_at: now.since_start,

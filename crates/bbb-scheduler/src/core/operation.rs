@@ -14,8 +14,8 @@ use super::{
     timers::Due,
 };
 use crate::{
-    ActionKey, AttemptId, InputPart, Lease, OperationId, OperationState, Progress, QueuePosition,
-    Stage, Submission, Task,
+    ActionKey, AttemptId, Description, InputPart, Lease, OperationId, OperationState, Progress,
+    QueuePosition, Stage, Submission, Task,
 };
 
 #[derive(Debug)]
@@ -26,6 +26,7 @@ pub(super) struct Operation {
     pub(super) timeout: Duration,
     pub(super) priority: i32,
     pub(super) flow: Arc<Flow>,
+    pub(super) description: Arc<Description>,
     pub(super) inputs: Arc<[InputPart]>,
     pub(super) pool: PoolId,
     /// When this scheduler admitted the operation.
@@ -122,6 +123,7 @@ impl Operation {
                 timeout: self.timeout,
                 priority: self.priority,
                 invocation: Arc::clone(&self.flow.invocation),
+                description: Arc::clone(&self.description),
                 demand: pool.demand,
                 inputs: Arc::clone(&self.inputs),
                 known: None,
@@ -138,6 +140,7 @@ impl Operation {
             id,
             key: Arc::clone(&self.key),
             invocation: Arc::clone(&self.flow.invocation),
+            description: Arc::clone(&self.description),
             priority: self.priority,
             queued_at: self.queued_wall,
             stage,

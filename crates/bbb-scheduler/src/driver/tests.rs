@@ -61,10 +61,11 @@ async fn completed_operation_can_be_found_listed_and_forgotten() {
     let id = watch.current().id;
     let mut again = scheduler.find(id).await.unwrap().unwrap();
     assert!(again.current().stage.is_completed());
-    let filter = Filter { instance: InstanceName::default(), stage: Some(StageKind::Completed) };
+    let filter =
+        Filter { instance: Some(InstanceName::default()), stage: Some(StageKind::Completed) };
     let listing = scheduler.list(filter, Page { after: None, size: 10 }).await.unwrap();
     assert_eq!(listing.operations.len(), 1);
-    let other = Filter { instance: "other".parse().unwrap(), stage: None };
+    let other = Filter { instance: Some("other".parse().unwrap()), stage: None };
     let listing = scheduler.list(other, Page { after: None, size: 10 }).await.unwrap();
     assert!(listing.operations.is_empty() && listing.next.is_none());
     scheduler.forget(id).await.unwrap();
@@ -83,7 +84,7 @@ async fn pages_cover_the_list() {
     let mut after = None;
     let mut seen = Vec::new();
     loop {
-        let filter = Filter { instance: InstanceName::default(), stage: None };
+        let filter = Filter { instance: Some(InstanceName::default()), stage: None };
         let listing = scheduler.list(filter, Page { after, size: 10 }).await.unwrap();
         seen.extend(listing.operations.iter().map(|state| state.id));
         after = listing.next;

@@ -223,6 +223,10 @@ pub enum Tool {
         /// The log's name, as in an operation's metadata
         name: String,
     },
+    /// Explain why actions were not served from the cache
+    Why(Box<crate::inspect::why::Args>),
+    /// Run an action on this machine, with its inputs and no sandbox
+    Replay(Box<crate::inspect::replay::Args>),
     /// Load any server of the Remote Execution API and measure it
     Bench(Box<bbb_bench::Args>),
     /// Make a running cluster treat action results written before a time as cache misses

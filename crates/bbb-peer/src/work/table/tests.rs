@@ -55,7 +55,15 @@ fn words(message: &ToScheduler) -> String {
 fn state(id: OperationId, stage: Stage) -> Arc<OperationState> {
     let key = Arc::new(submission("a").key);
     let queued_at = SystemTime::UNIX_EPOCH;
-    Arc::new(OperationState { id, key, invocation: "".into(), priority: 0, queued_at, stage })
+    Arc::new(OperationState {
+        id,
+        key,
+        invocation: "".into(),
+        description: Default::default(),
+        priority: 0,
+        queued_at,
+        stage,
+    })
 }
 
 fn executing(id: OperationId, worker: &str, attempt: u32) -> Arc<OperationState> {

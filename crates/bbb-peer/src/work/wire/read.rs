@@ -7,10 +7,10 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_scheduler::{
-    ActionKey, AttemptHistory, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState,
-    InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId, OperationState, Outcome,
-    Platform, PoolState, Progress, QueuePosition, Snapshot, Stage, StageKind, Staged, Submission,
-    Task, ToWorker, WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker, Holding,
+    HoldingState, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId, OperationState,
+    Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot, Stage, StageKind, Staged,
+    Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{
@@ -74,6 +74,13 @@ impl Read<bytes::Bytes> for AttemptId {
     }
 }
 
+impl Read<proto::Description> for Description {
+    fn read(message: proto::Description) -> Result<Self, Garbled> {
+        let proto::Description { target, mnemonic, output, pool } = message;
+        Ok(Self { target, mnemonic, output, pool })
+    }
+}
+
 impl Read<proto::Demand> for Demand {
     fn read(message: proto::Demand) -> Result<Self, Garbled> {
         let proto::Demand { millicpus, memory_bytes } = message;
@@ -91,6 +98,7 @@ impl Read<proto::Submission> for Submission {
             timeout: Duration::from_millis(message.timeout_ms),
             priority: message.priority,
             invocation: message.invocation.into(),
+            description: Description::read(message.description.unwrap_or_default())?.into(),
             demand: read(message.demand.unwrap_or_default())?,
             inputs: message.inputs.into_iter().take(MAX_INPUT_PARTS).map(part).collect(),
             known: message.known.map(read).transpose()?.map(Box::new),
@@ -146,6 +154,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             id: read(message.id)?,
             key: Arc::new(key(&message.instance_name, message.action.as_ref())?),
             invocation: message.invocation.into(),
+            description: Description::read(message.description.unwrap_or_default())?.into(),
             priority: message.priority,
             queued_at: time(message.queued_at_us)?,
             stage,

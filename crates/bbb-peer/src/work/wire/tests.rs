@@ -5,9 +5,10 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_scheduler::{
-    ActionKey, AttemptHistory, AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState,
-    InputPart, Known, Lease, Listing, OperationId, OperationState, Outcome, PoolState, Progress,
-    QueuePosition, Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker, Holding,
+    HoldingState, InputPart, Known, Lease, Listing, OperationId, OperationState, Outcome,
+    PoolState, Progress, QueuePosition, Snapshot, Stage, Staged, Submission, Task, ToWorker,
+    WorkerOffer, WorkerState,
 };
 
 use super::*;
@@ -40,6 +41,7 @@ fn submission() -> Submission {
         timeout: Duration::from_millis(1500),
         priority: -3,
         invocation: "build".into(),
+        description: Description { target: "//a".into(), ..Default::default() }.into(),
         demand: Demand { millicpus: 500, memory_bytes: 7 },
         inputs: [InputPart { key: u64::MAX, bytes: 9 }].into(),
         known: Some(Box::new(known)),
@@ -52,6 +54,7 @@ fn state(stage: Stage) -> Arc<OperationState> {
         id: ID,
         key: Arc::new(submission().key),
         invocation: "build".into(),
+        description: Description { target: "//a".into(), ..Default::default() }.into(),
         priority: 5,
         queued_at: moment(2),
         stage,

@@ -3,9 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use bbb_scheduler::{
-    AttemptId, Demand, End, Failure, FromWorker, Holding, HoldingState, InputPart, Known, Listing,
-    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot,
-    Stage, StageKind, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState, InputPart,
+    Known, Listing, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
+    QueuePosition, Snapshot, Stage, StageKind, Submission, Task, ToWorker, WorkerOffer,
+    WorkerState,
 };
 use bytes::Bytes;
 
@@ -59,6 +60,13 @@ fn properties(platform: &Platform) -> Vec<proto::Property> {
     platform.iter().map(property).collect()
 }
 
+impl From<&Description> for proto::Description {
+    fn from(description: &Description) -> Self {
+        let Description { target, mnemonic, output, pool } = description.clone();
+        Self { target, mnemonic, output, pool }
+    }
+}
+
 impl From<Demand> for proto::Demand {
     fn from(demand: Demand) -> Self {
         let Demand { millicpus, memory_bytes } = demand;
@@ -77,6 +85,7 @@ impl From<&Submission> for proto::Submission {
             timeout_ms: ms(submission.timeout),
             priority: submission.priority,
             invocation: submission.invocation.to_string(),
+            description: Some((&*submission.description).into()),
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
             known: submission.known.as_deref().map(Into::into),
@@ -120,6 +129,7 @@ impl From<&OperationState> for proto::OperationState {
             instance_name: state.key.instance.to_string(),
             action: Some(digest(state.key.action)),
             invocation: state.invocation.to_string(),
+            description: Some((&*state.description).into()),
             priority: state.priority,
             queued_at_us: time_us(state.queued_at),
             stage: Some(stage),

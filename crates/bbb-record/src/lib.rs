@@ -1,0 +1,23 @@
+//! Turns cache lookups, executions and transfers into rows.
+//!
+//! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
+//! The node that accepts a request records it, so a cluster needs no coordination to record it once.
+
+mod comparison;
+mod execution;
+mod history;
+mod live;
+mod queue_cause;
+mod request;
+mod result;
+mod rows;
+mod shape;
+mod tracker;
+mod transfers;
+
+pub use execution::{Admitted, PendingExecution, TrackedExecution};
+pub use live::{LiveAction, LiveStage, describe, log_names, pools};
+pub use request::ActionRequest;
+pub use rows::PendingUpload;
+pub use tracker::Tracker;
+pub use transfers::{Meter, Transfer};

@@ -1,0 +1,136 @@
+//! The entry point for the gRPC services and the pages.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bbb_cas::{ActionResult, Instances};
+use bbb_digest::{Digest, InstanceName};
+use bbb_facts::Recorder;
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_scheduler::{ActionKey, Dispatch};
+
+use crate::execution::{Admitted, Executions, PendingExecution};
+use crate::live::{self, LiveAction};
+use crate::request::ActionRequest;
+use crate::rows::{ActionRows, PendingUpload};
+use crate::transfers::{Meter, Transfers};
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for the scheduler's last answers.
+const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
+
+/// Records what clients do. Clones share their state. The default records nothing and knows no scheduler.
+#[derive(Clone, Default)]
+pub struct Tracker {
+    dispatch: Option<Arc<dyn Dispatch>>,
+    recording: Option<Arc<Recording>>,
+}
+
+struct Recording {
+    rows: Arc<ActionRows>,
+    executions: Arc<Executions>,
+    transfers: Transfers,
+}
+
+impl Tracker {
+    /// A tracker that remembers recent actions in about `memory_bytes`. Call [`Tracker::spawn`] next.
+    pub fn new(recorder: Recorder, dispatch: Arc<dyn Dispatch>, memory_bytes: usize) -> Self {
+        let recording = recorder.is_on().then(|| {
+            let rows = Arc::new(ActionRows::new(recorder, memory_bytes));
+            let executions = Arc::new(Executions::new(Arc::clone(&rows)));
+            Arc::new(Recording { rows, executions, transfers: Transfers::default() })
+        });
+        Self { dispatch: Some(dispatch), recording }
+    }
+
+    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the journal.
+    pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
+        if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
+            tasks.spawn(
+                "tracker",
+                Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),
+            );
+        }
+    }
+
+    /// Whether anything is recorded.
+    pub fn is_on(&self) -> bool {
+        self.recording.is_some()
+    }
+
+    /// Records a cache hit, or a miss if there is no result.
+    pub fn looked_up(&self, request: ActionRequest, result: Option<&ActionResult>) {
+        let Some(recording) = &self.recording else { return };
+        match result {
+            Some(result) => recording.rows.hit(request, result),
+            None => recording.rows.miss(request),
+        }
+    }
+
+    /// Notes that a cached result was not served because an output is missing.
+    pub fn found_incomplete(&self, instance: InstanceName, action: Digest) {
+        if let Some(recording) = &self.recording {
+            recording.rows.history().found_incomplete(&ActionKey { instance, action });
+        }
+    }
+
+    /// Prepares the row of a result that a client uploads.
+    pub fn upload(&self, request: ActionRequest, result: &ActionResult) -> Option<PendingUpload> {
+        Some(self.recording.as_ref()?.rows.upload(request, result))
+    }
+
+    /// Prepares the row of an execution.
+    pub fn execute(
+        &self,
+        request: ActionRequest,
+        admitted: Admitted<'_>,
+    ) -> Option<PendingExecution> {
+        Some(self.recording.as_ref()?.executions.admit(request, admitted))
+    }
+
+    /// A meter for one call of an invocation.
+    pub fn meter(&self, invocation: String) -> Meter<'_> {
+        Meter(self.recording.as_ref().map(|recording| (&recording.transfers, invocation)))
+    }
+
+    /// Up to `limit` actions of the whole cluster: running before queued ones, older before newer ones. With more
+    /// than a thousand in a stage they are a sample. Empty while no scheduler answers.
+    pub async fn live(
+        &self,
+        instance: Option<&InstanceName>,
+        invocation: Option<&str>,
+        limit: usize,
+    ) -> Vec<LiveAction> {
+        match &self.dispatch {
+            Some(dispatch) => live::list(&**dispatch, instance, invocation, limit).await,
+            None => Vec::new(),
+        }
+    }
+}
+
+impl Recording {
+    async fn run(
+        self: Arc<Self>,
+        instances: Arc<Instances>,
+        dispatch: Arc<dyn Dispatch>,
+        stop: Stop,
+    ) {
+        while stop.until_requested(tokio::time::sleep(TICK)).await.is_some() {
+            self.transfers.tick(&self.rows.recorder, false);
+            stop.until_requested(self.executions.poll_detached(&*dispatch)).await;
+            self.rows.compare_waiting(&instances, &stop).await;
+        }
+        self.transfers.tick(&self.rows.recorder, true);
+        let _ =
+            tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
+        self.executions.abandon_detached();
+        self.rows.compare_waiting(&instances, &stop).await;
+    }
+}
+
+impl fmt::Debug for Tracker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tracker").field("is_on", &self.is_on()).finish_non_exhaustive()
+    }
+}

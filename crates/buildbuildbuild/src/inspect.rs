@@ -1,0 +1,7 @@
+//! The subcommands `why` and `replay`, which read actions from a running node.
+
+mod connection;
+mod digest;
+mod remote_cas;
+pub mod replay;
+pub mod why;

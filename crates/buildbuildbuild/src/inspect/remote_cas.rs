@@ -1,0 +1,78 @@
+//! Read access to the blobs of a node.
+
+use std::{fmt, io};
+
+use bbb_cas::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
+use bbb_digest::{Digest, Hasher, InstanceName};
+use bbb_reapi::proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
+use futures::{StreamExt as _, stream};
+use tonic::{Code, Request, Status, metadata::MetadataMap};
+
+use super::connection::Connection;
+
+/// Reads whole blobs by `ByteStream`. A stream ends with an error if its bytes do not match the digest.
+#[derive(Debug)]
+pub(super) struct RemoteCas {
+    pub(super) connection: Connection,
+    pub(super) instance: InstanceName,
+}
+
+#[tonic::async_trait]
+impl Cas for RemoteCas {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        if !wanted.is_all() {
+            return Err(unsupported());
+        }
+        let resource_name =
+            format!("{}/blobs/{digest}", self.instance).trim_start_matches('/').to_owned();
+        let mut request = Request::new(ReadRequest { resource_name, ..ReadRequest::default() });
+        *request.metadata_mut() = MetadataMap::from_headers(self.connection.headers.clone());
+        let failed = move |status: Status| match status.code() {
+            Code::NotFound => Error::Missing(digest),
+            _ => Error::unavailable("reading from the node", io::Error::other(status.message())),
+        };
+        let pieces = ByteStreamClient::new(self.connection.channel.clone())
+            .read(request)
+            .await
+            .map_err(failed)?
+            .into_inner();
+        let size_bytes = digest.size_bytes();
+        let hasher = Hasher::new(digest.function(), size_bytes);
+        let verified =
+            stream::try_unfold((pieces, hasher), move |(mut pieces, mut hasher)| async move {
+                let mismatch =
+                    || Error::Mismatch { expected: digest, found: "other content".into() };
+                let Some(piece) = pieces.message().await.map_err(failed)? else {
+                    return if hasher.finish() == digest { Ok(None) } else { Err(mismatch()) };
+                };
+                hasher.update(&piece.data);
+                if hasher.size_bytes() > size_bytes {
+                    return Err(mismatch());
+                }
+                Ok(Some((piece.data.into(), (pieces, hasher))))
+            });
+        Ok(Blob {
+            size_bytes,
+            encoding: Encoding::Identity,
+            content: Content::Stream(verified.boxed()),
+        })
+    }
+
+    async fn put(&self, _: Digest, _: Source) -> Result<()> {
+        Err(unsupported())
+    }
+
+    async fn find_missing(&self, _: &[Digest]) -> Result<Vec<Digest>> {
+        Err(unsupported())
+    }
+}
+
+impl fmt::Display for RemoteCas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("remote")
+    }
+}
+
+fn unsupported() -> Error {
+    Error::unavailable("this client only reads whole blobs", io::ErrorKind::Unsupported.into())
+}

@@ -1,0 +1,221 @@
+//! Records the load of this node, its bucket requests and its evictions: each minute while it is in use, each hour
+//! while it is idle, and when it stops after use.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_facts::{
+    EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
+};
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_record::pools;
+use bbb_scheduler::{Snapshot, WorkerOffer};
+use bbb_storage::{Bucket, BucketStats, Disk};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::{Instant, sleep};
+
+use crate::work::Work;
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
+const IDLE_PERIOD: Duration = Duration::from_secs(3600);
+/// The most pools in one period. Clients can invent their names.
+const MAX_POOLS: usize = 256;
+
+/// The parts of a node that are sampled.
+pub(crate) struct Sampler {
+    pub(crate) recorder: Recorder,
+    pub(crate) work: Work,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) offer: WorkerOffer,
+}
+
+/// The samples since the last rows.
+struct Period {
+    start: Counters,
+    is_active: bool,
+    busy: Duration,
+    pools: BTreeMap<String, PoolRow>,
+}
+
+/// Values that only grow, at one moment.
+#[derive(Clone, Copy)]
+struct Counters {
+    at: Instant,
+    cpu: Duration,
+    dropped_rows: u64,
+    bucket: BucketStats,
+}
+
+impl Sampler {
+    pub(crate) fn spawn(self, tasks: &TaskGroup) {
+        if self.recorder.is_on() {
+            tasks.spawn("sampler", self.run(tasks.stop()));
+        }
+    }
+
+    async fn run(self, stop: Stop) {
+        let mut period = Period::new(self.counters());
+        let mut disk_use = self.disk_use();
+        let sample = || async {
+            sleep(SAMPLE_EVERY).await;
+            (self.work.own().await, self.work.scheduled_here().await.unwrap_or_default())
+        };
+        while let Some((own, snapshot)) = stop.until_requested(sample()).await {
+            let earlier_use = std::mem::replace(&mut disk_use, self.disk_use());
+            let is_active = earlier_use != disk_use
+                || own.busy_slots > 0
+                || own.accepted + snapshot.queued + snapshot.executing > 0;
+            // An idle period ends before the first active sample, whose peaks would otherwise stand for an hour.
+            let length = if period.is_active || is_active { ACTIVE_PERIOD } else { IDLE_PERIOD };
+            if period.start.at.elapsed() >= length {
+                period = self.record(period);
+            }
+            period.is_active |= is_active;
+            period.busy += SAMPLE_EVERY * own.busy_slots;
+            period.add_pools(&snapshot);
+        }
+        if period.is_active
+            || disk_use != self.disk_use()
+            || period.start.at.elapsed() >= ACTIVE_PERIOD
+        {
+            self.record(period);
+        }
+    }
+
+    /// Changes when a client or a peer uses the store.
+    fn disk_use(&self) -> [u64; 4] {
+        let stats = self.disk.stats();
+        [stats.hits, stats.misses, stats.evictions, stats.blobs]
+    }
+
+    fn counters(&self) -> Counters {
+        Counters {
+            at: Instant::now(),
+            cpu: clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default(),
+            dropped_rows: self.recorder.dropped_total(),
+            bucket: self.bucket.as_ref().map(|bucket| bucket.stats()).unwrap_or_default(),
+        }
+    }
+
+    /// Records a period and begins the next.
+    fn record(&self, Period { start, busy, pools: pool_rows, .. }: Period) -> Period {
+        let end = self.counters();
+        let period_us = (end.at - start.at).as_micros() as u64;
+        let disk = self.disk.stats();
+        let slots = u64::from(self.offer.slots);
+        self.recorder.record(NodeRow {
+            period_us,
+            version: env!("CARGO_PKG_VERSION").into(),
+            pools: pools(self.offer.platform.iter()).collect::<Vec<_>>().join(","),
+            slots,
+            busy_us: (busy.as_micros() as u64).min(slots * period_us),
+            cpu_us: end.cpu.saturating_sub(start.cpu).as_micros() as u64,
+            memory_bytes: resident_bytes().unwrap_or(0),
+            cache_bytes: disk.taken_bytes,
+            cache_limit_bytes: disk.limit_bytes,
+            dropped_rows: end.dropped_rows - start.dropped_rows,
+            ..NodeRow::default()
+        });
+        for (pool, row) in pool_rows {
+            self.recorder.record(PoolRow { pool, period_us, ..row });
+        }
+        self.record_bucket(&start.bucket, &end.bucket);
+        for eviction in self.disk.take_evictions() {
+            self.recorder.record(EvictionRow {
+                digest: eviction.digest.map(|digest| digest.hex().to_string()).unwrap_or_default(),
+                kind: if eviction.is_result { EntryKind::Result } else { EntryKind::Blob },
+                tier: Tier::Disk,
+                reason: EvictionReason::Space,
+                entries: eviction.entries,
+                bytes: eviction.bytes,
+                never_read: eviction.never_read,
+                ..EvictionRow::default()
+            });
+        }
+        Period::new(end)
+    }
+
+    fn record_bucket(&self, start: &BucketStats, end: &BucketStats) {
+        let grown = |counter: fn(&BucketStats) -> u64| counter(end).saturating_sub(counter(start));
+        for (op, requests, bytes, errors) in [
+            ("get", grown(|stats| stats.get), grown(|stats| stats.bytes_in), 0),
+            (
+                "put",
+                grown(|stats| stats.put + stats.part + stats.multipart),
+                grown(|stats| stats.bytes_out),
+                0,
+            ),
+            ("head", grown(|stats| stats.head), 0, 0),
+            ("list", grown(|stats| stats.list), 0, 0),
+            ("copy", grown(|stats| stats.copy), 0, 0),
+            ("delete", grown(|stats| stats.delete), 0, 0),
+            ("fault", 0, 0, grown(|stats| stats.faults)),
+        ] {
+            if requests + bytes + errors > 0 {
+                self.recorder.record(TransferRow {
+                    peer: Peer::Bucket,
+                    op: op.into(),
+                    requests,
+                    bytes,
+                    errors,
+                    ..TransferRow::default()
+                });
+            }
+        }
+        let entries = grown(|stats| stats.expired);
+        if entries > 0 {
+            self.recorder.record(EvictionRow {
+                tier: Tier::Bucket,
+                reason: EvictionReason::Expired,
+                entries,
+                ..EvictionRow::default()
+            });
+        }
+    }
+}
+
+impl Period {
+    fn new(start: Counters) -> Self {
+        Self { start, is_active: false, busy: Duration::ZERO, pools: BTreeMap::new() }
+    }
+
+    fn add_pools(&mut self, snapshot: &Snapshot) {
+        let mut now = BTreeMap::<&str, PoolRow>::new();
+        for worker in &snapshot.workers {
+            // An action that names no pool can run on any worker.
+            for pool in pools(worker.offer.platform.iter()).chain([""]).collect::<BTreeSet<_>>() {
+                let row = now.entry(pool).or_default();
+                row.workers += 1;
+                row.slots += u64::from(worker.offer.slots);
+            }
+        }
+        for queue in &snapshot.pools {
+            let row =
+                now.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
+            // Workers take more actions than they have slots, to fetch inputs ahead.
+            let running = (queue.executing as u64).min(queue.slots);
+            row.running += running;
+            row.queued += (queue.queued + queue.executing) as u64 - running;
+        }
+        for (pool, row) in now {
+            if self.pools.len() < MAX_POOLS || self.pools.contains_key(pool) {
+                let peak = self.pools.entry(pool.to_owned()).or_default();
+                peak.workers = peak.workers.max(row.workers);
+                peak.slots = peak.slots.max(row.slots);
+                peak.running = peak.running.max(row.running);
+                peak.queued = peak.queued.max(row.queued);
+            }
+        }
+    }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
