@@ -11,6 +11,7 @@ use object_store::path::Path;
 use super::{
     aws::ini::{self, ProfileFile},
     fetch::Fetch,
+    folder::mount::nfs_options,
     object::{Index, SMALL_BYTES, chunk_hash, decode_result, parse_head},
     read::check_small,
     unpack::{Pulled, Unpacker},
@@ -21,6 +22,12 @@ pub fn any_aws_config(above: &[u8]) {
     let text = bbb_textfile::decode(above) + "\n[profile x]\nregion = here\n";
     let settings = ini::profile(&text, ProfileFile::Config, "x").unwrap_or_default();
     assert_eq!(settings["region"], "here");
+}
+
+/// Checks that the last mount of a folder is found after any preceding lines of a mount table.
+pub fn any_mount_table(above: &[u8]) {
+    let table = String::from_utf8_lossy(above) + "\nnas:/x /a\\040b nfs4 hard 0 0\n";
+    assert_eq!(nfs_options(&table, "/a b".as_ref()), Some("hard"));
 }
 
 /// Checks that arbitrary bytes either decode to exactly `blob` or are rejected.
@@ -106,6 +113,7 @@ mod tests {
         #[test]
         fn handles_arbitrary_bytes(blob: Vec<u8>, mut bytes: Vec<u8>, size: u64, cut in 1_usize..5000) {
             any_object(&blob, &bytes);
+            any_mount_table(&bytes);
             bytes.splice(0..0, head(Encoding::Zstd));
             any_object(&blob, &bytes);
             for letter in [b'i', b'z'] {

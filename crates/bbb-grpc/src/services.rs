@@ -29,7 +29,7 @@ use crate::{
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
     reflection, request_metadata, status,
-    wire::{Wire, gzip, refuse},
+    wire::{Wire, counted, inflated, refuse},
 };
 
 /// Settings of the client-facing services.
@@ -83,6 +83,7 @@ impl Budgets {
 /// The services and pages for one kind of caller.
 pub struct Services {
     router: Router,
+    replies: Budget,
     gzip: Budget,
     required_header: Option<RequiredHeader>,
     uploads: Vec<Arc<Uploads>>,
@@ -131,6 +132,7 @@ impl Services {
         Self {
             router,
             gzip: budgets.gzip.clone(),
+            replies: budgets.replies.clone(),
             required_header: settings.required_header,
             uploads: served.uploads,
             health: served.health,
@@ -200,6 +202,7 @@ impl Services {
         Self {
             router,
             gzip: budgets.gzip.clone(),
+            replies: budgets.replies.clone(),
             required_header: None,
             uploads: vec![uploads],
             health: Health::default(),
@@ -237,6 +240,8 @@ impl Services {
             request.extensions_mut().insert(metadata);
             request.map(tonic::body::Body::new)
         });
+        let replies = self.replies.clone();
+        let service = service.map_response(move |response| counted(response.into_response(), &replies));
         self.router = self.router.route_service(&format!("/{}/{{*method}}", S::NAME), service);
         if let Some(health) = &mut self.grpc_health {
             health.services.push(S::NAME);
@@ -268,7 +273,7 @@ impl Services {
             Some(_) => self.router.route(health::PATH, get(page)),
             None => self.router,
         };
-        let inflate = move |request| gzip::inflated(request, &self.gzip);
+        let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
         match self.required_header {
             Some(required) => {

@@ -120,7 +120,7 @@ async fn measure(folder: &Path, files: usize, distinct: usize) -> Result<String,
     }
     drop(bench);
     tasks.shut_down(Duration::from_secs(10)).await;
-    Ok(all.into_iter().map(said).collect())
+    Ok(all.into_iter().map(summary).collect())
 }
 
 /// No-op actions alone, and while the files of another one are removed.
@@ -171,12 +171,12 @@ async fn measure_behind(folder: &Path, files: usize) -> Result<String, Failure> 
 }
 
 /// The median of times, and the mean of processor times, which the kernel counts in units of 10 ms.
-fn said(mut samples: Vec<(Duration, Duration)>) -> String {
+fn summary(mut samples: Vec<(Duration, Duration)>) -> String {
     samples.sort();
     let count = u32::try_from(samples.len()).unwrap_or(u32::MAX);
     let cpu = samples.iter().map(|(_, cpu)| *cpu).sum::<Duration>() / count;
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    format!("{:>20}", format!("{:.1} ({:.1})", ms(samples[samples.len() / 2].0), ms(cpu)))
+    format!("{:>20}", format!("{:.2} ({:.1})", ms(samples[samples.len() / 2].0), ms(cpu)))
 }
 
 fn place(file: usize) -> String {
@@ -271,7 +271,7 @@ impl Bench {
         let used = cpu(launcher)?;
         let staged = self.run(tree, &["/bin/true"], number).await?;
         // Include the cost of background cleanup.
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
         Ok((staged, cpu(launcher)?.saturating_sub(used)))
     }
 

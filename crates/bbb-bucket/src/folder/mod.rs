@@ -4,7 +4,7 @@
 //! point. So every operation checks the bucket's [`Identity`]; writes check it before and after.
 
 mod identity;
-mod mount;
+pub(crate) mod mount;
 mod partial_uploads;
 
 use std::{fmt, io, sync::Arc};

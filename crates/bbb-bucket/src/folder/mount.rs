@@ -29,14 +29,15 @@ fn advice(mounts: &str, folder: &Path) -> Vec<&'static str> {
 }
 
 /// The options of the mount that holds `folder`, if it is NFS. `mounts` has the format of fstab(5).
-fn nfs_options<'a>(mounts: &'a str, folder: &Path) -> Option<&'a str> {
+pub(crate) fn nfs_options<'a>(mounts: &'a str, folder: &Path) -> Option<&'a str> {
     let above = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         let point = unescape(fields.next()?);
-        folder.starts_with(&point).then_some((point.len(), fields.next()?, fields.next()?))
+        let depth = Path::new(&point).components().count();
+        folder.starts_with(&point).then_some((depth, fields.next()?, fields.next()?))
     });
     // Of several mounts at one point the last is on top, and `max_by_key` returns the last.
-    let (_, file_system, options) = above.max_by_key(|(length, ..)| *length)?;
+    let (_, file_system, options) = above.max_by_key(|(depth, ..)| *depth)?;
     matches!(file_system, "nfs" | "nfs4").then_some(options)
 }
 

@@ -100,7 +100,7 @@ impl http_body::Body for StreamingBody {
 }
 
 /// The trailers that end a call.
-fn trailers(error: Option<&Status>) -> HeaderMap {
+pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(4);
     match error.map(|status| status.add_header(&mut trailers)) {
         Some(Ok(())) => {}

@@ -27,7 +27,7 @@ const PIECE_BYTES: u32 = 256 << 10;
 
 /// Returns the request with its messages inflated. Compressed messages are buffered within `budget`, which must not
 /// be the budget of the services: they reserve memory while a compressed message is still held.
-pub(crate) fn inflated(request: Request, budget: &Budget) -> Request {
+pub fn inflated(request: Request, budget: &Budget) -> Request {
     if request.headers().get("grpc-encoding").is_none_or(|encoding| encoding != "gzip") {
         return request;
     }

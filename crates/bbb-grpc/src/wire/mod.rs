@@ -9,13 +9,16 @@
 
 mod body;
 mod call;
+mod counted;
 mod fields;
 mod frames;
-pub(crate) mod gzip;
+mod gzip;
 mod reply;
 mod rope;
 
 pub use call::{Request, Requests, Wire};
+pub(crate) use counted::counted;
+pub use gzip::inflated;
 pub use fields::{Fields, Value, WireError};
 pub use frames::{FrameError, Frames};
 pub use reply::{Message, Response, digest_field, digest_len, refuse, streaming, unary};
