@@ -23,6 +23,8 @@ bazel_raw() {
   local base=$bazel_bases/$bazel_version-$1 rc=(--nohome_rc)
   shift
   [ "$bazel_version" = 4 ] || rc+=(--nosystem_rc)
+  # Bazel servers of tests live too briefly to gain from the JVM's optimizing compiler.
+  [ -z "${bazel_short_lived:-}" ] || rc+=(--host_jvm_args=-XX:TieredStopAtLevel=1)
   "$(bazel_program)" --output_user_root="$clients/bazel-root" --output_base="$base" "${rc[@]}" \
     --bazelrc="$clients/bazelrc" --max_idle_secs=600 "$@" </dev/null
 }

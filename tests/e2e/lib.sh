@@ -16,7 +16,7 @@ passed=0 failed=0 finished=no
 log=$work/log
 
 # shellcheck disable=SC2034 # read by scripts/bazel.sh
-bazel_log=$log
+bazel_log=$log bazel_short_lived=yes
 # shellcheck source=scripts/bazel.sh
 . "$root/scripts/bazel.sh"
 . "$root/scripts/s3.sh"
