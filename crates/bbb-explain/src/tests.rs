@@ -1,1 +1,146 @@
+use std::sync::Arc;
 
+use bbb_cas::{ActionResult, Cas, Encoding, Source, SourceContent};
+use bbb_digest::{Digest, Function};
+use bbb_disk::{Disk, DiskSettings};
+use bbb_facts::ConflictRow;
+use bbb_lifecycle::TaskGroup;
+use bbb_reapi::{Command, ToProto as _, proto::reapi};
+use prost::Message as _;
+
+use crate::mask::Masker;
+use crate::{LineKind, TextDiff, conflict_files, diff_blobs, diff_outputs, diff_text, diff_trees};
+
+struct Store {
+    cas: Arc<dyn Cas>,
+    _tasks: TaskGroup,
+    _folder: tempfile::TempDir,
+}
+
+impl Store {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let tasks = TaskGroup::new("disk");
+        let disk = Disk::open(DiskSettings::new(folder.path(), 64 << 20), &tasks).unwrap();
+        Self { cas: disk.cas(&Default::default()), _tasks: tasks, _folder: folder }
+    }
+
+    async fn put(&self, data: Vec<u8>) -> Digest {
+        let digest = Digest::of(Function::Sha256, &data);
+        let source =
+            Source { encoding: Encoding::Identity, content: SourceContent::Bytes(data.into()) };
+        self.cas.put(digest, source).await.unwrap();
+        digest
+    }
+
+    async fn leaf(&self, content: &str) -> reapi::Directory {
+        let digest = Some(self.put(content.into()).await.to_proto());
+        let files = vec![reapi::FileNode { name: "file".into(), digest, ..Default::default() }];
+        reapi::Directory { files, ..Default::default() }
+    }
+}
+
+fn parent(child: &reapi::Directory, names: &[&str]) -> reapi::Directory {
+    let digest = Some(Digest::of(Function::Sha256, &child.encode_to_vec()).to_proto());
+    let node = |name: &&str| reapi::DirectoryNode { name: (*name).into(), digest: digest.clone() };
+    reapi::Directory { directories: names.iter().map(node).collect(), ..Default::default() }
+}
+
+#[tokio::test]
+async fn stops_early_in_trees_with_a_billion_changed_files() {
+    let store = Store::new();
+    let mut roots = Vec::new();
+    for content in ["old", "new"] {
+        let mut directory = store.leaf(content).await;
+        for _ in 0..30 {
+            store.put(directory.encode_to_vec()).await;
+            directory = parent(&directory, &["a", "b"]);
+        }
+        roots.push(store.put(directory.encode_to_vec()).await);
+    }
+    let diff = diff_trees(&*store.cas, roots[0], roots[1]).await.unwrap();
+    assert_eq!((diff.changes.len(), diff.truncated), (100, true));
+    assert_eq!(diff.changes[0].path, "a/".repeat(30) + "file");
+    assert_eq!(diff.changes.iter().filter(|change| change.text.is_some()).count(), 10);
+
+    let absent = Digest::of(Function::Sha256, b"absent");
+    assert_eq!(diff_trees(&*store.cas, absent, roots[1]).await.unwrap().changes[0].path, ".");
+}
+
+#[tokio::test]
+async fn finds_the_file_that_differs_inside_an_output_directory() {
+    let store = Store::new();
+    let mut trees = Vec::new();
+    for content in ["old", "new"] {
+        let leaf = store.leaf(content).await;
+        let tree = reapi::Tree { root: Some(parent(&leaf, &["sub"])), children: vec![leaf] };
+        trees.push(store.put(tree.encode_to_vec()).await);
+    }
+    let result = |tree: Digest| {
+        let directory = reapi::OutputDirectory {
+            path: "out".into(),
+            tree_digest: Some(tree.to_proto()),
+            ..Default::default()
+        };
+        ActionResult { output_directories: vec![directory], ..Default::default() }
+    };
+    let diff = diff_outputs(&*store.cas, Function::Sha256, &result(trees[0]), &result(trees[1]))
+        .await
+        .unwrap();
+    assert_eq!(diff.to_string(), "\nout/sub/file changed\n  @ line 1\n  - old\n  + new\n");
+    let conflict = ConflictRow {
+        digest_function: "sha256".into(),
+        paths: "out/".into(),
+        first_digests: trees[0].to_string(),
+        second_digests: trees[1].to_string(),
+        ..Default::default()
+    };
+    assert_eq!(conflict_files(&*store.cas, &conflict).await.unwrap(), diff);
+}
+
+#[tokio::test]
+async fn says_why_a_file_has_no_text_diff() {
+    let store = Store::new();
+    let text = store.put("text".into()).await;
+    for (other, expected) in [
+        (store.put(vec![0, 1]).await, TextDiff::Binary),
+        (Digest::of(Function::Sha256, b"absent"), TextDiff::Missing),
+        (Digest::of(Function::Sha256, &vec![b'a'; 2 << 20]), TextDiff::TooLarge),
+    ] {
+        assert_eq!(diff_blobs(&*store.cas, text, other).await.unwrap(), expected);
+    }
+}
+
+#[test]
+fn cuts_long_diffs_and_long_lines() {
+    let lines = diff_text("", &("€".repeat(1000) + "\n").repeat(300));
+    assert_eq!((lines.len(), lines[200].kind), (201, LineKind::Header));
+    assert!(lines[1].text.ends_with("€…"));
+}
+
+#[test]
+fn masks_secrets_in_variables_and_arguments() {
+    let variable =
+        reapi::command::EnvironmentVariable { name: "Npm_Auth".into(), value: "planted".into() };
+    let command = reapi::Command {
+        arguments: vec!["sh".into()],
+        environment_variables: vec![variable],
+        ..Default::default()
+    };
+    let command = Command::decode(&command.encode_to_vec()).unwrap();
+    let masker = Masker::new(&[&command]);
+    assert_eq!(masker.value("Npm_Auth", "planted"), "<redacted>");
+    assert_eq!(masker.value("PATH", "/bin"), "/bin");
+    for (arguments, expected) in [
+        ("echo planted", "echo <redacted>"),
+        ("--api-key=x|next", "--api-key=<redacted>|next"),
+        ("--password|x|next", "--password|<redacted>|next"),
+        ("GH_TOKEN='x y' make", "GH_TOKEN=<redacted> make"),
+        ("-H|Authorization: Basic eA==", "-H|Authorization: Basic <redacted>"),
+        ("https://ci:x@host/a", "https://<redacted>@host/a"),
+        ("cc|-c|token.c|-o|token|key.o", "cc|-c|token.c|-o|token|key.o"),
+    ] {
+        let arguments: Vec<_> = arguments.split('|').map(String::from).collect();
+        assert_eq!(masker.arguments(&arguments).join("|"), expected);
+    }
+}

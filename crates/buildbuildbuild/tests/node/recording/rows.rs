@@ -1,0 +1,85 @@
+//! Each request gives exactly one row.
+
+use bbb_reapi::proto::{
+    longrunning::{CancelOperationRequest, operations_client::OperationsClient},
+    reapi::{WaitExecutionRequest, execution_client::ExecutionClient},
+};
+use serde_json::json;
+
+use super::client::{Step, assert_rows, finish, page_when};
+use crate::rig::Node;
+
+#[tokio::test]
+async fn records_lookups_runs_conflicts_transfers_and_load() {
+    let mut node = Node::start(&[]).await;
+    let mut random = Step::new("random");
+    random.script("head -c 16 /dev/urandom >random");
+    let steady = Step::new("steady");
+    for step in [&random, &steady] {
+        step.build(&node).await;
+        step.in_build("second").build(&node).await;
+        finish(step.in_build("third").start(&node).await).await;
+        Step { skip_cache_lookup: true, ..step.in_build("again") }.build(&node).await;
+    }
+    let mover = steady.in_build("mover");
+    mover.download(&node, mover.upload(&node, vec![1; 1234]).await).await;
+    node.terminate();
+    let node = node.restart(&[]).await;
+
+    let sql = "select invocation, outcome, input_files, output_bytes, attempts, exec_us > 0, max_rss_bytes > 0, \
+               saved_us > 0 from actions where target = '//:random' order by ts";
+    let expected = json!([
+        ["first", "miss", 0, 0, 0, 0, 0, 0],
+        ["first", "executed", 2, 16, 1, 1, 1, 0],
+        ["second", "hit", 0, 16, 0, 0, 0, 1],
+        ["third", "hit", 0, 16, 0, 0, 0, 1],
+        ["again", "executed", 2, 16, 1, 1, 1, 0],
+    ]);
+    assert_rows(&node, sql, expected).await;
+    let sql = "select target, paths, first_digests != second_digests from conflicts";
+    assert_rows(&node, sql, json!([["//:random", "random", 1]])).await;
+    let sql = "select op, requests, bytes from transfers where invocation = 'mover' order by op";
+    assert_rows(&node, sql, json!([["read", 1, 1234], ["write", 1, 1234]])).await;
+    assert_rows(&node, "select distinct slots, memory_bytes > 0 from nodes", json!([[1, 1]])).await;
+}
+
+#[tokio::test]
+async fn records_merged_and_resumed_executions_once_on_one_node() {
+    let node = Node::start(&[]).await;
+    merge_leave_and_resume(&node, &node).await;
+}
+
+#[tokio::test]
+async fn records_merged_and_resumed_executions_once_in_a_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let bucket = format!("--bucket=file://{}", folder.path().display());
+    let flags = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    let worker = Node::start(&[&flags[..], &["--node_name=node-a"]].concat()).await;
+    let other = Node::start(&[&flags[..], &["--node_name=node-b", "--worker_slots=0"]].concat()).await;
+    for (node, peer) in [(&worker, "node-b"), (&other, "node-a")] {
+        page_when(node, "/nodes", "", |page| page.to_string().contains(peer)).await;
+    }
+    merge_leave_and_resume(&other, &worker).await;
+}
+
+/// While the only slot is taken, a client of `one` leaves and resumes at `other`, where a second build joins it.
+async fn merge_leave_and_resume(one: &Node, other: &Node) {
+    let mut blocker = Step::new("blocker").in_build("blocking");
+    blocker.script("sleep 1000");
+    let mut blocking = blocker.start(other).await;
+    let blocker = blocking.message().await.unwrap().unwrap().name;
+    page_when(one, "/queue", "", |page| page.to_string().contains(r#""stage":"running""#)).await;
+
+    let step = Step::new("shared");
+    let name = step.start(one).await.message().await.unwrap().unwrap().name;
+    page_when(other, "/queue", "", |page| page.to_string().contains("//:shared")).await;
+    let mut joined = step.in_build("second").start(other).await;
+    joined.message().await.unwrap();
+    let resumed = ExecutionClient::new(other.channel()).wait_execution(WaitExecutionRequest { name }).await;
+    OperationsClient::new(other.channel()).cancel_operation(CancelOperationRequest { name: blocker }).await.unwrap();
+    for operations in [blocking, joined, resumed.unwrap().into_inner()] {
+        finish(operations).await;
+    }
+    let expected = json!([["blocking", "executed", 1, null], ["first", "executed", 0, 0], ["second", "merged", 0, 0]]);
+    assert_rows(one, "select invocation, outcome, status, exit_code from actions order by 1", expected).await;
+}

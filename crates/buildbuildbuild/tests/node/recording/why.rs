@@ -1,0 +1,130 @@
+//! Each cause of a cache miss, made on a real node and named by `why`.
+
+use std::process::Command;
+
+use bbb_reapi::proto::{protobuf, reapi};
+use serde_json::json;
+
+use super::client::{Step, assert_rows, command, page_when};
+use crate::rig::Node;
+
+type Edit = fn(&mut Step);
+
+/// The target, an edit before the first build, one before the second, the reason, and a part of the answer.
+const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
+    ("header", |_| (), |step| step.file("a/b/c/d/deep.h", "one\n2\n"), "input", "a/b/c/d/deep.h changed\n  @ line 1\n    one\n  - two\n  + 2\n"),
+    ("added", |_| (), |step| step.file("x/y/new.h", ""), "input", "The input x/y/new.h was added."),
+    ("removed", |_| (), |step| drop(step.files.remove("main.c")), "input", "The input main.c was removed."),
+    ("mode", |_| (), |step| step.files.get_mut("main.c").unwrap().1 = true, "input", "main.c became executable"),
+    ("flag", |_| (), |step| step.command.arguments.push("-O2".into()), "command", "  + -O2\n"),
+    ("timeout", |_| (), |step| step.action.timeout = Some(protobuf::Duration { seconds: 600, nanos: 0 }), "command", "+ timeout=600s"),
+    ("salt", |_| (), |step| step.action.salt = vec![1], "command", "Only the salt"),
+    ("secret", |_| (), |step| step.env("TOKEN", "planted-secret"), "env", "+ TOKEN=<redacted>"),
+    ("platform", |_| (), require_linux, "platform", "The platform property OSFamily was added."),
+    ("config", |step| configure(step, "dbg"), |step| configure(step, "opt"), "config", "wrote bazel-out/dbg/bin/out."),
+    ("new", |_| (), |step| *step = Step::new("other"), "new", "never built before"),
+    ("failed", |step| step.script("exit 1"), |_| (), "failed_before", "Earlier build:  first"),
+    ("uncacheable", |step| step.action.do_not_cache = true, |_| (), "not_cacheable", "do_not_cache"),
+    ("skipped", |_| (), |step| step.skip_cache_lookup = true, "skipped", "asked to skip"),
+    ("buck2", |step| step.metadata = Default::default(), |step| step.file("main.c", "\x1b[2J"), "input", "+ \\u{1b}[2J"),
+];
+
+fn require_linux(step: &mut Step) {
+    let property = reapi::platform::Property { name: "OSFamily".into(), value: "Linux".into() };
+    step.action.platform = Some(reapi::Platform { properties: vec![property] });
+}
+
+fn configure(step: &mut Step, configuration: &str) {
+    let output = format!("bazel-out/{configuration}/bin/out");
+    step.script(&format!("echo >{output}"));
+    step.command.output_paths = vec![output];
+}
+
+/// Checks the recorded reason and the command's answer for the one run of the step's build.
+async fn assert_why(node: &Node, step: &Step, recorded: &str, reason: &str, proof: &str) {
+    let build = &step.metadata.tool_invocation_id;
+    let report = page_when(node, "/why", build, |report| report["explained"][0]["run"]["shape"].is_number()).await;
+    assert_eq!(report["explained"][0]["run"]["miss_reason"], recorded, "{report}");
+    assert!(!report.to_string().contains("planted-secret"));
+    let answer = String::from_utf8(command(node, &["why", &step.id()]).stdout).unwrap();
+    assert!(answer.contains(&format!("({reason}: 1)")) && answer.contains(proof), "{build}: {answer}");
+}
+
+#[tokio::test]
+async fn names_each_change_between_two_builds() {
+    let node = Node::start(&[]).await;
+    let mut steps = Vec::new();
+    for (name, prepare, change, ..) in CASES {
+        let mut step = Step::new(name);
+        prepare(&mut step);
+        step.build(&node).await;
+        change(&mut step);
+        let step = step.in_build(&format!("build-{name}"));
+        step.build(&node).await;
+        steps.push(step);
+    }
+    for (step, (.., reason, proof)) in steps.iter().zip(CASES) {
+        assert_why(&node, step, reason, reason, proof).await;
+    }
+    let against = format!("--against={}", Step::new("header").id());
+    let digest = steps[0].id().to_uppercase();
+    for asked in [&["//:header"][..], &["build-header"], &["http://node/i/build-header/actions"], &[&digest], &[&digest, &against]] {
+        let answer = command(&node, &[&["why"], asked].concat());
+        assert!(String::from_utf8_lossy(&answer.stdout).contains("deep.h changed."), "{asked:?}: {answer:?}");
+    }
+    let unknown = command(&node, &["why", "//:unknown"]);
+    assert!(String::from_utf8_lossy(&unknown.stderr).contains("No actions are recorded for //:unknown"));
+}
+
+#[tokio::test]
+async fn compares_with_actions_from_before_a_restart() {
+    let mut node = Node::start(&[]).await;
+    let mut steps = ["hit", "unseen", "local"].map(Step::new);
+    for step in &steps {
+        step.build(&node).await;
+    }
+    node.terminate();
+    let node = node.restart(&[]).await;
+    assert!(steps[0].is_cached(&node).await && steps[2].is_cached(&node).await);
+    for (number, step) in steps.iter_mut().enumerate() {
+        *step = step.in_build(&format!("build-{number}"));
+        step.env("TZ", "UTC");
+    }
+    steps[0].build(&node).await;
+    steps[1].build(&node).await;
+    steps[2].build_locally(&node, b"output").await;
+    for (step, recorded) in steps.iter().zip(["env", "new", "env"]) {
+        assert_why(&node, step, recorded, "env", "+ TZ=UTC").await;
+    }
+}
+
+#[tokio::test]
+async fn names_a_lost_output_and_an_evicted_result() {
+    const MIB: usize = 1 << 20;
+    let mut node = Node::start(&["--cache_size=16MiB"]).await;
+    let step = Step::new("out");
+    let output = vec![b'o'; 100_000];
+    step.build_locally(&node, &output).await;
+    let lost = step.upload(&node, output.clone()).await;
+    let name = format!("*{}*", &lost.hash[8..]);
+    Command::new("find").arg(node.actions().parent().unwrap()).args(["-name", &name, "-delete"]).status().unwrap();
+    assert!(step.download(&node, lost).await.is_empty());
+    let step = step.in_build("second");
+    step.build_locally(&node, &output).await;
+    assert_why(&node, &step, "incomplete", "incomplete", "outputs is gone").await;
+
+    let read = step.upload(&node, vec![b'r'; 3 * MIB]).await;
+    step.download(&node, read.clone()).await;
+    let unread = step.upload(&node, vec![b'u'; 3 * MIB]).await;
+    for byte in 0..9 {
+        step.upload(&node, vec![byte; 2 * MIB]).await;
+    }
+    let step = step.in_build("third");
+    step.build_locally(&node, &output).await;
+    assert_why(&node, &step, "evicted", "evicted", "Earlier build:  second").await;
+
+    node.terminate();
+    let node = node.restart(&[]).await;
+    let sql = format!("select digest, never_read from evictions where digest != '' and bytes = {} order by 2", 3 * MIB);
+    assert_rows(&node, &sql, json!([[read.hash, 0], [unread.hash, 1]])).await;
+}
