@@ -126,7 +126,6 @@ impl Session {
 fn schema() -> String {
     let totals = TOTALS.map(|name| format!("a_{name} INTEGER")).join(", ");
     let invocations = column_definitions(Table::Invocations);
-    let conflicts = column_definitions(Table::Conflicts);
     let rollups = rollup::SCHEMA;
     format!(
         "CREATE TABLE tombstones (checksum INTEGER);
@@ -144,12 +143,11 @@ fn schema() -> String {
          CREATE INDEX build_days_by_day ON build_days (day);
          CREATE TABLE builds (day INTEGER, synthesised INTEGER, {totals}, {invocations}, UNIQUE (invocation));
          CREATE INDEX builds_by_day ON builds (day);
-         CREATE INDEX builds_by_end ON builds (ts);
+         CREATE INDEX builds_by_end ON builds (
+             ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us);
          CREATE INDEX builds_by_start ON builds (started, invocation);
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
          CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
-         CREATE TABLE conflicts (day INTEGER, {conflicts});
-         CREATE INDEX conflicts_by_day ON conflicts (day);
          {rollups}"
     )
 }

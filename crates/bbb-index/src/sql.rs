@@ -1,6 +1,6 @@
 //! The query box: one `SELECT` from a user, bounded in time and memory.
 //!
-//! `builds` and `conflicts` are complete. Of any other recorded table that the statement reads, the latest rows are
+//! `builds` is complete. Of each recorded table that the statement reads, the latest rows are
 //! first copied into a temporary table.
 
 use std::{
@@ -102,10 +102,9 @@ async fn run(
 
 /// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
 fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
-    let is_temporary = |table: &Table| *table != Table::Conflicts;
     db.pragma_update(None, "hard_heap_limit", HEAP_LIMIT_BYTES)?;
     db.pragma_update(None, "temp_store", "memory")?;
-    for table in Table::ALL.iter().copied().filter(is_temporary) {
+    for &table in Table::ALL {
         db.execute_batch(&format!(
             "CREATE TEMP TABLE {} ({})",
             table.name(),
@@ -133,7 +132,6 @@ fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
     if words().any(|word| matches!(word, "using" | "natural")) {
         read.extend(words().filter_map(Table::parse));
     }
-    read.retain(is_temporary);
     Ok(read)
 }
 

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bbb_facts::{ConflictRow, Fact, Value};
+use bbb_facts::Fact;
 use bbb_journal::{Day, Error, Summary, invocation_of};
 use rusqlite::Connection;
 
 use crate::{
     build::{self, Build},
-    database::{insert, values_of},
     rollup::{self, Rollup},
 };
 
@@ -18,12 +17,11 @@ const BUILDS_VERSION: u32 = 1;
 /// The compactor whose files an [`Index`](crate::Index) loads without reading their rows.
 pub type Compactor = bbb_journal::Compactor<IndexSummary>;
 
-/// The rollup, builds and conflicts of some rows of one day.
+/// The rollup and the builds of some rows of one day.
 #[derive(Debug, Default)]
 pub struct IndexSummary {
     rollup: Rollup,
     builds: BTreeMap<String, Build>,
-    conflicts: Vec<ConflictRow>,
     row_bytes: usize,
 }
 
@@ -33,10 +31,6 @@ impl Summary for IndexSummary {
     fn add(&mut self, fact: &Fact) {
         self.rollup.add(fact);
         let build = match fact {
-            Fact::Conflict(row) => {
-                self.row_bytes += fact.memory_bytes();
-                return self.conflicts.push(row.clone());
-            }
             _ if invocation_of(fact).is_none() => return,
             Fact::Invocation(row) => Build { row: row.clone(), ..Build::default() },
             Fact::Action(row) => match self.builds.get_mut(&row.invocation) {
@@ -56,33 +50,29 @@ impl Summary for IndexSummary {
         self.rollup.heap_bytes() + self.row_bytes
     }
 
-    /// Rows are JSON, so that a new column does not change the version.
+    /// Builds are JSON, so that a new column does not change the version.
     fn encode(self) -> Result<Vec<u8>, Error> {
-        let rows = serde_json::to_string(&(self.builds, self.conflicts)).map_err(Error::damaged)?;
+        let rows = serde_json::to_string(&self.builds).map_err(Error::damaged)?;
         postcard::to_stdvec(&(self.rollup, rows, self.row_bytes)).map_err(Error::damaged)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let (rollup, rows, row_bytes) =
             postcard::from_bytes::<(_, &str, _)>(bytes).map_err(Error::damaged)?;
-        let (builds, conflicts) = serde_json::from_str(rows).map_err(Error::damaged)?;
-        Ok(Self { rollup, builds, conflicts, row_bytes })
+        let builds = serde_json::from_str(rows).map_err(Error::damaged)?;
+        Ok(Self { rollup, builds, row_bytes })
     }
 }
 
 impl IndexSummary {
     /// Adds the summary to what the index knows about `day`.
     pub(crate) fn apply(self, db: &Connection, day: Day) -> rusqlite::Result<()> {
-        for row in &self.conflicts {
-            insert(db, "conflicts", [Value::Int(day.0)].into_iter().chain(values_of(row)))?;
-        }
         self.builds.into_values().try_for_each(|known| build::add(db, day, known))?;
         self.rollup.apply(db, day.0)
     }
 
     /// Undoes all summaries of `day`.
     pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
-        db.execute("DELETE FROM conflicts WHERE day = ?", [day.0])?;
         build::delete_day(db, day)?;
         rollup::delete_day(db, day.0)
     }

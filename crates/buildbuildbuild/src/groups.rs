@@ -17,6 +17,8 @@ pub(crate) struct Groups {
     pub(crate) scheduler: TaskGroup,
     pub(crate) cleaning: TaskGroup,
     pub(crate) tiers: TaskGroup,
+    /// The journal, its compaction and the index. They stop after all that records rows.
+    pub(crate) insight: TaskGroup,
     /// Connections to other nodes.
     pub(crate) peers: TaskGroup,
     pub(crate) gossip: TaskGroup,
@@ -36,6 +38,7 @@ impl Groups {
             scheduler: TaskGroup::new("scheduler"),
             cleaning: TaskGroup::new("cleaning"),
             tiers: TaskGroup::new("tiers"),
+            insight: TaskGroup::new("insight"),
             peers: TaskGroup::new("peers"),
             gossip: TaskGroup::new("gossip"),
             bucket: TaskGroup::new("bucket"),
@@ -44,7 +47,7 @@ impl Groups {
     }
 
     /// All of them, in the order in which they stop.
-    pub(crate) const fn in_order(&self) -> [&TaskGroup; 13] {
+    pub(crate) const fn in_order(&self) -> [&TaskGroup; 14] {
         [
             &self.meeting,
             &self.worker,
@@ -55,6 +58,7 @@ impl Groups {
             &self.scheduler,
             &self.cleaning,
             &self.tiers,
+            &self.insight,
             &self.peers,
             &self.gossip,
             &self.bucket,

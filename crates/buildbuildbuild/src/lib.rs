@@ -7,6 +7,7 @@ pub mod distrust;
 pub mod flags;
 pub mod follow;
 mod groups;
+mod insight;
 pub mod inspect;
 mod listener;
 pub mod log_writer;

@@ -31,6 +31,10 @@ pub(crate) struct MemorySplit {
     pub(crate) results_bytes: u64,
     /// Buffers for bucket transfers.
     pub(crate) bucket_bytes: u64,
+    /// Recorded rows on their way to the journal.
+    pub(crate) insight_bytes: u64,
+    /// Build events and pages.
+    pub(crate) events_bytes: u64,
 }
 
 /// A node with the embedded store alone.
@@ -39,7 +43,7 @@ const EMBEDDED: MemorySplit = MemorySplit {
     node_requests_bytes: 0,
     uploads_bytes: 6,
     windows_bytes: 4,
-    blobs_bytes: 6,
+    blobs_bytes: 4,
     trees_bytes: 4,
     staged_bytes: 1,
     fetches_bytes: 0,
@@ -47,6 +51,8 @@ const EMBEDDED: MemorySplit = MemorySplit {
     hints_bytes: 0,
     results_bytes: 0,
     bucket_bytes: 0,
+    insight_bytes: 1,
+    events_bytes: 1,
 };
 
 /// A node with a bucket.
@@ -55,14 +61,16 @@ const WITH_BUCKET: MemorySplit = MemorySplit {
     node_requests_bytes: 1,
     uploads_bytes: 4,
     windows_bytes: 4,
-    blobs_bytes: 3,
+    blobs_bytes: 2,
     trees_bytes: 2,
     staged_bytes: 1,
     fetches_bytes: 2,
     peers_bytes: 1,
     hints_bytes: 1,
     results_bytes: 1,
-    bucket_bytes: 6,
+    bucket_bytes: 5,
+    insight_bytes: 1,
+    events_bytes: 1,
 };
 
 impl MemorySplit {
@@ -97,6 +105,8 @@ impl MemorySplit {
             hints_bytes: self.hints_bytes * part,
             results_bytes: self.results_bytes * part,
             bucket_bytes: self.bucket_bytes * part,
+            insight_bytes: self.insight_bytes * part,
+            events_bytes: self.events_bytes * part,
         }
     }
 
@@ -113,6 +123,8 @@ impl MemorySplit {
             + self.hints_bytes
             + self.results_bytes
             + self.bucket_bytes
+            + self.insight_bytes
+            + self.events_bytes
     }
 }
 

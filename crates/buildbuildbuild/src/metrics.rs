@@ -5,23 +5,34 @@
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{Router, http::header, response::IntoResponse, routing::get};
+use bbb_facts::Table;
 use bbb_scheduler::{Platform, PoolState, Snapshot};
 use bbb_storage::{PendingWriteBacks, Tiered};
 
-use crate::work::{OwnWork, Work};
+use crate::{
+    insight::Insight,
+    work::{OwnWork, Work},
+};
 
 /// Bounds label cardinality: only the pools with the longest queues are exported.
 const MAX_POOLS: usize = 50;
 
 /// The route for `/metrics`.
-pub(crate) fn routes(work: Work, slots: u64, tiered: Option<Arc<Tiered>>) -> Router {
+pub(crate) fn routes(
+    work: Work,
+    slots: u64,
+    tiered: Option<Arc<Tiered>>,
+    insight: Insight,
+) -> Router {
     let page = move || {
         let work = work.clone();
         let write_back = tiered.as_ref().map(|tiered| write_back(tiered.waiting()));
+        let recording = recording(&insight);
         async move {
             let own = work.own().await;
             let scheduled = work.scheduled_here().await;
-            let text = page(slots, own, scheduled.as_ref()) + &write_back.unwrap_or_default();
+            let text =
+                page(slots, own, scheduled.as_ref()) + &write_back.unwrap_or_default() + &recording;
             let content_type = "text/plain; version=0.0.4; charset=utf-8";
             ([(header::CONTENT_TYPE, content_type)], text).into_response()
         }
@@ -94,6 +105,20 @@ fn write_back(queue: PendingWriteBacks) -> String {
     lines.counter("buildbuildbuild_write_back_written_total", help, queue.written as f64);
     let help = "Entries given up because they were damaged or incomplete.";
     lines.counter("buildbuildbuild_write_back_dropped_total", help, queue.dropped as f64);
+    lines.0
+}
+
+/// The metrics of recorded rows.
+fn recording(insight: &Insight) -> String {
+    let mut lines = Lines::default();
+    let help = "Recorded rows that wait for the bucket or the disk.";
+    lines.gauge("buildbuildbuild_insight_pending_rows", help, insight.journal.queued_rows() as u64);
+    let name = "buildbuildbuild_insight_dropped_rows_total";
+    lines.about(name, "counter", "Rows that were not recorded because a buffer was full.");
+    for &table in Table::ALL {
+        let dropped = insight.recorder.dropped(table);
+        let _ = writeln!(lines.0, "{name}{{table=\"{}\"}} {dropped}", table.name());
+    }
     lines.0
 }
 

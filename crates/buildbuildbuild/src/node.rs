@@ -26,6 +26,7 @@ use crate::{
     distrust::{Cutoff, CutoffStore},
     flags::{BucketFlags, KeepExecRoot, SandboxChoice, Settings, remember_default_cache_size},
     groups::Groups,
+    insight::Insight,
     listener::BoundPort,
     log_writer::LossyWriter,
     logs::NodeLogs,
@@ -70,6 +71,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     };
     let membership = join_cluster(&settings, bound, bucket.as_ref(), memory, &groups).await?;
     let disk = open_disk(&settings, memory, &groups.disk).await?;
+    let insight =
+        Insight::start(&settings, bucket.as_ref(), &disk, memory.insight_bytes, &groups.insight)?;
     let storage = match &bucket {
         Some(bucket) => {
             let tier = membership.as_ref().map(|membership| Arc::clone(membership.tier()));
@@ -86,7 +89,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         None => Work::Alone(Scheduler::start(&groups.scheduler, Limits::default())),
     };
     let dispatch = work.dispatch();
-    let recorder = bbb_facts::Recorder::off();
+    let recorder = insight.recorder.clone();
     let tracker = Tracker::new(recorder.clone(), work.dispatch(), memory.history_bytes() as usize);
     let instances = instances(&storage, synced, memory, Arc::clone(&cutoff) as _, tracker.clone());
     tracker.spawn(Arc::clone(&instances), &groups.recording);
@@ -137,6 +140,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         logs: &logs,
         assets: &assets,
         cutoff: &cutoff,
+        insight: &insight,
         cluster: membership.as_ref().zip(storage.tiered()),
     };
     let port =

@@ -22,6 +22,7 @@ use crate::{
     cluster_page::ClusterPage,
     distrust::{self, Cutoff},
     flags::{Settings, TlsFlags},
+    insight::Insight,
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
@@ -46,6 +47,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
     pub(crate) cutoff: &'a Arc<Cutoff>,
+    pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.
     pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiered>)>,
 }
@@ -169,7 +171,7 @@ impl Dependencies<'_> {
         let slots = settings.worker_slots as u64;
         page.routes()
             .merge(distrust::routes(Arc::clone(self.cutoff), settings.client_results))
-            .merge(metrics::routes(work.clone(), slots, self.tiered.cloned()))
+            .merge(metrics::routes(work.clone(), slots, self.tiered.cloned(), self.insight.clone()))
     }
 }
 

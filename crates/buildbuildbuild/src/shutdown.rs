@@ -124,7 +124,8 @@ impl Shutdown<'_> {
         if let Some(membership) = self.membership {
             membership.leave().await;
         }
-        for group in [&groups.peers, &groups.gossip, &groups.bucket, &groups.disk] {
+        for group in [&groups.insight, &groups.peers, &groups.gossip, &groups.bucket, &groups.disk]
+        {
             group.shut_down(STOP_GRACE).await;
         }
     }

@@ -66,6 +66,9 @@ pub struct Flags {
     /// On SIGTERM: how long running actions and uploads may finish [default: 25s]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub drain_timeout: Option<String>,
+    /// How long recorded rows are kept; 0 records none [default: 400d]
+    #[arg(long, value_name = "DURATION", help_heading = NODE)]
+    pub insight_keep: Option<String>,
 
     /// Storage that the cluster shares: NAME, s3://NAME/PREFIX or /FOLDER [default: none, an
     /// embedded store]

@@ -61,6 +61,8 @@ pub struct Settings {
     pub action_timeout: Duration,
     /// How long shutdown waits for running actions.
     pub drain_timeout: Duration,
+    /// How long recorded rows are kept; zero if this node records none.
+    pub insight_keep: Duration,
     /// Whether clients may write action results.
     pub client_results: bool,
     /// Results written before this time are cache misses.
@@ -174,6 +176,7 @@ impl Settings {
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
             drain_timeout: drain_timeout(flags)?,
+            insight_keep: insight_keep(flags)?,
             sync_writes: parse_flag("sync_writes", flags.sync_writes.as_deref(), false)?,
             client_results: parse_flag("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
@@ -331,6 +334,10 @@ fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
 
 fn action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
     parse_timeout("action_timeout", flags.action_timeout.as_deref(), HOUR, false)
+}
+
+fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {
+    parse_timeout("insight_keep", flags.insight_keep.as_deref(), 400 * 24 * HOUR, true)
 }
 
 fn drain_timeout(flags: &Flags) -> Result<Duration, Refusal> {

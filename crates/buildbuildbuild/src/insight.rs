@@ -1,0 +1,91 @@
+//! Where a node keeps what it records: rows, build events and the index. `docs/data.md` describes the data.
+
+mod disk_usage;
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use bbb_facts::Recorder;
+use bbb_index::{Compactor, Index, IndexSettings};
+use bbb_journal::{Journal, Schedule, Store};
+use bbb_lifecycle::TaskGroup;
+use bbb_storage::{Bucket, Disk};
+use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
+
+use crate::flags::Settings;
+use disk_usage::DiskUsage;
+
+/// The folder in the bucket and in `--cache_dir`. It lies outside all that expiry and eviction look at.
+const FOLDER: &str = "insight";
+const VERSION: &str = "v1";
+
+/// The index may take 1/N of `--cache_size`, and so may the rows and events of a node without a bucket.
+const DISK_SHARE: u64 = 10;
+
+/// The least memory for rows on their way to the store.
+const MIN_MEMORY_BYTES: u64 = 8 << 20;
+
+/// For tests: divides the waits of compaction, and with them its margin of safety.
+const SPEEDUP_VARIABLE: &str = "BBB_TEST_COMPACTION_SPEEDUP";
+
+/// The storage of recorded data.
+#[derive(Clone)]
+pub(crate) struct Insight {
+    /// The objects below `insight/v1`. Requests have no retries and no short timeouts.
+    pub(crate) objects: Arc<dyn ObjectStore>,
+    /// Off with `--insight_keep=0`.
+    pub(crate) recorder: Recorder,
+    pub(crate) journal: Journal,
+    pub(crate) index: Index,
+}
+
+impl Insight {
+    /// Starts the background tasks. It sends no request and creates no file.
+    pub(crate) fn start(
+        settings: &Settings,
+        bucket: Option<&Arc<Bucket>>,
+        disk: &Arc<Disk>,
+        memory_bytes: u64,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Self> {
+        let objects = objects(bucket, disk)
+            .context("cannot use the folder for recorded rows (--cache_dir)")?;
+        let store = Store::new(Arc::clone(&objects));
+        let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
+        let (recorder, receiver) = Recorder::new(&settings.node_name, half);
+        let recorder = if settings.insight_keep.is_zero() { Recorder::off() } else { recorder };
+        let journal = Journal::new(store.clone(), recorder.clone(), half);
+        if recorder.is_on() {
+            journal.spawn_writer(receiver, tasks);
+            Compactor::new(store.clone()).spawn(schedule(settings.insight_keep), tasks);
+        }
+        let folder = disk.dir().join(FOLDER);
+        let max_bytes = settings.cache_size_bytes / DISK_SHARE;
+        let index =
+            Index::start(store, &IndexSettings { folder: folder.join("index"), max_bytes }, tasks);
+        DiskUsage { objects: folder.join(VERSION), folder, max_bytes }
+            .spawn(disk.external_entries(), tasks);
+        Ok(Self { objects, recorder, journal, index })
+    }
+}
+
+fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn ObjectStore>> {
+    let root = format!("{FOLDER}/{VERSION}");
+    if let Some(bucket) = bucket {
+        return Ok(Arc::new(PrefixStore::new(bucket.objects(), bucket.key(&root))));
+    }
+    let files = LocalFileSystem::new_with_prefix(disk.dir())?;
+    Ok(Arc::new(PrefixStore::new(files.with_fsync(true).with_automatic_cleanup(true), root)))
+}
+
+fn schedule(keep: Duration) -> Schedule {
+    let speedup = std::env::var(SPEEDUP_VARIABLE).ok().and_then(|text| text.parse::<u32>().ok());
+    let speedup = speedup.unwrap_or(1).max(1);
+    let hourly = Schedule::hourly(keep);
+    Schedule {
+        pass_every: hourly.pass_every / speedup,
+        compact_after: hourly.compact_after / speedup,
+        settle_after: hourly.settle_after / speedup,
+        keep,
+    }
+}
