@@ -16,6 +16,8 @@ mod parts;
 pub mod rollup;
 mod sql;
 mod summary;
+#[cfg(test)]
+mod tests;
 mod updater;
 
 pub use build::{ActionTotals, Build};
