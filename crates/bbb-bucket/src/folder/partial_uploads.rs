@@ -28,8 +28,9 @@ pub(super) async fn run(root: PathBuf, stop: Stop) {
     while !stop.is_requested() {
         let sweeping = task::spawn_blocking({
             let layout = layout.clone();
+            let recorded = root.join("insight");
             let stop = stop.clone();
-            move || sweep(&layout, &stop)
+            move || sweep(&layout, &stop) + sweep(&recorded, &stop)
         });
         if let Ok(files @ 1..) = sweeping.await {
             tracing::info!(files, "Removed abandoned partial uploads from the bucket folder");
