@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
+use prost::Message as _;
 
 use crate::{
     chunk,
@@ -83,6 +84,11 @@ pub fn requests<E: IntoIterator<Item = Event>>(
         let ordered = proto::OrderedEvent { stream, sequence, envelope: Some(envelope) };
         Request { ordered: Some(ordered), project_id: String::new() }
     })
+}
+
+/// The [`requests`], encoded.
+pub fn encoded(id: &str, events: impl IntoIterator<Item = Event>) -> Vec<Vec<u8>> {
+    requests(id, events).map(|request| request.encode_to_vec()).collect()
 }
 
 /// Filters, redacts and folds encoded requests that arrive in pieces of `piece_bytes`.

@@ -16,7 +16,6 @@ use std::{
     time::Duration,
 };
 
-use bbb_facts::Recorder;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_sync::{lock, with_causes};
 use futures::{StreamExt as _, stream};
@@ -59,7 +58,6 @@ impl Upkeep {
     /// unless there are events.
     pub fn start(
         builds: Builds,
-        recorder: Recorder,
         host: Arc<dyn Host>,
         retention: Retention,
         tasks: &TaskGroup,
@@ -69,7 +67,7 @@ impl Upkeep {
         tasks.spawn("event spool", async move {
             stop.until_requested(store.run_uploader()).await;
         });
-        let settler = Settler::new(builds, recorder, host);
+        let settler = Settler::new(builds, host);
         let shared = Arc::new(Shared { settler, jobs: Mutex::default(), job_added: Notify::new() });
         tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
         let upkeep = Self(Arc::clone(&shared));

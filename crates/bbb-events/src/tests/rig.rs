@@ -7,7 +7,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_facts::{Receiver, Recorder};
+use bbb_facts::Fact;
 use bbb_lifecycle::TaskGroup;
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -28,24 +28,28 @@ pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) struct Node {
     pub builds: Builds,
     pub ingest: Ingest,
-    pub rows: Receiver,
-    pub renewed: Arc<Renewed>,
+    pub host: Arc<Observed>,
     pub tasks: TaskGroup,
 }
 
 #[derive(Default)]
-pub(super) struct Renewed(pub Mutex<Vec<Digest>>);
+pub(super) struct Observed {
+    pub rows: Mutex<Vec<Fact>>,
+    pub renewed: Mutex<Vec<Digest>>,
+}
 
 #[async_trait::async_trait]
-impl Host for Renewed {
+impl Host for Observed {
     fn sweeps(&self) -> bool {
         true
     }
 
-    async fn flush_rows(&self) {}
+    async fn record(&self, rows: Vec<Fact>) {
+        self.rows.lock().unwrap().extend(rows);
+    }
 
     async fn renew(&self, _: &InstanceName, digests: &[Digest]) -> io::Result<()> {
-        self.0.lock().unwrap().extend(digests);
+        self.renewed.lock().unwrap().extend(digests);
         Ok(())
     }
 }
@@ -54,12 +58,11 @@ impl Node {
     pub(super) fn start(store: &Arc<impl ObjectStore>, spool: Option<Spool>) -> Self {
         let tasks = TaskGroup::new("test");
         let builds = Builds::with_spool(Arc::clone(store) as _, spool, 0);
-        let (recorder, rows) = Recorder::new("node", 1 << 20);
-        let renewed = Arc::<Renewed>::default();
+        let host = Arc::<Observed>::default();
         let retention = Retention { keep: 24 * HOUR, renew_every: Some(HOUR) };
-        let upkeep = Upkeep::start(builds.clone(), recorder, renewed.clone(), retention, &tasks);
+        let upkeep = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
         let ingest = Ingest::new(upkeep, Redaction::default(), 0, &tasks);
-        Self { builds, ingest, rows, renewed, tasks }
+        Self { builds, ingest, host, tasks }
     }
 
     /// Sends a stream, and returns the acknowledged numbers.
@@ -84,7 +87,7 @@ impl Node {
 }
 
 pub(super) fn encoded(events: impl IntoIterator<Item = Event>) -> Vec<Vec<u8>> {
-    script::requests(ID, events).map(|request| request.encode_to_vec()).collect()
+    script::encoded(ID, events)
 }
 
 pub(super) fn numbers(acks: Acks) -> Vec<u64> {

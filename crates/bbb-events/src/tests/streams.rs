@@ -9,7 +9,6 @@ use object_store::{
     throttle::{ThrottleConfig, ThrottledStore},
 };
 use proptest::prelude::*;
-use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
 use super::rig::{HOUR, ID, Node, encoded, keys, numbers};
@@ -121,8 +120,7 @@ async fn a_damaged_chunk_costs_only_its_events() {
 async fn an_id_cannot_name_other_objects() {
     let store = memory();
     let node = Node::start(&store, None);
-    let requests = script::requests("../a/b", script::build(0));
-    node.send(&requests.map(|request| request.encode_to_vec()).collect::<Vec<_>>()).await;
+    node.send(&script::encoded("../a/b", script::build(0))).await;
     for id in ["", "..", "/"] {
         node.builds.forget(id).await.unwrap();
     }

@@ -32,7 +32,7 @@ async fn set_age(store: &LocalFileSystem, age: Duration) {
 /// The invocation rows of the next ten minutes, and the number of other rows.
 async fn rows(node: &Node) -> (Vec<BuildStatus>, usize) {
     sleep(HOUR / 6).await;
-    let rows = node.rows.take();
+    let rows = std::mem::take(&mut *node.host.rows.lock().unwrap());
     let status = |row: &Fact| if let Fact::Invocation(row) = row { Some(row.status) } else { None };
     let statuses: Vec<_> = rows.iter().filter_map(status).collect();
     let others = rows.len() - statuses.len();
@@ -106,7 +106,7 @@ async fn test_logs_are_renewed_until_the_build_expires() {
     sleep(HOUR).await;
     set_age(&store, 23 * HOUR).await;
     sleep(HOUR).await;
-    assert_eq!(*node.renewed.0.lock().unwrap(), [Digest::of(Function::Sha256, b"0\n"); 2]);
+    assert_eq!(*node.host.renewed.lock().unwrap(), [Digest::of(Function::Sha256, b"0\n"); 2]);
     assert!(node.build().await.is_some());
     set_age(&store, 25 * HOUR).await;
     sleep(HOUR).await;

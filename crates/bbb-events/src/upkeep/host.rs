@@ -4,6 +4,7 @@ use std::io;
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_facts::Fact;
 
 /// The node that upkeep runs on.
 #[async_trait]
@@ -11,8 +12,8 @@ pub trait Host: Send + Sync {
     /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
     fn sweeps(&self) -> bool;
 
-    /// Waits until the rows recorded so far are durable.
-    async fn flush_rows(&self);
+    /// Adds rows to the tables, and waits until they are durable.
+    async fn record(&self, rows: Vec<Fact>);
 
     /// Marks blobs as used. Absent blobs are no failure.
     async fn renew(&self, instance: &InstanceName, digests: &[Digest]) -> io::Result<()>;

@@ -6,10 +6,9 @@ use std::{
     time::Duration,
 };
 
-use bbb_facts::{Fact, Recorder};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use tokio::{sync::Mutex, task::consume_budget, time::sleep};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Mutex;
 
 use super::{host::Host, rows, summary::Summary};
 use crate::{
@@ -25,27 +24,26 @@ pub(super) const CLOSE_AFTER: Duration = Duration::from_secs(3600);
 const MERGED_BYTES: u64 = 1 << 20;
 /// Fewer chunks are read in one round of requests anyway.
 const MIN_MERGED_CHUNKS: usize = 4;
-/// How often a full recorder is checked.
-const RECORDER_POLL: Duration = Duration::from_millis(20);
+/// How many rows are recorded at once.
+const ROW_BATCH: usize = 2000;
 
 pub(super) struct Settler {
     pub builds: Builds,
     pub host: Arc<dyn Host>,
-    recorder: Recorder,
     /// Keeps two tasks from settling one build. The key's hash picks the lock.
     locks: [Mutex<()>; 32],
     hasher: RandomState,
 }
 
 impl Settler {
-    pub(super) fn new(builds: Builds, recorder: Recorder, host: Arc<dyn Host>) -> Self {
-        Self { builds, host, recorder, locks: Default::default(), hasher: RandomState::new() }
+    pub(super) fn new(builds: Builds, host: Arc<dyn Host>) -> Self {
+        Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
     }
 
     /// Records the row of a build that is running.
     pub(super) async fn announce(&self, key: &BuildKey) -> Result<(), Error> {
         if let Some(snapshot) = self.builds.load(key).await?.filter(|found| !has_ended(found)) {
-            self.recorder.record(rows::running(&snapshot));
+            self.host.record(vec![rows::running(&snapshot).into()]).await;
         }
         Ok(())
     }
@@ -71,10 +69,15 @@ impl Settler {
         // A client that missed the last acknowledgements sends those events again.
         if summary != before && !before.whole {
             let ts = row.ts;
-            let row = (is_whole || summary.row_us != before.row_us).then(|| row.into());
-            let details = (summary.closed && !before.closed).then(|| rows::details(build, ts));
-            self.record(Box::new(row.into_iter().chain(details.into_iter().flatten()))).await;
+            if is_whole || summary.row_us != before.row_us {
+                self.host.record(vec![row.into()]).await;
+            }
+            // The row above may repeat after a crash. The rows below would count twice.
             summary.write(store, key).await?;
+            if summary.closed && !before.closed {
+                let batches = stream::iter(rows::details(build, ts)).chunks(ROW_BATCH).boxed();
+                batches.for_each(|rows| self.host.record(rows)).await;
+            }
         }
         if summary.closed {
             store.put(&key.marker(KEPT), Bytes::new()).await?;
@@ -85,17 +88,6 @@ impl Settler {
             store.delete(vec![key.marker(OPEN)]).await?;
         }
         Ok(())
-    }
-
-    async fn record(&self, rows: Box<dyn Iterator<Item = Fact> + Send + '_>) {
-        for row in rows {
-            while !self.recorder.has_room() {
-                sleep(RECORDER_POLL).await;
-            }
-            self.recorder.record(row);
-            consume_budget().await;
-        }
-        self.host.flush_rows().await;
     }
 
     /// Replaces runs of small chunks with one object each. The listing has no gaps.

@@ -32,7 +32,7 @@ impl Summary {
     pub(super) async fn write(&self, store: &Store, key: &BuildKey) -> Result<(), Error> {
         // Strings and numbers always serialize.
         let json = serde_json::to_vec(self).unwrap_or_default();
-        // After a failure here the rows would be recorded again.
+        // A failed write may still have happened, and a retry would then skip the rows.
         store.put_or_spool(&key.summary(), json.into()).await
     }
 
