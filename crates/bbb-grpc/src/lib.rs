@@ -13,6 +13,7 @@
 
 pub mod action_cache;
 pub mod asset;
+pub mod build_events;
 pub mod bytestream;
 pub mod capabilities;
 pub mod cas;

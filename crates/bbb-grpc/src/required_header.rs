@@ -9,7 +9,7 @@ use axum::{
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use subtle::ConstantTimeEq as _;
 
-use crate::{health, services::is_grpc, status::unauthenticated, wire::refuse};
+use crate::{build_events, health, services::is_grpc, status::unauthenticated, wire::refuse};
 
 /// Services that need no header. Load balancers cannot send one, and reflection describes only public APIs.
 const OPEN_SERVICES: [&str; 3] = [
@@ -70,9 +70,10 @@ impl RequiredHeader {
             return None;
         }
         let name = &self.name;
+        let flag = if path.contains(build_events::NAME) { "bes_header" } else { "remote_header" };
         let what = format!(
             "the required header {name} is missing or wrong; with Bazel: \
-             --remote_header={name}=VALUE"
+             --{flag}={name}=VALUE"
         );
         Some(if is_grpc(request.headers()) {
             refuse(unauthenticated(what))

@@ -13,6 +13,7 @@ use axum::{
     routing::get,
 };
 use bbb_cas::Instances;
+use bbb_events::Ingest;
 use bbb_lifecycle::Stop;
 use bbb_logs::Logs;
 use bbb_record::Tracker;
@@ -23,6 +24,7 @@ use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 use crate::{
     Budget, RequiredHeader, ServiceContext, action_cache,
     asset::Asset,
+    build_events,
     bytestream::{self, Uploads},
     capabilities, cas,
     health::{self, GrpcHealth, Health},
@@ -140,6 +142,16 @@ impl Services {
         }
         .with_reflection()
         .with_service(health_service)
+    }
+
+    /// Adds the Build Event Service.
+    #[must_use]
+    pub fn with_build_events(mut self, ingest: Ingest) -> Self {
+        self.router = self.router.merge(build_events::routes(ingest));
+        if let Some(health) = &mut self.grpc_health {
+            health.services.push(build_events::NAME);
+        }
+        self
     }
 
     /// Adds the Remote Asset API.

@@ -57,7 +57,9 @@ impl CallKind {
     fn of(path: &str) -> Self {
         match path.rsplit('/').next() {
             Some("Execute" | "WaitExecution" | "WaitOperation") => Self::Operation,
-            Some("Watch" | "ServerReflectionInfo") => Self::Subscription,
+            Some("Watch" | "ServerReflectionInfo" | "PublishBuildToolEventStream") => {
+                Self::Subscription
+            }
             _ => Self::Transfer,
         }
     }
@@ -87,7 +89,8 @@ impl OpenCall {
             CallKind::Subscription => None,
         };
         let interrupt = (kind != CallKind::Transfer).then(|| {
-            let is_bazel = request_metadata::is_bazel(&request_metadata::of(request.headers()));
+            let is_bazel = kind == CallKind::Operation
+                && request_metadata::is_bazel(&request_metadata::of(request.headers()));
             interruption(stop.clone(), drain.clone(), is_bazel).boxed()
         });
         Self { activity: Arc::clone(activity), _guard: guard, interrupt }

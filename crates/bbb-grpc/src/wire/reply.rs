@@ -35,6 +35,17 @@ impl Message {
         Self::new(message.into(), |_| {})
     }
 
+    /// Several small encoded messages, to be sent in one piece.
+    pub fn series(messages: &[Vec<u8>]) -> Self {
+        let mut head = BytesMut::new();
+        for message in messages {
+            head.put_u8(0);
+            head.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
+            head.put_slice(message);
+        }
+        Self { head: head.freeze(), payload: Bytes::new() }
+    }
+
     /// A message with `payload` as its only field, numbered `field`. Copies only a small payload.
     pub fn of_bytes(field: u32, payload: Bytes) -> Self {
         let len = payload.len() as u64;
