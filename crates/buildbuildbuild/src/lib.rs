@@ -1,6 +1,7 @@
 //! The implementation of the `buildbuildbuild` binary, as a library for in-process tests.
 
 mod assets;
+mod build_events;
 mod cluster_page;
 mod disk_health;
 pub mod distrust;

@@ -5,11 +5,13 @@
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{Router, http::header, response::IntoResponse, routing::get};
+use bbb_events::ACK_LAG_BOUNDS;
 use bbb_facts::Table;
 use bbb_scheduler::{Platform, PoolState, Snapshot};
 use bbb_storage::{PendingWriteBacks, Tiered};
 
 use crate::{
+    build_events::BuildEvents,
     insight::Insight,
     work::{OwnWork, Work},
 };
@@ -23,11 +25,12 @@ pub(crate) fn routes(
     slots: u64,
     tiered: Option<Arc<Tiered>>,
     insight: Insight,
+    events: BuildEvents,
 ) -> Router {
     let page = move || {
         let work = work.clone();
         let write_back = tiered.as_ref().map(|tiered| write_back(tiered.waiting()));
-        let recording = recording(&insight);
+        let recording = recording(&insight) + &build_events(&events);
         async move {
             let own = work.own().await;
             let scheduled = work.scheduled_here().await;
@@ -105,6 +108,33 @@ fn write_back(queue: PendingWriteBacks) -> String {
     lines.counter("buildbuildbuild_write_back_written_total", help, queue.written as f64);
     let help = "Entries given up because they were damaged or incomplete.";
     lines.counter("buildbuildbuild_write_back_dropped_total", help, queue.dropped as f64);
+    lines.0
+}
+
+/// The metrics of the Build Event Service.
+fn build_events(events: &BuildEvents) -> String {
+    let stats = events.ingest.stats();
+    let backlog = events.builds.backlog();
+    let mut lines = Lines::default();
+    lines.gauge("buildbuildbuild_bes_streams", "Open event streams.", stats.open_streams);
+    let help = "Size of the events that wait on the disk for the bucket.";
+    lines.gauge("buildbuildbuild_bes_spooled_bytes", help, backlog.spooled_bytes);
+    for (name, help, count) in [
+        ("events", "Events acknowledged.", stats.events),
+        ("malformed_events", "Events that could not be parsed.", stats.malformed_events),
+        ("shortened_events", "Events shortened for their size.", stats.shortened_events),
+        ("dropped_events", "Events that could not be stored.", backlog.dropped_events),
+    ] {
+        lines.counter(&format!("buildbuildbuild_bes_{name}_total"), help, count as f64);
+    }
+    let name = "buildbuildbuild_bes_ack_lag_seconds";
+    lines.about(name, "histogram", "Time from a chunk's first event to its acknowledgement.");
+    for (bound, count) in ACK_LAG_BOUNDS.iter().zip(stats.ack_lag_buckets) {
+        let _ = writeln!(lines.0, "{name}_bucket{{le=\"{bound}\"}} {count}");
+    }
+    let _ = writeln!(lines.0, "{name}_bucket{{le=\"+Inf\"}} {}", stats.chunks);
+    let _ = writeln!(lines.0, "{name}_sum {}", stats.ack_lag.as_secs_f64());
+    let _ = writeln!(lines.0, "{name}_count {}", stats.chunks);
     lines.0
 }
 

@@ -22,6 +22,7 @@ use bbb_worker::{Keep, Local, Slots, usual_prefetch};
 
 use crate::{
     assets::assets,
+    build_events::BuildEvents,
     disk_health,
     distrust::{Cutoff, CutoffStore},
     flags::{BucketFlags, KeepExecRoot, SandboxChoice, Settings, remember_default_cache_size},
@@ -111,6 +112,14 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         groups.log_readers.stop(),
     )
     .context("cannot create the log folder (--cache_dir)")?;
+    let build_events = BuildEvents::start(
+        &settings,
+        &insight,
+        &instances,
+        membership.as_ref(),
+        memory.events_bytes,
+        &groups,
+    )?;
     let assets = assets(
         &settings.fetch,
         &disk,
@@ -139,6 +148,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         tracker: &tracker,
         logs: &logs,
         assets: &assets,
+        build_events: &build_events,
         cutoff: &cutoff,
         insight: &insight,
         cluster: membership.as_ref().zip(storage.tiered()),

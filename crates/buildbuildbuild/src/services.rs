@@ -19,6 +19,7 @@ use bbb_record::Tracker;
 use bbb_storage::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
 
 use crate::{
+    build_events::BuildEvents,
     cluster_page::ClusterPage,
     distrust::{self, Cutoff},
     flags::{Settings, TlsFlags},
@@ -46,6 +47,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) tracker: &'a Tracker,
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
+    pub(crate) build_events: &'a BuildEvents,
     pub(crate) cutoff: &'a Arc<Cutoff>,
     pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.
@@ -115,6 +117,7 @@ impl Dependencies<'_> {
                     .into_server(),
             )
             .with_service(Operations::new(dispatch).into_server())
+            .with_build_events(self.build_events.ingest.clone())
             .with_assets(self.asset()))
     }
 
@@ -171,7 +174,13 @@ impl Dependencies<'_> {
         let slots = settings.worker_slots as u64;
         page.routes()
             .merge(distrust::routes(Arc::clone(self.cutoff), settings.client_results))
-            .merge(metrics::routes(work.clone(), slots, self.tiered.cloned(), self.insight.clone()))
+            .merge(metrics::routes(
+                work.clone(),
+                slots,
+                self.tiered.cloned(),
+                self.insight.clone(),
+                self.build_events.clone(),
+            ))
     }
 }
 

@@ -190,6 +190,16 @@ pub struct Flags {
     #[arg(long, value_name = "fail|all", help_heading = ACTIONS)]
     pub no_cleanup_execroot: Option<String>,
 
+    /// How long the events of a build are kept [default: 30d]
+    #[arg(long, value_name = "DURATION", help_heading = EVENTS)]
+    pub bes_keep: Option<String>,
+    /// Further text to remove from events, repeatable [default: none]
+    #[arg(long, value_name = "REGEX", help_heading = EVENTS)]
+    pub redact: Vec<String>,
+    /// Variable or PREFIX* whose value is kept, repeatable [default: none]
+    #[arg(long, value_name = "NAME", help_heading = EVENTS)]
+    pub keep_env: Vec<String>,
+
     /// panic, fatal, error, warn, info, debug or trace, and filters target=level [default: info]
     #[arg(long, value_name = "LEVEL,...", help_heading = LOG)]
     pub loglevel: Option<String>,
@@ -207,6 +217,7 @@ const BUCKET: &str = "Bucket";
 const CLUSTER: &str = "Cluster";
 const ACCESS: &str = "Access";
 const ACTIONS: &str = "Actions";
+const EVENTS: &str = "Build events";
 const LOG: &str = "Log";
 
 /// Subcommands: for people, not for running a node.

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use super::bucket::{self, BucketFlags};
 use super::cluster::{self, ClusterFlags};
 use super::defaults::{self, Machine};
+use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
@@ -69,6 +70,8 @@ pub struct Settings {
     pub distrust_results_before: Option<SystemTime>,
     /// What the Remote Asset API may fetch from.
     pub fetch: FetchFlags,
+    /// What is kept of build events.
+    pub events: EventFlags,
     /// The backing store. With `None`, blobs and results are only stored locally.
     pub bucket: Option<BucketFlags>,
     /// The cluster settings. `None` on a standalone node.
@@ -181,6 +184,7 @@ impl Settings {
             client_results: parse_flag("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
             fetch,
+            events: EventFlags::parse(flags)?,
             bucket: bucket::resolve(flags, machine)?,
             cluster: cluster::resolve(
                 flags,

@@ -7,6 +7,7 @@
 )]
 
 mod bucket;
+mod build_events;
 mod clients;
 mod distrust;
 mod flags;

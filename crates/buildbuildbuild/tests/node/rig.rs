@@ -130,6 +130,13 @@ impl Node {
         self.folder.path().join("store/actions")
     }
 
+    /// The largest resident size so far.
+    pub(crate) fn peak_memory_bytes(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
+        let kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+        kib.unwrap().parse::<u64>().unwrap() << 10
+    }
+
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap()
     }

@@ -1,0 +1,124 @@
+//! Connects build events to the node's stores, journal and cluster. See `docs/build-events.md`.
+
+use std::{io, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use async_trait::async_trait;
+use bbb_cluster::ClusterView;
+use bbb_digest::{Digest, InstanceName};
+use bbb_events::{Builds, Host, Ingest, Redaction, Retention, Spool, Upkeep};
+use bbb_facts::Fact;
+use bbb_journal::Journal;
+use bbb_storage::Instances;
+use object_store::{local::LocalFileSystem, prefix::PrefixStore};
+use tokio::{sync::watch, time::sleep};
+
+use crate::{flags::Settings, groups::Groups, insight::Insight, membership::Membership};
+
+/// The spool's folder in `--cache_dir`. It counts against `--cache_size` with the rest of `insight`.
+const SPOOL_FOLDER: &str = "insight/spool";
+/// The spool may take 1/N of `--cache_size`, up to [`MAX_SPOOL_BYTES`].
+const SPOOL_SHARE: u64 = 20;
+const MAX_SPOOL_BYTES: u64 = 512 << 20;
+/// How often the blobs of kept builds are marked as used on a node without a bucket.
+const RENEW_ON_DISK_EVERY: Duration = Duration::from_secs(3600);
+const JOURNAL_RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// The writing and the reading side of build events.
+#[derive(Clone)]
+pub(crate) struct BuildEvents {
+    pub(crate) ingest: Ingest,
+    pub(crate) builds: Builds,
+}
+
+impl BuildEvents {
+    /// Starts the background tasks. It sends no request and creates no file.
+    pub(crate) fn start(
+        settings: &Settings,
+        insight: &Insight,
+        instances: &Arc<Instances>,
+        membership: Option<&Membership>,
+        memory_bytes: u64,
+        groups: &Groups,
+    ) -> anyhow::Result<Self> {
+        let spool = settings.bucket.is_some().then(|| spool(settings)).transpose()?;
+        let stream_bytes = memory_bytes / 4;
+        let builds =
+            Builds::with_spool(Arc::clone(&insight.objects), spool, memory_bytes - stream_bytes);
+        let host = Arc::new(NodeHost {
+            name: settings.node_name.clone(),
+            journal: insight.recorder.is_on().then(|| insight.journal.clone()),
+            instances: Arc::clone(instances),
+            cluster: membership.map(Membership::view),
+        });
+        let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.cleaning);
+        let redaction = Redaction {
+            patterns: settings.events.redact.clone(),
+            keep_env: settings.events.keep_env.clone(),
+            secrets: settings.required_header.iter().map(|header| header.value.clone()).collect(),
+        };
+        Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
+    }
+}
+
+fn spool(settings: &Settings) -> anyhow::Result<Spool> {
+    let files = LocalFileSystem::new_with_prefix(&settings.cache_dir)
+        .context("cannot use the folder for spooled build events (--cache_dir)")?;
+    let files = files.with_fsync(true).with_automatic_cleanup(true);
+    Ok(Spool {
+        objects: Arc::new(PrefixStore::new(files, SPOOL_FOLDER)),
+        max_bytes: MAX_SPOOL_BYTES.min(settings.cache_size_bytes / SPOOL_SHARE),
+    })
+}
+
+fn retention(settings: &Settings) -> Retention {
+    let keep = settings.events.keep;
+    let renew_every = match &settings.bucket {
+        // A blob stays for half of `--expire_after` from its last use.
+        Some(bucket) => {
+            bucket.expire_after.filter(|after| *after / 2 < keep).map(|after| after / 4)
+        }
+        None => Some(RENEW_ON_DISK_EVERY),
+    };
+    Retention { keep, renew_every }
+}
+
+struct NodeHost {
+    name: String,
+    /// `None` with `--insight_keep=0`.
+    journal: Option<Journal>,
+    instances: Arc<Instances>,
+    cluster: Option<watch::Receiver<Arc<ClusterView>>>,
+}
+
+#[async_trait]
+impl Host for NodeHost {
+    fn sweeps(&self) -> bool {
+        self.cluster.as_ref().is_none_or(|view| {
+            let view = view.borrow();
+            view.scheduler().id == *view.me()
+        })
+    }
+
+    /// Bypasses the recorder, which drops rows under load and holds them in memory for seconds.
+    async fn record(&self, mut rows: Vec<Fact>) {
+        let Some(journal) = &self.journal else { return };
+        for row in &mut rows {
+            match row {
+                Fact::Invocation(row) => row.node.clone_from(&self.name),
+                Fact::Target(row) => row.node.clone_from(&self.name),
+                Fact::Test(row) => row.node.clone_from(&self.name),
+                _ => {}
+            }
+        }
+        journal.append(rows).await;
+        while journal.flush().await.is_err() {
+            sleep(JOURNAL_RETRY_AFTER).await;
+        }
+    }
+
+    async fn renew(&self, instance: &InstanceName, digests: &[Digest]) -> io::Result<()> {
+        let missing = self.instances.get(instance).cas.find_missing(digests).await;
+        missing.map(drop).map_err(io::Error::other)
+    }
+}

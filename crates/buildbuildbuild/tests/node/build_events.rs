@@ -1,0 +1,135 @@
+//! The Build Event Service of real nodes, with a client that behaves like Bazel.
+//!
+//! `BBB_ROUNDS` sets the number of kills, and `BBB_EVENTS` the length of the long stream.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use bbb_events::{
+    Build, Builds, Omitted, Outcome,
+    proto::{Request, Response},
+    script,
+};
+use futures::{Stream, StreamExt as _, stream};
+use object_store::local::LocalFileSystem;
+use tonic::{Code, Streaming, client::Grpc};
+use tonic_prost::ProstCodec;
+
+use crate::rig::Node;
+
+const ID: &str = "7f3b1c52-0000-4000-8000-000000000001";
+const METHOD: &str = "/google.devtools.build.v1.PublishBuildEvent/PublishBuildToolEventStream";
+
+fn count(variable: &str, default: usize) -> usize {
+    std::env::var(variable).map_or(default, |count| count.parse().unwrap())
+}
+
+async fn node(bucket: &Path, restarted: Option<Node>) -> Node {
+    let bucket = format!("--bucket=file://{}", bucket.display());
+    let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    let flags = [&[&bucket, "--sandbox=none", "--memory=256MiB"][..], &loopback].concat();
+    match restarted {
+        Some(node) => node.restart(&flags).await,
+        None => Node::start(&flags).await,
+    }
+}
+
+async fn publish(
+    node: &Node,
+    requests: impl Stream<Item = Request> + Send + 'static,
+) -> tonic::Result<Streaming<Response>> {
+    let mut client = Grpc::new(node.channel());
+    client.ready().await.unwrap();
+    let mut request = tonic::Request::new(requests);
+    request.metadata_mut().insert("x-key", "right".parse().unwrap());
+    let answer = client.streaming(request, METHOD.parse().unwrap(), ProstCodec::default()).await;
+    answer.map(tonic::Response::into_inner)
+}
+
+/// Reads acknowledgements to the end, each of which must be the next.
+async fn count_acks(acks: &mut Streaming<Response>, acked: &mut u64) -> tonic::Result<()> {
+    while let Some(ack) = acks.message().await? {
+        *acked += 1;
+        assert_eq!((ack.sequence, &*ack.stream.unwrap().invocation_id), (*acked, ID));
+    }
+    Ok(())
+}
+
+/// The whole build, from the bucket alone. On a slow disk some events go through the spool.
+async fn stored(bucket: &Path) -> Arc<Build> {
+    let store = LocalFileSystem::new_with_prefix(bucket).unwrap();
+    let store = object_store::prefix::PrefixStore::new(store, "insight/v1");
+    let builds = Builds::new(Arc::new(store), 64 << 20);
+    for _ in 0..600 {
+        let build = builds.get(ID).await.ok().flatten();
+        match build.filter(|build| build.complete && build.omitted.missing_events == 0) {
+            Some(build) => return build,
+            None => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
+    panic!("acknowledged events are not in the bucket");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn killed_nodes_neither_lose_nor_double_events() {
+    let kills = count("BBB_ROUNDS", 10);
+    let tests = 40 * kills;
+    let from =
+        |acked: u64| stream::iter(script::requests(ID, script::build(tests)).skip(acked as _));
+    let bucket = tempfile::tempdir().unwrap();
+    let mut receiver = node(bucket.path(), None).await;
+    let mut other = node(bucket.path(), None).await;
+    let mut acked = 0;
+    for round in 0..kills {
+        let paced = from(acked).take(200).then(|request| async {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            request
+        });
+        let mut acks = publish(&receiver, paced.chain(stream::pending())).await.unwrap();
+        acked += 1;
+        assert_eq!(acks.message().await.unwrap().unwrap().sequence, acked);
+        (receiver, other) = (other, node(bucket.path(), Some(receiver)).await);
+        // In the other rounds acknowledgements are lost, so stored events are sent again.
+        if round % 3 > 0 {
+            assert!(count_acks(&mut acks, &mut acked).await.is_err());
+        }
+    }
+    count_acks(&mut publish(&receiver, from(acked)).await.unwrap(), &mut acked).await.unwrap();
+
+    let build = stored(bucket.path()).await;
+    assert_eq!((build.last_event, build.omitted), (acked, Omitted::default()));
+    assert_eq!(build.log.head, (0..tests).map(|test| format!("{test}\n")).collect::<String>());
+    assert_eq!(build.tests.iter().filter(|test| test.attempts.len() == 1).count(), tests);
+}
+
+#[tokio::test]
+async fn a_long_stream_with_an_event_of_100_mb_fits_in_memory() {
+    let tests = count("BBB_EVENTS", 6000) / 6;
+    let bucket = tempfile::tempdir().unwrap();
+    let node = node(bucket.path(), None).await;
+    let before = node.peak_memory_bytes();
+    let huge = script::progress(&"123456789\n".repeat(10_000_000));
+    let requests = script::requests(ID, [huge].into_iter().chain(script::build(tests)));
+    let mut acks = publish(&node, stream::iter(requests)).await.unwrap();
+    let mut acked = 0;
+    count_acks(&mut acks, &mut acked).await.unwrap();
+
+    let build = stored(bucket.path()).await;
+    assert_eq!((acked, build.outcome), (6 * tests as u64 + 4, Outcome::Passed));
+    assert!(build.omitted.oversize_events > 0 && build.log.head.starts_with("123456789\n"));
+    let grown = node.peak_memory_bytes() - before;
+    println!("the node's peak memory grew by {} MiB", grown >> 20);
+    assert!(grown < 100_000_000);
+}
+
+#[tokio::test]
+async fn the_required_header_applies() {
+    let requests = || stream::iter(script::requests(ID, script::build(0)));
+    let node = Node::start(&["--required_header=x-key=other"]).await;
+    let refusal = publish(&node, requests()).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::Unauthenticated);
+    assert!(refusal.message().contains("--bes_header=x-key=VALUE"), "{refusal}");
+    let node = node.restart(&["--required_header=x-key=right"]).await;
+    let mut acked = 0;
+    count_acks(&mut publish(&node, requests()).await.unwrap(), &mut acked).await.unwrap();
+    assert_eq!(acked, 3);
+}
