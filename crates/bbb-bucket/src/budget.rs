@@ -5,16 +5,14 @@
 //! A request for more than a share is granted the whole share, so no request is too large to ever
 //! run.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, time::Duration};
 
 use bbb_cas::{Error, Result};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time,
-};
+use bbb_sync::Reservation;
+use tokio::time;
 
-/// The bytes that one semaphore permit stands for.
-const UNIT_BYTES: u64 = 4 << 10;
+/// The smallest reservation. It covers the overhead of a request.
+const REQUEST_BYTES: u64 = 4 << 10;
 
 /// The smallest budget that still allows concurrent transfers.
 const MIN_BYTES: u64 = 32 << 20;
@@ -36,13 +34,9 @@ pub(super) struct Budget {
 #[derive(Debug)]
 pub(super) struct Share {
     what: &'static str,
-    units: u32,
-    free: Arc<Semaphore>,
+    memory: bbb_sync::Budget,
     max_wait: Duration,
 }
-
-/// Reserved memory, released on drop.
-pub(super) type Reservation = OwnedSemaphorePermit;
 
 impl Budget {
     /// Splits `total_bytes` into shares. A reservation fails after waiting for `max_wait`.
@@ -59,14 +53,12 @@ impl Budget {
 
 impl Share {
     fn new(what: &'static str, bytes: u64, max_wait: Duration) -> Self {
-        let units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX);
-        let free = Arc::new(Semaphore::new(units as usize));
-        Self { what, units, free, max_wait }
+        Self { what, memory: bbb_sync::Budget::new(bytes), max_wait }
     }
 
     /// The size of the share.
     pub(super) fn bytes(&self) -> u64 {
-        u64::from(self.units) * UNIT_BYTES
+        self.memory.total_bytes()
     }
 
     /// Reserves memory, first come first served.
@@ -74,29 +66,17 @@ impl Share {
     /// # Errors
     /// [`Error::Unavailable`] if the memory does not become free in time.
     pub(super) async fn take(&self, bytes: u64) -> Result<Reservation> {
-        let taking = Arc::clone(&self.free).acquire_many_owned(self.clamp(bytes));
-        let why = match time::timeout(self.max_wait, taking).await {
-            Ok(Ok(taken)) => return Ok(taken),
-            Ok(Err(closed)) => io::Error::other(closed),
-            Err(elapsed) => io::Error::new(io::ErrorKind::TimedOut, elapsed),
-        };
-        Err(Error::unavailable(format!("waiting for memory for {}", self.what), why))
+        let reserved = self.memory.reserve(bytes.max(REQUEST_BYTES));
+        time::timeout(self.max_wait, reserved).await.map_err(|elapsed| {
+            let why = io::Error::new(io::ErrorKind::TimedOut, elapsed);
+            Error::unavailable(format!("waiting for memory for {}", self.what), why)
+        })
     }
 
     /// Reserves memory for read-ahead, but only if half of the share stays free. Read-ahead for
     /// slow clients must not starve other readers.
     pub(super) fn try_take_ahead(&self, bytes: u64) -> Option<Reservation> {
-        let units = self.clamp(bytes);
-        let free = u32::try_from(self.free.available_permits()).unwrap_or(u32::MAX);
-        if free >= units.saturating_add(self.units / 2) {
-            Arc::clone(&self.free).try_acquire_many_owned(units).ok()
-        } else {
-            None
-        }
-    }
-
-    fn clamp(&self, bytes: u64) -> u32 {
-        u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).clamp(1, self.units)
+        self.memory.try_reserve_spare(bytes)
     }
 }
 

@@ -3,12 +3,13 @@
 
 use std::{collections::VecDeque, future::Future, ops::Range, pin::pin, sync::Arc};
 
+use bbb_sync::Reservation;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use object_store::path::Path;
 
 use super::{
-    budget::{Budget, Reservation},
+    budget::Budget,
     retry::Failure,
     store::{Part, Store},
 };

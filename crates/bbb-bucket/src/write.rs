@@ -11,6 +11,7 @@ use std::{
 };
 
 use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent};
+use bbb_sync::Reservation;
 use bytes::Bytes;
 use futures::{
     FutureExt as _, StreamExt as _,
@@ -22,7 +23,6 @@ use tokio::task;
 
 use super::{
     blocking,
-    budget::Reservation,
     keys::Kind,
     object::{HEAD_LEN, SMALL_BYTES, max_encoded_bytes},
     pack::Packer,

@@ -1,12 +1,9 @@
 //! Limits on messages, and the memory budgets of calls. `docs/limits.md` lists the limits for users.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
-};
+pub use bbb_sync::Reservation;
+use tokio::time::timeout;
 use tonic::Status;
 
 use crate::status;
@@ -42,15 +39,12 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// How long a request waits for memory before it fails with RESOURCE_EXHAUSTED.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
-/// The unit in which memory is counted, in bytes.
-const UNIT_BYTES: u64 = 1 << 10;
+/// Up to this many bytes count as the fixed overhead of a call and need no reservation.
+const OVERHEAD_BYTES: u64 = 1 << 10;
 
 /// A memory budget that requests share. Each reserves memory before reading, in FIFO order.
 #[derive(Clone, Debug)]
-pub struct Budget {
-    units: Arc<Semaphore>,
-    total_units: u32,
-}
+pub struct Budget(bbb_sync::Budget);
 
 /// The RESOURCE_EXHAUSTED error for a call that cannot get memory.
 pub(crate) fn memory_exhausted() -> Status {
@@ -60,54 +54,10 @@ pub(crate) fn memory_exhausted() -> Status {
     )
 }
 
-/// Memory that is reserved until this is dropped.
-#[derive(Debug)]
-pub struct Reservation {
-    permit: Option<OwnedSemaphorePermit>,
-}
-
-impl Reservation {
-    /// An empty reservation.
-    pub fn none() -> Self {
-        Self { permit: None }
-    }
-
-    /// Releases all but `bytes`.
-    pub fn shrink_to(&mut self, bytes: u64) {
-        if let Some(permit) = &mut self.permit {
-            let units = usize::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(usize::MAX);
-            drop(permit.split(permit.num_permits().saturating_sub(units)));
-        }
-    }
-
-    /// Shrinks the reservation to `bytes` and ties it to them: it ends when they are sent or dropped.
-    pub fn holding(mut self, bytes: impl Into<Bytes>) -> Bytes {
-        let bytes = bytes.into();
-        if self.permit.is_none() {
-            return bytes;
-        }
-        self.shrink_to(bytes.len() as u64);
-        Bytes::from_owner(Held { bytes, _memory: self })
-    }
-}
-
-/// A buffer and the reservation that covers it.
-struct Held {
-    bytes: Bytes,
-    _memory: Reservation,
-}
-
-impl AsRef<[u8]> for Held {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl Budget {
     /// Creates a budget of `bytes`.
     pub fn new(bytes: u64) -> Self {
-        let total_units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX).max(1);
-        Self { units: Arc::new(Semaphore::new(total_units as usize)), total_units }
+        Self(bbb_sync::Budget::new(bytes))
     }
 
     /// Waits for memory and reserves it. A request larger than the budget takes the whole budget.
@@ -115,52 +65,46 @@ impl Budget {
     /// # Errors
     /// RESOURCE_EXHAUSTED if the wait times out.
     pub async fn reserve(&self, bytes: u64) -> Result<Reservation, Status> {
-        // Small amounts count as the fixed overhead of a call.
-        if bytes <= UNIT_BYTES {
-            return Ok(Reservation::none());
+        if bytes <= OVERHEAD_BYTES {
+            return Ok(Reservation::default());
         }
-        let units = self.units_of(bytes);
-        let permit = timeout(MAX_WAIT, Arc::clone(&self.units).acquire_many_owned(units)).await;
-        match permit {
-            Ok(Ok(permit)) => Ok(Reservation { permit: Some(permit) }),
-            Ok(Err(_)) | Err(_) => Err(memory_exhausted()),
-        }
+        timeout(MAX_WAIT, self.0.reserve(bytes)).await.map_err(|_| memory_exhausted())
     }
 
     /// Reserves memory if that is possible without waiting.
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
-        if bytes <= UNIT_BYTES {
-            return Some(Reservation::none());
+        if bytes <= OVERHEAD_BYTES {
+            return Some(Reservation::default());
         }
-        let permit = Arc::clone(&self.units).try_acquire_many_owned(self.units_of(bytes));
-        permit.ok().map(|permit| Reservation { permit: Some(permit) })
+        self.0.try_reserve(bytes)
     }
 
     /// Reserves memory that only makes a call faster, if half of the budget stays free.
     pub(crate) fn try_reserve_spare(&self, bytes: u64) -> Option<Reservation> {
-        let half = u64::from(self.total_units) * UNIT_BYTES / 2;
-        if self.free_bytes() < half + bytes { None } else { self.try_reserve(bytes) }
+        self.0.try_reserve_spare(bytes)
     }
 
     /// As [`Budget::reserve`], but a small reply needs no reservation.
     pub(crate) async fn reserve_reply(&self, bytes: u64) -> Result<Reservation, Status> {
-        if bytes <= SMALL_REPLY_BYTES { Ok(Reservation::none()) } else { self.reserve(bytes).await }
+        if bytes <= SMALL_REPLY_BYTES {
+            Ok(Reservation::default())
+        } else {
+            self.reserve(bytes).await
+        }
     }
 
     /// As [`Budget::try_reserve`], but a small reply needs no reservation.
     pub(crate) fn try_reserve_reply(&self, bytes: u64) -> Option<Reservation> {
-        if bytes <= SMALL_REPLY_BYTES { Some(Reservation::none()) } else { self.try_reserve(bytes) }
-    }
-
-    /// Converts bytes to units, capped at the whole budget.
-    fn units_of(&self, bytes: u64) -> u32 {
-        let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
-        units.min(self.total_units)
+        if bytes <= SMALL_REPLY_BYTES {
+            Some(Reservation::default())
+        } else {
+            self.try_reserve(bytes)
+        }
     }
 
     /// How many bytes are free.
     pub fn free_bytes(&self) -> u64 {
-        self.units.available_permits() as u64 * UNIT_BYTES
+        self.0.free_bytes()
     }
 }
 

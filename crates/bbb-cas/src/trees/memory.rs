@@ -6,8 +6,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_sync::Budget;
 use tokio::{
-    sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore},
+    sync::{Mutex, OwnedMutexGuard},
     time::timeout,
 };
 
@@ -16,14 +17,10 @@ use crate::{Error, Result};
 /// How long a reader waits for the lock or for memory before failing with `Error::Full`.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
-/// The unit in which memory is counted, in bytes.
-const UNIT_BYTES: u64 = 256;
-
 /// The memory that all trees share.
 #[derive(Debug)]
 pub(super) struct TreeMemory {
-    units: Arc<Semaphore>,
-    total_units: u32,
+    pub(super) budget: Budget,
     /// The limit for reading one tree.
     per_tree_bytes: u64,
     wait_lock: Arc<Mutex<()>>,
@@ -36,35 +33,20 @@ pub(super) type WaitLock = OwnedMutexGuard<()>;
 #[derive(Debug, Default)]
 pub(super) struct Reservation {
     bytes: u64,
-    permit: Option<OwnedSemaphorePermit>,
+    reserved: bbb_sync::Reservation,
 }
 
 impl TreeMemory {
     /// A budget of `bytes`, of which reading one tree may use `per_tree_bytes`.
     pub(super) fn new(bytes: u64, per_tree_bytes: u64) -> Self {
-        let total_units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX).max(1);
-        let total_bytes = u64::from(total_units) * UNIT_BYTES;
-        Self {
-            units: Arc::new(Semaphore::new(total_units as usize)),
-            total_units,
-            per_tree_bytes: per_tree_bytes.min(total_bytes),
-            wait_lock: Arc::default(),
-        }
+        let budget = Budget::new(bytes);
+        let per_tree_bytes = per_tree_bytes.min(budget.total_bytes());
+        Self { budget, per_tree_bytes, wait_lock: Arc::default() }
     }
 
     /// The limit for reading one tree.
     pub(super) fn per_tree_bytes(&self) -> u64 {
         self.per_tree_bytes
-    }
-
-    #[cfg(test)]
-    pub(super) fn free_bytes(&self) -> u64 {
-        self.units.available_permits() as u64 * UNIT_BYTES
-    }
-
-    /// The size of the whole budget.
-    pub(super) fn total_bytes(&self) -> u64 {
-        u64::from(self.total_units) * UNIT_BYTES
     }
 
     /// Acquires the wait lock.
@@ -78,7 +60,7 @@ impl TreeMemory {
     fn busy(&self, size_bytes: u64) -> Error {
         let what = format!(
             "other directory trees occupy all {} bytes set aside for trees; retry, or raise --memory",
-            self.total_bytes()
+            self.budget.total_bytes()
         );
         Error::Full { size_bytes, what }
     }
@@ -90,9 +72,8 @@ impl Reservation {
     /// # Errors
     /// [`Error::Full`] if the reservation would exceed the per-tree limit.
     pub(super) fn grow(&mut self, memory: &TreeMemory, bytes: u64) -> Result<bool> {
-        let more = self.units_for(memory, bytes)?;
-        let permit = Arc::clone(&memory.units).try_acquire_many_owned(more).ok();
-        Ok(permit.map(|permit| self.add(permit, bytes)).is_some())
+        self.check_limit(memory, bytes)?;
+        Ok(memory.budget.try_reserve(bytes).map(|more| self.add(more, bytes)).is_some())
     }
 
     /// Waits to reserve `bytes` more. A caller that already holds memory must hold the wait lock.
@@ -100,27 +81,19 @@ impl Reservation {
     /// # Errors
     /// [`Error::Full`] if the reservation would exceed the per-tree limit, or on timeout.
     pub(super) async fn wait(&mut self, memory: &TreeMemory, bytes: u64) -> Result<()> {
-        let more = self.units_for(memory, bytes)?;
-        let acquired = Arc::clone(&memory.units).acquire_many_owned(more);
-        match timeout(MAX_WAIT, acquired).await {
-            Ok(Ok(permit)) => {
-                self.add(permit, bytes);
-                Ok(())
-            }
-            Ok(Err(_)) | Err(_) => Err(memory.busy(bytes)),
-        }
+        self.check_limit(memory, bytes)?;
+        let more = timeout(MAX_WAIT, memory.budget.reserve(bytes)).await;
+        self.add(more.map_err(|_| memory.busy(bytes))?, bytes);
+        Ok(())
     }
 
     /// Moves up to `bytes` into a separate reservation.
     pub(super) fn split(&mut self, bytes: u64) -> Self {
-        let Some(own) = &mut self.permit else { return Self::default() };
-        let units = (bytes.div_ceil(UNIT_BYTES) as usize).min(own.num_permits());
         self.bytes = self.bytes.saturating_sub(bytes);
-        Self { bytes, permit: own.split(units) }
+        Self { bytes, reserved: self.reserved.split(bytes) }
     }
 
-    /// The number of units needed for `bytes` more.
-    fn units_for(&self, memory: &TreeMemory, bytes: u64) -> Result<u32> {
+    fn check_limit(&self, memory: &TreeMemory, bytes: u64) -> Result<()> {
         let size_bytes = self.bytes.saturating_add(bytes);
         if size_bytes > memory.per_tree_bytes {
             let most = memory.per_tree_bytes;
@@ -129,15 +102,11 @@ impl Reservation {
             );
             return Err(Error::Full { size_bytes, what });
         }
-        // Round each increment up to whole units, because it may be split off later.
-        Ok(bytes.div_ceil(UNIT_BYTES).min(u64::from(memory.total_units)) as u32)
+        Ok(())
     }
 
-    fn add(&mut self, permit: OwnedSemaphorePermit, bytes: u64) {
-        match &mut self.permit {
-            Some(own) => own.merge(permit),
-            None => self.permit = Some(permit),
-        }
+    fn add(&mut self, more: bbb_sync::Reservation, bytes: u64) {
+        self.reserved.merge(more);
         self.bytes += bytes;
     }
 }
@@ -169,13 +138,13 @@ mod tests {
             reservation.grow(&memory, 1000).unwrap() && reservation.grow(&memory, 2000).unwrap()
         );
         let part = reservation.split(2000);
-        assert!(reservation.grow(&memory, 1000).unwrap(), "it has less than a tree may have again");
+        assert!(reservation.grow(&memory, 1000).unwrap(), "the part no longer counts");
         assert!(!Reservation::default().grow(&memory, 1).unwrap());
         drop(reservation);
         assert!(Reservation::default().grow(&memory, 2 << 10).unwrap());
         assert!(!Reservation::default().grow(&memory, 3 << 10).unwrap());
         drop(part);
-        assert_eq!(memory.units.available_permits(), memory.total_units as usize);
+        assert_eq!(memory.budget.free_bytes(), 4 << 10);
     }
 
     #[tokio::test(start_paused = true)]

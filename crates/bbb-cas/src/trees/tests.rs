@@ -113,7 +113,7 @@ fn setup(memory_bytes: u64) -> (Arc<Store>, Trees) {
 fn assert_idle(trees: &Trees) {
     while trees.cache.index.evict_oldest() {}
     assert_eq!(trees.cache.index.counts(), (0, 0));
-    assert_eq!(trees.cache.memory.free_bytes(), trees.cache.memory.total_bytes());
+    assert_eq!(trees.cache.memory.budget.free_bytes(), trees.cache.memory.budget.total_bytes());
 }
 
 #[tokio::test]

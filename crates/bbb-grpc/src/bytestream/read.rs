@@ -15,7 +15,7 @@ use super::{
     message::{DATA, MAX_DATA_BYTES},
 };
 use crate::{
-    Budget, Reservation, ServiceContext,
+    Budget, ServiceContext,
     context::undecodable,
     limits::SMALL_REPLY_BYTES,
     status::{IntoStatus as _, not_found, out_of_range},
@@ -128,7 +128,7 @@ async fn read_piece(file: &mut PinnedFile, budget: &Budget) -> Result<Bytes, Err
     }
     let piece = file.read(start..start + len).await?;
     file.range.start += len;
-    Ok(memory.unwrap_or_else(Reservation::none).holding(piece))
+    Ok(memory.unwrap_or_default().holding(piece))
 }
 
 /// Streams the blob as zstd, compressing it unless it is stored compressed.

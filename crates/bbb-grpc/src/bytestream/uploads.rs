@@ -445,7 +445,8 @@ mod tests {
 
     /// Sends a whole blob, then interrupts the call while the store is writing.
     fn interrupt_upload(uploads: &Arc<Uploads>, cas: &Arc<dyn Cas>, data: &'static [u8]) {
-        let mut active = uploads.begin(&resource(data), 0, cas, Reservation::none()).ok().unwrap();
+        let mut active =
+            uploads.begin(&resource(data), 0, cas, Reservation::default()).ok().unwrap();
         let upload = active.upload().unwrap();
         assert!(matches!(upload.feed(data.into()).now_or_never(), Some(FeedResult::NeedsMore)));
         assert!(upload.finish().now_or_never().is_none());

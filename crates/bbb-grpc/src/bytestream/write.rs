@@ -70,7 +70,7 @@ pub(super) async fn write(
     let memory = match offset {
         0 => uploads.reserve(&upload, &mut requests).await?,
         // A resumed upload still has its reservation.
-        _ => Reservation::none(),
+        _ => Reservation::default(),
     };
     let decoder = Decoder::new(&upload.blob)
         .map_err(|error| internal(format!("creating a zstd decoder: {error}")))?;

@@ -21,15 +21,13 @@ use bbb_cas::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, Spool};
 use bbb_lifecycle::TaskGroup;
+use bbb_sync::{Budget, Reservation};
 use bytes::{Bytes, BytesMut};
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
-    task,
-};
+use tokio::{sync::watch, task};
 
 /// Blobs up to this size are fetched into memory and served only when complete.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
@@ -42,9 +40,6 @@ const LARGE_IN_MEMORY_BYTES: u64 = 2 * APPEND_BYTES as u64;
 
 /// The tail of a large blob that is withheld from readers until the digest is verified.
 pub(super) const HELD_BACK_BYTES: u64 = 64 << 10;
-
-/// The bytes that one buffer permit stands for.
-const PERMIT_BYTES: u64 = 1 << 10;
 
 /// The state of a fetch.
 #[derive(Clone, Debug)]
@@ -82,21 +77,18 @@ pub(super) struct Fetches {
     running: Mutex<HashMap<Id, Arc<watch::Sender<Progress>>>>,
     /// How many fetches have added a blob to the local cache.
     completed: AtomicU64,
-    buffers: Semaphore,
-    buffer_permits: u32,
+    buffers: Budget,
 }
 
 impl Fetches {
     /// Creates an empty table. Its fetches share `buffer_bytes` of memory.
     pub(super) fn new(local: &Arc<Disk>, buffer_bytes: u64, group: &TaskGroup) -> Self {
-        let permits = (buffer_bytes / PERMIT_BYTES).clamp(1, u64::from(u32::MAX >> 4)) as u32;
         Self {
             local: Arc::clone(local),
             group: group.clone(),
             running: Mutex::default(),
             completed: AtomicU64::new(0),
-            buffers: Semaphore::new(permits as usize),
-            buffer_permits: permits,
+            buffers: Budget::new(buffer_bytes),
         }
     }
 
@@ -147,12 +139,6 @@ impl Fetches {
     fn running(&self) -> MutexGuard<'_, HashMap<Id, Arc<watch::Sender<Progress>>>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    async fn buffer(&self, bytes: u64) -> Result<SemaphorePermit<'_>> {
-        let permits = bytes.div_ceil(PERMIT_BYTES).min(u64::from(self.buffer_permits)) as u32;
-        let acquired = self.buffers.acquire_many(permits).await;
-        acquired.map_err(|error| Error::unavailable("fetching", io::Error::other(error)))
-    }
 }
 
 /// A subscription to a fetch.
@@ -177,9 +163,9 @@ struct Fetch {
 }
 
 /// The outcome of a download.
-enum End<'a> {
+enum End {
     /// The verified blob, not yet cached; its zstd frames, if any; and its memory reservation.
-    Memory(Checked, Option<Bytes>, SemaphorePermit<'a>),
+    Memory(Checked, Option<Bytes>, Reservation),
     /// The blob's file in the local cache, and the file of its zstd frames, if any.
     File(PinnedFile, Option<PinnedFile>),
     NoRoom,
@@ -234,7 +220,7 @@ impl Fetch {
         }
     }
 
-    async fn download(&self, request: Request) -> Result<End<'_>> {
+    async fn download(&self, request: Request) -> Result<End> {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
         let downloaded = if size_bytes <= SMALL_BYTES {
@@ -253,10 +239,10 @@ impl Fetch {
     }
 
     /// Fetches a blob into memory.
-    async fn download_small(&self, request: &Request) -> Result<End<'_>> {
+    async fn download_small(&self, request: &Request) -> Result<End> {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
-        let buffer = self.fetches.buffer(size_bytes).await?;
+        let buffer = self.fetches.buffers.reserve(size_bytes).await;
         let wanted = Wanted { prefer: request.prefer, ..Wanted::ALL };
         let blob = request.backing_store.get(digest, wanted).await?;
         let (bytes, frames) = match (blob.encoding, blob.content) {
@@ -270,14 +256,14 @@ impl Fetch {
     }
 
     /// Fetches a blob into a cache file that readers can read while it grows.
-    async fn download_large(&self, request: &Request) -> Result<End<'_>> {
+    async fn download_large(&self, request: &Request) -> Result<End> {
         let (instance, digest) = &self.id;
         let digest = *digest;
         let local = &self.fetches.local;
         if digest.size_bytes() > local.stats().limit_bytes {
             return Ok(End::NoRoom);
         }
-        let _buffer = self.fetches.buffer(LARGE_IN_MEMORY_BYTES).await?;
+        let _buffer = self.fetches.buffers.reserve(LARGE_IN_MEMORY_BYTES).await;
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
         let wanted = Wanted { prefer: request.prefer, ..Wanted::ALL };
         let blob = request.backing_store.get(digest, wanted).await?;
@@ -342,7 +328,7 @@ impl Fetch {
         }
     }
 
-    fn no_room(&self, error: &Error) -> End<'_> {
+    fn no_room(&self, error: &Error) -> End {
         let (_, digest) = self.id;
         match error {
             Error::Full { .. } => {
