@@ -7,15 +7,14 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    future::Future,
     io, mem,
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use bbb_cas::{Error, Result};
-use futures::{FutureExt as _, future::Shared};
+use bbb_sync::{SingleFlight, lock, with_causes};
+use futures::FutureExt as _;
 use object_store::path::Path;
 use tokio::time::Instant;
 
@@ -69,7 +68,7 @@ pub(super) struct Existence {
     lifetime: Duration,
     max_per_generation: usize,
     slices: [Mutex<Slice>; SLICES],
-    looks: Mutex<HashMap<Id, Lookup>>,
+    looks: SingleFlight<Id, Result<bool, Fault>>,
     /// Damaged objects that must not be cached, each with the end of its bar.
     barred: Mutex<VecDeque<(Id, Instant)>>,
 }
@@ -82,8 +81,6 @@ struct Slice {
     old: HashMap<Id, Instant>,
     created: ClockPair,
 }
-
-type Lookup = Shared<Pin<Box<dyn Future<Output = Result<bool, Fault>> + Send>>>;
 
 /// A cloneable error, for all waiters of one lookup.
 #[derive(Clone, Debug)]
@@ -101,7 +98,7 @@ impl Existence {
     fn with_bound(lifetime: Duration, max_known: usize) -> Self {
         let max_per_generation = max_known / SLICES / 2;
         let slices = Default::default();
-        let looks = Mutex::default();
+        let looks = SingleFlight::default();
         let barred = Mutex::default();
         Self { lifetime, max_per_generation, slices, looks, barred }
     }
@@ -173,21 +170,9 @@ impl Existence {
         id: Id,
         look: impl Future<Output = Result<bool>> + Send + 'static,
     ) -> Result<(bool, bool)> {
-        let (shared, is_late) = {
-            let mut looks = lock(&self.looks);
-            let is_late = looks.contains_key(&id);
-            let look = || {
-                let look = look.map(|found| found.map_err(|error| Fault::of(&error)));
-                let look: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(look);
-                look.shared()
-            };
-            (looks.entry(id).or_insert_with(look).clone(), is_late)
-        };
-        // A cancelled waiter leaves the lookup to the others. The last waiter removes it.
-        let seat = LookupWaiter { looks: &self.looks, id, look: Some(shared.clone()) };
-        let found = shared.await.map_err(Fault::into_error)?;
-        drop(seat);
-        Ok((found, is_late))
+        let look = look.map(|found| found.map_err(|error| Fault::of(&error)));
+        let (shared, is_late) = self.looks.join_or_start(id, look);
+        Ok((shared.await.map_err(Fault::into_error)?, is_late))
     }
 
     fn is_barred(&self, id: Id) -> bool {
@@ -223,42 +208,13 @@ impl Slice {
     }
 }
 
-/// A waiter for a lookup. Removes the lookup from the map when the first waiter leaves with an
-/// answer or the last one leaves without.
-struct LookupWaiter<'a> {
-    looks: &'a Mutex<HashMap<Id, Lookup>>,
-    id: Id,
-    /// None only while this is being dropped.
-    look: Option<Lookup>,
-}
-
-impl Drop for LookupWaiter<'_> {
-    fn drop(&mut self) {
-        let Some(ours) = self.look.take() else { return };
-        let mut looks = lock(self.looks);
-        let is_ours = looks.get(&self.id).is_some_and(|look| look.ptr_eq(&ours));
-        // One reference is in the map and one is ours. Each waiter has two and drops the second
-        // under the lock, so one of several that leave together sees that it is the last.
-        let is_last = ours.strong_count().is_none_or(|count| count <= 2);
-        if is_ours && !is_last && ours.peek().is_none() {
-            // Safe under the lock: other references remain, so the future's destructor does not
-            // run.
-            drop(ours);
-            return;
-        }
-        let from_map = is_ours.then(|| looks.remove(&self.id));
-        drop(looks);
-        drop((ours, from_map));
-    }
-}
-
 impl Fault {
     fn of(error: &Error) -> Self {
         let kind = match error {
             Error::Unavailable { source, .. } => source.kind(),
             _ => io::ErrorKind::Other,
         };
-        Self { kind, what: crate::retry::chain(error).into() }
+        Self { kind, what: with_causes(error).into() }
     }
 
     fn into_error(self) -> Error {
@@ -267,10 +223,6 @@ impl Fault {
             io::Error::new(self.kind, self.what.to_string()),
         )
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -367,7 +319,7 @@ mod tests {
         assert_eq!(looks.load(Ordering::Relaxed), 1);
         let anew = existence.look(id("a"), async { Ok(false) }).await.unwrap();
         assert_eq!(anew, (false, false), "a new look");
-        assert!(lock(&existence.looks).is_empty());
+        assert!(existence.looks.is_empty());
     }
 
     #[tokio::test]
@@ -376,6 +328,6 @@ mod tests {
         let mut pending = Box::pin(existence.look(id("a"), future::pending()));
         assert!((&mut pending).now_or_never().is_none());
         drop(pending);
-        assert!(lock(&existence.looks).is_empty());
+        assert!(existence.looks.is_empty());
     }
 }

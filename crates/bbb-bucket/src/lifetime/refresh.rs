@@ -8,19 +8,16 @@
 //! servers a self-copy succeeds and does nothing.
 
 use std::{
-    collections::HashMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::SystemTime,
 };
 
 use bbb_lifecycle::TaskGroup;
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, Shared},
-};
+use bbb_sync::{SingleFlight, lock};
+use futures::FutureExt as _;
 use object_store::{
     CopyMode, CopyOptions, GetResultPayload, ObjectMeta, ObjectStoreExt as _, PutPayload,
     path::Path,
@@ -88,12 +85,10 @@ pub(crate) struct Refresher {
     budget: Arc<Budget>,
     group: TaskGroup,
     known: Mutex<CurrentMethod>,
-    flights: Mutex<HashMap<Path, InFlightRenewal>>,
+    in_flight: SingleFlight<Path, Result<SystemTime, Failure>>,
     permits: Semaphore,
     renewed: AtomicU64,
 }
-
-type InFlightRenewal = Shared<BoxFuture<'static, Result<SystemTime, Failure>>>;
 
 impl Refresher {
     pub(crate) fn new(
@@ -112,7 +107,7 @@ impl Refresher {
             keys: keys.clone(),
             group: group.clone(),
             known: Mutex::new(CurrentMethod { way, proven: false }),
-            flights: Mutex::default(),
+            in_flight: SingleFlight::default(),
             permits: Semaphore::new(CONCURRENCY),
             renewed: AtomicU64::new(0),
         }
@@ -133,26 +128,14 @@ impl Refresher {
         meta: &ObjectMeta,
         now: SystemTime,
     ) -> Result<SystemTime, Failure> {
-        let flight = self.flight(meta, now);
-        flight.await
-    }
-
-    fn flight(self: &Arc<Self>, meta: &ObjectMeta, now: SystemTime) -> InFlightRenewal {
-        let mut flights = lock(&self.flights);
-        if let Some(flight) = flights.get(&meta.location) {
-            return flight.clone();
-        }
         let refresher = Arc::clone(self);
-        let of = meta.clone();
-        let flight = async move {
-            let renewed = refresher.renew_once(&of, now).await;
-            lock(&refresher.flights).remove(&of.location);
-            renewed
-        };
-        let flight = flight.boxed().shared();
-        flights.insert(meta.location.clone(), flight.clone());
-        self.group.spawn("renewal", flight.clone().map(drop));
-        flight
+        let object = meta.clone();
+        let work = async move { refresher.renew_once(&object, now).await };
+        let (renewal, has_joined) = self.in_flight.join_or_start(meta.location.clone(), work);
+        if !has_joined {
+            self.group.spawn("renewal", renewal.clone().map(drop));
+        }
+        renewal.await
     }
 
     async fn renew_once(&self, meta: &ObjectMeta, now: SystemTime) -> Result<SystemTime, Failure> {
@@ -302,8 +285,4 @@ impl Refresher {
             tracing::info!(?way, ?next, "Switching to another renewal method");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
