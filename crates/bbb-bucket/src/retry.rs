@@ -8,6 +8,7 @@ use std::{error::Error as StdError, future::Future, io, time::Duration};
 
 use bbb_cas::Error;
 use bbb_digest::Digest;
+use bbb_sync::Backoff;
 use tokio::time::{self, Instant};
 
 use super::{
@@ -22,10 +23,11 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The transfer rate assumed for timeouts. It is low, because all transfers may share a slow link.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
-/// The first backoff after a fault. Throttling starts with the longer one below.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const FIRST_PAUSE_WHEN_THROTTLED: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The pause after a fault.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// The pause after the server asked to slow down.
+const THROTTLED_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), BACKOFF.max);
 
 /// Why a bucket operation failed, classified by how the caller reacts.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -176,7 +178,8 @@ where
             Verdict::Throttled | Verdict::Fault => add(&counters.faults, 1),
             other => return Err(Failure::new(other, last)),
         }
-        let pause = pause(tries, verdict);
+        let backoff = if verdict == Verdict::Throttled { THROTTLED_BACKOFF } else { BACKOFF };
+        let pause = backoff.jittered(tries - 1);
         if Instant::now() + pause >= ends {
             return Err(Failure::Unavailable { tries, last });
         }
@@ -184,16 +187,6 @@ where
         add(&counters.retries, 1);
         time::sleep(pause).await;
     }
-}
-
-/// The exponential backoff, with jitter, after `tries` attempts.
-fn pause(tries: u32, verdict: Verdict) -> Duration {
-    let first = match verdict {
-        Verdict::Throttled => FIRST_PAUSE_WHEN_THROTTLED,
-        _ => FIRST_PAUSE,
-    };
-    let longest = first.saturating_mul(1 << (tries - 1).min(10)).min(MAX_PAUSE);
-    longest.mul_f64(rand::random_range(0.5..=1.0))
 }
 
 /// The first cause of an error that has the type `T`.

@@ -7,14 +7,13 @@ use std::{
     collections::HashMap,
     fmt,
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
+    sync::Mutex,
+    time::Instant,
 };
 
-use crate::Refusal;
+use bbb_sync::{Throttle, lock};
 
-/// Minimum interval between lines about one address.
-const EVERY: Duration = Duration::from_mins(1);
+use crate::Refusal;
 
 /// How many addresses are throttled individually.
 pub(crate) const MAX_ADDRESSES: usize = 128;
@@ -24,13 +23,7 @@ pub(crate) const MAX_ADDRESSES: usize = 128;
 pub struct RefusalLog {
     what: &'static str,
     /// The `None` key is shared by all addresses beyond the limit.
-    entries: Mutex<HashMap<Option<IpAddr>, AddressState>>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct AddressState {
-    logged: Instant,
-    left_out: u64,
+    entries: Mutex<HashMap<Option<IpAddr>, Throttle>>,
 }
 
 impl RefusalLog {
@@ -57,29 +50,22 @@ impl RefusalLog {
 
     /// Returns the number of suppressed lines if this refusal should be logged.
     fn admit(&self, now: Instant, from: IpAddr) -> Option<u64> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.entries);
         let mut key = Some(from.to_canonical());
         if !entries.contains_key(&key) && entries.len() >= MAX_ADDRESSES {
-            entries.retain(|key, entry| key.is_none() || now.duration_since(entry.logged) < EVERY);
+            entries.retain(|key, entry| key.is_none() || entry.is_active(now.into()));
             if entries.len() >= MAX_ADDRESSES {
                 key = None;
             }
         }
-        let Some(entry) = entries.get_mut(&key) else {
-            entries.insert(key, AddressState { logged: now, left_out: 0 });
-            return Some(0);
-        };
-        if now.duration_since(entry.logged) < EVERY {
-            entry.left_out += 1;
-            return None;
-        }
-        entry.logged = now;
-        Some(std::mem::take(&mut entry.left_out))
+        entries.entry(key).or_default().admit_at(now.into())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn address(last: u16) -> IpAddr {
@@ -99,7 +85,7 @@ mod tests {
         assert_eq!(log.admit(at(60), address(1)), Some(2));
         assert_eq!(log.admit(at(61), address(1)), None);
         let mapped = "::ffff:10.0.0.2".parse().unwrap();
-        assert_eq!(log.admit(at(30), mapped), None, "the same address in other words");
+        assert_eq!(log.admit(at(30), mapped), None, "the same address in IPv6 form");
     }
 
     #[test]
@@ -111,8 +97,8 @@ mod tests {
         };
         assert_eq!(logged(start, 0..10_000), MAX_ADDRESSES + 1);
         assert_eq!(log.entries.lock().unwrap().len(), MAX_ADDRESSES + 1);
-        let later = start + EVERY;
-        assert_eq!(log.admit(later, address(20_000)), Some(0), "there is room again");
+        let later = start + Throttle::INTERVAL;
+        assert_eq!(log.admit(later, address(20_000)), Some(0), "old entries expired");
         assert_eq!(logged(later, 30_000..40_000), MAX_ADDRESSES - 1);
         assert!(log.entries.lock().unwrap().len() <= MAX_ADDRESSES + 1);
     }

@@ -3,6 +3,7 @@
 
 use std::{error::Error as _, time::Duration};
 
+use bbb_sync::Permit;
 use futures::Stream;
 use http::{Uri, uri::PathAndQuery};
 use prost::Message;
@@ -10,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Status, Streaming, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
-use crate::{Peer, breaker::Permit};
+use crate::Peer;
 
 /// The default size limit of a response. Action results are the largest responses.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;

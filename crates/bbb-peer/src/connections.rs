@@ -9,11 +9,12 @@ use std::{
 
 use bbb_cluster::{ClusterView, MemberId};
 use bbb_lifecycle::TaskGroup;
+use bbb_sync::Breaker;
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{Bounds, breaker::Breaker, connector::Connector};
+use crate::{Bounds, connector::Connector};
 
 /// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;

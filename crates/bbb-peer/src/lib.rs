@@ -16,7 +16,6 @@
 
 pub mod assets;
 mod bounds;
-mod breaker;
 mod call;
 mod connections;
 mod connector;

@@ -6,16 +6,15 @@
 
 use std::{collections::BTreeMap, error::Error, time::Duration};
 
+use bbb_sync::Backoff;
+
 use crate::{IntroduceError, Member, MemberId, Properties};
 
 /// How often a member's properties are refreshed.
 const REFRESHED_EVERY: Duration = Duration::from_secs(5);
 
-/// The initial backoff for an unreachable node.
-const RETRIED_FIRST: Duration = Duration::from_millis(250);
-
-/// The maximum backoff for an unreachable node.
-const RETRIED_LAST: Duration = Duration::from_secs(5);
+/// The backoff for an unreachable node.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
 /// The retry interval for a refused node, whose operator may have fixed its configuration.
 const REFUSED_FOR: Duration = Duration::from_secs(30);
@@ -43,8 +42,8 @@ struct Node {
     answered: Duration,
     /// The time of the next introduction.
     due: Duration,
-    /// The backoff after the next failure.
-    retry: Duration,
+    /// Consecutive failures to reach the node.
+    failures: u32,
     is_asked: bool,
     /// Whether our properties changed after the running introduction was sent.
     is_behind: bool,
@@ -169,7 +168,7 @@ impl Node {
             properties: None,
             answered: now,
             due: now,
-            retry: RETRIED_FIRST,
+            failures: 0,
             is_asked: false,
             is_behind: false,
             is_logged: false,
@@ -183,14 +182,14 @@ impl Node {
         self.properties = Some(properties);
         self.answered = now;
         self.due = now + REFRESHED_EVERY.mul_f64(0.8 + 0.4 * jitter);
-        self.retry = RETRIED_FIRST;
+        self.failures = 0;
         self.is_logged = false;
     }
 
     /// Records a failed introduction.
     fn miss(&mut self, id: &MemberId, error: &(dyn Error + Send + Sync + 'static), now: Duration) {
-        self.due = now + self.retry;
-        self.retry = (self.retry * 2).min(RETRIED_LAST);
+        self.due = now + BACKOFF.delay(self.failures);
+        self.failures = self.failures.saturating_add(1);
         let patience = if self.properties.is_some() { DROPPED_AFTER } else { MISSED_AFTER };
         let error = with_root(error);
         if now.saturating_sub(self.answered) < patience {

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use bbb_sync::Throttle;
 use futures::{StreamExt as _, stream};
 use rand::seq::IteratorRandom as _;
 use tokio::time::Instant;
 
 use super::{
     host::{HostPort, JoinError, MAX_HOSTS},
-    log_throttle::LogThrottle,
     method::{Discovery, Meeting},
     resolve::{Resolve, SystemResolver, canonical},
 };
@@ -74,7 +74,7 @@ impl JoinList {
 
     /// Offers the listed addresses that belong to neither a member nor this node. Returns whether
     /// there were any. `throttles` has one element per host.
-    async fn offer_all(&self, meeting: &Meeting, throttles: &mut [LogThrottle]) -> bool {
+    async fn offer_all(&self, meeting: &Meeting, throttles: &[Throttle]) -> bool {
         let lookups: Vec<_> = self
             .hosts
             .iter()
@@ -96,7 +96,7 @@ impl JoinList {
     }
 
     /// Resolves `host`. On failure, logs a throttled warning and returns no addresses.
-    async fn look_up(&self, host: &HostPort, throttle: &mut LogThrottle) -> Vec<SocketAddr> {
+    async fn look_up(&self, host: &HostPort, throttle: &Throttle) -> Vec<SocketAddr> {
         match self.resolver.resolve(host).await {
             Ok(addresses) => {
                 if throttle.clear() {
@@ -105,7 +105,7 @@ impl JoinList {
                 addresses
             }
             Err(error) => {
-                if throttle.due() {
+                if throttle.admit().is_some() {
                     tracing::warn!(%host, %error, "cannot resolve a --join host; will retry");
                 }
                 Vec::new()
@@ -124,13 +124,12 @@ impl JoinList {
 #[async_trait]
 impl Discovery for JoinList {
     async fn run(&self, mut meeting: Meeting) {
-        let mut throttles: Vec<LogThrottle> =
-            self.hosts.iter().map(|_| LogThrottle::default()).collect();
+        let throttles: Vec<Throttle> = self.hosts.iter().map(|_| Throttle::default()).collect();
         let mut warning = AloneWarning::default();
         let stop = meeting.stop.clone();
         loop {
             let has_candidates = tokio::select! {
-                has_candidates = self.offer_all(&meeting, &mut throttles) => has_candidates,
+                has_candidates = self.offer_all(&meeting, &throttles) => has_candidates,
                 () = stop.requested() => return,
             };
             if warning.is_due(has_candidates && meeting.view().is_alone()) {
@@ -152,7 +151,7 @@ impl Discovery for JoinList {
 #[derive(Debug, Default)]
 struct AloneWarning {
     since: Option<Instant>,
-    warned: LogThrottle,
+    warned: Throttle,
 }
 
 impl AloneWarning {
@@ -162,7 +161,7 @@ impl AloneWarning {
             return false;
         }
         let since = *self.since.get_or_insert_with(Instant::now);
-        since.elapsed() >= WARN_ALONE_AFTER && self.warned.due()
+        since.elapsed() >= WARN_ALONE_AFTER && self.warned.admit().is_some()
     }
 }
 

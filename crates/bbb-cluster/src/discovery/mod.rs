@@ -11,7 +11,6 @@ mod bucket;
 mod contact;
 mod host;
 mod join;
-mod log_throttle;
 mod method;
 mod resolve;
 mod udp;

@@ -1,19 +1,11 @@
 //! Rate-limited log lines for the acceptor's connection failures.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, net::SocketAddr};
 
-use tokio::time::Instant;
+use bbb_sync::Throttle;
 
 use super::handshake::Refused;
 use crate::causes::with_causes;
-
-/// The minimum interval between two lines of one kind.
-const EVERY: Duration = Duration::from_secs(60);
 
 /// Called with the address and error of each failed node handshake. A remote host can trigger it at
 /// any rate.
@@ -38,87 +30,47 @@ impl ConnectionLog {
 
     /// Logs a failure of `accept`.
     pub(super) fn accept(&self, error: &io::Error) {
-        self.accept.make(|left_out| {
+        if let Some(left_out) = self.accept.admit() {
             tracing::warn!(%error, left_out, "Failed to accept a connection");
-        });
+        }
     }
 
     /// A connection was refused because `limit` connections are busy.
     pub(super) fn too_many(&self, from: SocketAddr, limit: usize) {
-        self.too_many.make(|left_out| {
+        if let Some(left_out) = self.too_many.admit() {
             tracing::warn!(%from, limit, left_out, "Refused a connection: too many are busy. Raise --memory or the limit of open files");
-        });
+        }
     }
 
     /// Logs a plaintext connection to a port that requires TLS.
     pub(super) fn plain(&self, from: SocketAddr) {
-        self.plain.make(|left_out| {
+        if let Some(left_out) = self.plain.admit() {
             tracing::info!(%from, left_out, "a client does not use TLS: it has to use grpcs:// or https://");
-        });
+        }
     }
 
     /// Logs a connection that could not be identified.
     pub(super) fn refused(&self, from: SocketAddr, refused: &Refused) {
         let error = with_causes(refused);
         match refused {
-            Refused::Broken(_) => tracing::debug!(%from, error, "Refused a connection"),
-            Refused::NoTls => self.no_tls.make(|left_out| {
-                tracing::info!(%from, left_out, "a client uses TLS, for which there is no --tls_cert: it has to use grpc:// or http://");
-            }),
-            Refused::Client(_) => self.client.make(|left_out| {
-                tracing::info!(%from, left_out, error, "Refused a client connection");
-            }),
-            Refused::Node(cause) => match &self.on_refused_node {
-                Some(callback) => callback(from, cause),
-                None => self.node.make(|left_out| {
-                    tracing::warn!(%from, left_out, error, "Refused a node connection");
-                }),
-            },
-        }
-    }
-}
-
-/// Rate-limits one log line that any remote host can trigger at will.
-#[derive(Debug, Default)]
-struct Throttle {
-    state: Mutex<State>,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    said: Option<Instant>,
-    left_out: u64,
-}
-
-impl Throttle {
-    /// Calls `say` with the number of suppressed events, at most once per [`EVERY`].
-    fn make(&self, say: impl FnOnce(u64)) {
-        let left_out = {
-            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-            let now = Instant::now();
-            if state.said.is_some_and(|said| now - said < EVERY) {
-                state.left_out += 1;
-                return;
+            Refused::Broken(_) => {
+                tracing::debug!(%from, error, "Connection failed before its first request")
             }
-            state.said = Some(now);
-            std::mem::take(&mut state.left_out)
-        };
-        say(left_out);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn logs_once_a_minute_and_counts_suppressed_events() {
-        let complaint = Throttle::default();
-        let mut said = Vec::new();
-        for second in 0..130 {
-            complaint.make(|left_out| said.push((second, left_out)));
-            tokio::time::advance(Duration::from_secs(1)).await;
+            Refused::NoTls => {
+                let Some(left_out) = self.no_tls.admit() else { return };
+                tracing::info!(%from, left_out, "a client uses TLS, for which there is no --tls_cert: it has to use grpc:// or http://");
+            }
+            Refused::Client(_) => {
+                let Some(left_out) = self.client.admit() else { return };
+                tracing::info!(%from, left_out, error, "Refused a client");
+            }
+            Refused::Node(cause) => {
+                if let Some(callback) = &self.on_refused_node {
+                    callback(from, cause);
+                } else if let Some(left_out) = self.node.admit() {
+                    tracing::warn!(%from, left_out, error, "Refused a node");
+                }
+            }
         }
-        assert_eq!(said, [(0, 0), (60, 59), (120, 59)]);
     }
 }

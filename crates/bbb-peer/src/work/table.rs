@@ -14,6 +14,7 @@ use std::{
 };
 
 use bbb_scheduler::{ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission};
+use bbb_sync::Backoff;
 
 use super::{
     Found, FromScheduler, ToScheduler,
@@ -27,9 +28,8 @@ const ENDED_KEPT_FOR: Duration = Duration::from_secs(300);
 /// scheduler's grace period for unwatched operations.
 const UNWATCHED_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Backoff after the scheduler refuses an operation. Doubles with each refusal.
-const FIRST_RETRY: Duration = Duration::from_millis(500);
-const LONGEST_RETRY: Duration = Duration::from_secs(10);
+/// Backoff after the scheduler refuses an operation.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// How long a new scheduler may take to learn of all operations. Failed lookups are retried until
 /// then.
@@ -459,9 +459,8 @@ impl Table {
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(entry) = self.entries.get_mut(&seq) else { return };
         entry.reset_sent();
-        let backoff = FIRST_RETRY.saturating_mul(1 << entry.retries.min(16)).min(LONGEST_RETRY);
+        entry.retry_at = Some(now + BACKOFF.delay(entry.retries));
         entry.retries += 1;
-        entry.retry_at = Some(now + backoff);
         self.set_due(seq);
     }
 

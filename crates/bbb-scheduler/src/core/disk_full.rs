@@ -3,7 +3,7 @@
 //! A failed attempt is normally retried after a backoff. With no healthy worker left, that would only delay the message
 //! that tells the operator what to do, by minutes for a whole build.
 
-use super::{Core, Now, WorkerId, limits::MAX_BACKOFF, queue::Seq};
+use super::{Core, Now, WorkerId, limits::BACKOFF, queue::Seq};
 use crate::{AttemptHistory, End, Failure, Outcome};
 
 /// Marks the reason of a failed attempt. It is part of the protocol between nodes: a scheduler that does not know it
@@ -38,7 +38,7 @@ impl Core {
             }
         };
         // The report expires, so that a worker that has recovered is tried again.
-        worker.disk_full_until = Some(now.since_start + MAX_BACKOFF);
+        worker.disk_full_until = Some(now.since_start + BACKOFF.max);
         let Some(operation) = self.operations.get_mut(&seq) else { return false };
         let all_are_full = (self.workers.values())
             .filter(|worker| worker.pools.contains(&operation.pool))

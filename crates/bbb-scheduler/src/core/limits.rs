@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bbb_sync::Backoff;
+
 use crate::Progress;
 
 /// The configurable size limits of a scheduler. Timeouts are constants.
@@ -68,11 +70,9 @@ pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// How long a worker may take to stop a revoked task before it is dismissed.
 pub(crate) const REVOKE_GRACE: Duration = Duration::from_secs(30);
 
-/// A worker's backoff after a failure. It doubles with each consecutive failure.
-pub(crate) const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-
-/// The longest backoff of a worker.
-pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// A worker's backoff after consecutive failures.
+pub(crate) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// How long an operation waits for a first suitable worker, since nodes may be starting.
 pub(crate) const UNSATISFIABLE_GRACE: Duration = Duration::from_secs(5);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::{
     Core, Effect, Full, Now, WorkerId,
     limits::{
-        FIRST_BACKOFF, LOST_AFTER, LOST_POOL_GRACE, MAX_BACKOFF, MAX_PREFETCH, MIN_RECONNECT_GRACE,
-        RECONNECT_GRACE, REVOKE_GRACE,
+        BACKOFF, LOST_AFTER, LOST_POOL_GRACE, MAX_PREFETCH, MIN_RECONNECT_GRACE, RECONNECT_GRACE,
+        REVOKE_GRACE,
     },
     operation::Leased,
     timers::Subject,
@@ -166,9 +166,8 @@ impl Core {
             match &outcome {
                 Outcome::Decided(_) => worker.failures = 0,
                 Outcome::Failed(_) => {
-                    let backoff = FIRST_BACKOFF.saturating_mul(1 << worker.failures.min(16));
+                    worker.backoff_until = Some(now.since_start + BACKOFF.delay(worker.failures));
                     worker.failures = worker.failures.saturating_add(1);
-                    worker.backoff_until = Some(now.since_start + backoff.min(MAX_BACKOFF));
                 }
             }
             let name = Arc::clone(&worker.name);
@@ -191,7 +190,7 @@ impl Core {
         if let GrantState::For(seq) = grant.state {
             if !asked_for {
                 // Without a backoff the worker would get the same task again at once.
-                worker.backoff_until = Some(now.since_start + FIRST_BACKOFF);
+                worker.backoff_until = Some(now.since_start + BACKOFF.first);
             }
             self.index(id);
             self.detach(now, seq);

@@ -1,20 +1,14 @@
 //! The worker's connection to the scheduler, which reconnects with backoff.
 
-use std::{
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    pin::Pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bbb_scheduler::{Dispatch, FromWorker, Holding, ToWorker, WorkerLink, WorkerOffer};
+use bbb_sync::Backoff;
 use futures::future::BoxFuture;
 use tokio::time::{self, Instant, Sleep};
 
-/// The backoff after the first failed attempt. It doubles with each further failure.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The backoff between failed attempts.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The timeout of one attempt. Meanwhile the reported tasks go stale and the scheduler may move.
 const ATTACH_WITHIN: Duration = Duration::from_secs(5);
@@ -128,16 +122,8 @@ impl Connection {
     }
 
     fn backoff(&mut self) {
-        let backoff = INITIAL_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
+        let backoff = BACKOFF.jittered_by(self.failures, &self.offer.name);
         self.failures = self.failures.saturating_add(1);
-        let backoff = backoff.mul_f64(jitter(&self.offer.name, self.failures));
         self.state = State::BackingOff(Box::pin(time::sleep(backoff)));
     }
-}
-
-/// A jitter factor between 0.5 and 1, so that workers do not all reconnect at once.
-fn jitter(worker: &str, attempt: u32) -> f64 {
-    let mut hasher = DefaultHasher::new();
-    (worker, attempt).hash(&mut hasher);
-    0.5 + (hasher.finish() % 1024) as f64 / 2048.0
 }

@@ -21,6 +21,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_sync::Throttle;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::{
@@ -34,7 +35,6 @@ use tokio::{
 
 use super::{
     contact::Contact,
-    log_throttle::LogThrottle,
     method::{Discovery, Meeting},
 };
 use crate::{KeyRing, Purpose, Sealer};
@@ -86,8 +86,8 @@ enum RequestError {
 struct Reader {
     /// The key to resume after, if the last listing was truncated.
     after: Option<Path>,
-    listing: LogThrottle,
-    refused: LogThrottle,
+    listing: Throttle,
+    refused: Throttle,
 }
 
 impl BucketList {
@@ -100,12 +100,12 @@ impl BucketList {
     /// Rewrites this node's entry until shutdown, notifying `tried` after each attempt. `written`
     /// holds the key of the last attempt, even a failed one, so that the caller can delete it.
     async fn write_loop(&self, mut meeting: Meeting, written: &mut Option<Path>, tried: &Notify) {
-        let mut throttle = LogThrottle::default();
+        let throttle = Throttle::default();
         loop {
             let outcome = self.write(&meeting, written).await;
             tried.notify_one();
             let pause = if outcome.is_ok() { WRITE_INTERVAL } else { WRITE_RETRY_DELAY };
-            report(outcome, &mut throttle, "write this node's entry to the bucket");
+            report(outcome, &throttle, "write this node's entry to the bucket");
             if meeting.wait(pause, pause).await.is_break() {
                 return;
             }
@@ -139,7 +139,7 @@ impl BucketList {
         let mut reader = Reader::default();
         loop {
             let outcome = self.read(&meeting, &mut reader).await;
-            report(outcome, &mut reader.listing, "read the list of members in the bucket");
+            report(outcome, &reader.listing, "read the list of members in the bucket");
             let alone =
                 if started.elapsed() < STARTUP_PHASE { STARTUP_INTERVAL } else { INTERVAL_ALONE };
             if meeting.wait(alone, INTERVAL_WITH_PEERS).await.is_break() {
@@ -204,7 +204,7 @@ impl BucketList {
         let opened = match self.sealer.open(SystemTime::now(), sealed) {
             Ok(opened) => opened,
             Err(refusal) => {
-                if reader.refused.due() {
+                if reader.refused.admit().is_some() {
                     tracing::warn!(%key, "Refused a member list entry in the bucket: it {refusal}");
                 }
                 return;
@@ -266,11 +266,13 @@ async fn with_timeout<T>(
 }
 
 /// Logs a failure (throttled) or the recovery from one.
-fn report(outcome: Result<(), RequestError>, throttle: &mut LogThrottle, what: &str) {
+fn report(outcome: Result<(), RequestError>, throttle: &Throttle, what: &str) {
     match outcome {
         Ok(()) if throttle.clear() => tracing::info!("can {what} again"),
         Ok(()) => {}
-        Err(error) if throttle.due() => tracing::warn!(%error, "cannot {what}; will retry"),
+        Err(error) if throttle.admit().is_some() => {
+            tracing::warn!(%error, "cannot {what}; will retry")
+        }
         Err(error) => tracing::debug!(%error, "still cannot {what}"),
     }
 }

@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
+use bbb_sync::Throttle;
 use tokio::{io::ReadBuf, net::UdpSocket, task, time};
 
 use super::{
-    super::log_throttle::LogThrottle,
     networks::{Networks, Reach},
     socket::{Listener, Sender, groups},
     target::UdpTarget,
@@ -26,8 +26,8 @@ struct TargetState {
     target: UdpTarget,
     /// The reach at the last refresh.
     reach: Option<Reach>,
-    listen_warning: LogThrottle,
-    send_warning: LogThrottle,
+    listen_warning: Throttle,
+    send_warning: Throttle,
 }
 
 /// The sockets of all targets. A socket that fails to bind is retried at each refresh.
@@ -51,8 +51,8 @@ impl Transport {
         let targets = targets.iter().map(|target| TargetState {
             target: *target,
             reach: None,
-            listen_warning: LogThrottle::default(),
-            send_warning: LogThrottle::default(),
+            listen_warning: Throttle::default(),
+            send_warning: Throttle::default(),
         });
         Self {
             targets: targets.collect(),
@@ -184,13 +184,13 @@ impl TargetState {
     }
 
     fn warn_cannot_listen(&mut self, error: &io::Error) {
-        if self.listen_warning.due() {
+        if self.listen_warning.admit().is_some() {
             tracing::warn!(target = %self.target, %error, "cannot listen for announcements; will retry");
         }
     }
 
     fn warn_cannot_send(&mut self, error: &io::Error) {
-        if self.send_warning.due() {
+        if self.send_warning.admit().is_some() {
             tracing::warn!(target = %self.target, %error, "cannot announce this node; will retry");
         }
     }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
+use bbb_sync::Backoff;
 use tokio::time::Instant;
 
 use super::journal::{Entry, Kind};
@@ -18,9 +19,8 @@ use super::journal::{Entry, Kind};
 /// An entry is set aside after this many failures of its own.
 pub(super) const SET_ASIDE_AFTER: u32 = 3;
 
-/// The delay after an entry's first failure. It doubles up to [`MAX_DELAY`].
-const FIRST_DELAY: Duration = Duration::from_millis(500);
-const MAX_DELAY: Duration = Duration::from_secs(5 * 60);
+/// The delay before a failed entry is tried again.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(300));
 
 /// After this wait, a result in the backing store is assumed to be newer than the pending one.
 const STALE_AFTER: Duration = Duration::from_secs(5 * 60);
@@ -186,7 +186,7 @@ impl Backlog {
             self.ready.push_back(entry.number);
             return None;
         }
-        let delay = FIRST_DELAY.saturating_mul(2_u32.saturating_pow(item.failures)).min(MAX_DELAY);
+        let delay = BACKOFF.delay(item.failures);
         item.failures += 1;
         let failures = item.failures;
         if failures >= SET_ASIDE_AFTER {
@@ -265,7 +265,7 @@ mod tests {
                 let entry = backlog.take(now).unwrap();
                 backlog.fail(&entry, false, now);
                 backlog.written += others_written;
-                now += MAX_DELAY;
+                now += BACKOFF.max;
             }
             assert_eq!(backlog.waiting().set_aside, set_aside);
         }

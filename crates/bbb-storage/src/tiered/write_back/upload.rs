@@ -5,6 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use bbb_cas::Error;
 use bbb_digest::InstanceName;
 use bbb_lifecycle::Stop;
+use bbb_sync::Backoff;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::io::Errno;
 use tokio::time::{Instant, sleep_until};
@@ -15,9 +16,8 @@ use super::{
     queue::{Queue, Target},
 };
 
-/// The pause of all uploads after a failure that may be an outage. It doubles up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The pause of all uploads after a failure that may be an outage.
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
 /// How long a stopping node waits for the next success when only set-aside entries are left.
 const LAST_TRY: Duration = Duration::from_secs(2);
@@ -70,7 +70,7 @@ impl Queue {
         stop: Stop,
     ) {
         let mut running = FuturesUnordered::new();
-        let mut pause = Duration::ZERO;
+        let mut pauses = 0;
         let mut paused_until = Instant::now();
         let mut last_progress = Instant::now();
         let mut drained_by: Option<Instant> = None;
@@ -95,29 +95,29 @@ impl Queue {
                 if is_paused { Some(paused_until) } else { self.state().backlog.next_retry() };
             let has_capacity = running.len() < self.settings.concurrency;
             tokio::select! {
-                Some(health) = running.next() => match health {
-                    Health::Up => {
-                        pause = Duration::ZERO;
-                        last_progress = Instant::now();
-                        paused_until = last_progress;
-                    }
-                    // Uploads that fail together lengthen the pause once.
-                    Health::Down if paused_until <= Instant::now() => {
-                        pause = (2 * pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-                        paused_until = Instant::now() + jittered(pause);
-                    }
-                    Health::Down | Health::Unknown => {}
-                },
-                () = self.changed.notified() => {}
-                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() && has_capacity => {}
-                () = stop.requested(), if drained_by.is_none() => {
-                    self.close();
-                    last_progress = Instant::now();
-                    paused_until = last_progress;
-                    drained_by = Some(last_progress + self.settings.drain);
-                }
-                () = sleep_until(stop_at.unwrap_or(now)), if stop_at.is_some() => break,
-            }
+                            Some(health) = running.next() => match health {
+                                Health::Up => {
+                                    pauses = 0;
+                                    last_progress = Instant::now();
+                                    paused_until = last_progress;
+                                }
+                                // Uploads that fail together lengthen the pause once.
+                                Health::Down if paused_until <= Instant::now() => {
+                                    paused_until = Instant::now() + PAUSE.jittered(pauses);
+            pauses += 1;
+                                }
+                                Health::Down | Health::Unknown => {}
+                            },
+                            () = self.changed.notified() => {}
+                            () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() && has_capacity => {}
+                            () = stop.requested(), if drained_by.is_none() => {
+                                self.close();
+                                last_progress = Instant::now();
+                                paused_until = last_progress;
+                                drained_by = Some(last_progress + self.settings.drain);
+                            }
+                            () = sleep_until(stop_at.unwrap_or(now)), if stop_at.is_some() => break,
+                        }
         }
         let pending = self.waiting();
         if pending.blobs + pending.results > 0 {
@@ -228,11 +228,4 @@ impl Queue {
         // The pin is released outside the lock.
         let _hold = self.state().backlog.remove(&entry);
     }
-}
-
-/// Between half of a pause and the whole.
-fn jittered(pause: Duration) -> Duration {
-    use std::hash::{BuildHasher as _, RandomState};
-    let part = RandomState::new().hash_one(()) % 512;
-    pause.mul_f64((512 + part) as f64 / 1024.0)
 }
