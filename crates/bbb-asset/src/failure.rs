@@ -161,14 +161,3 @@ pub(crate) fn scratch_error(what: &str, size_bytes: u64, error: io::Error) -> Er
     let what = format!("{what}: {error}; free space on the file system of --cache_dir");
     Error::Full { size_bytes, what }
 }
-
-/// Formats an error with its chain of causes.
-pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
-}

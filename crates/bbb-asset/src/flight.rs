@@ -3,12 +3,13 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
 use bbb_digest::Digest;
 use bbb_lifecycle::TaskGroup;
+use bbb_sync::lock;
 use tokio::{
     sync::{Semaphore, watch},
     time::{self, Instant},
@@ -170,10 +171,6 @@ fn is_recent_enough(since: SystemTime, now: SystemTime, oldest: Option<SystemTim
         Some(oldest) if oldest <= now => since >= oldest,
         Some(_) => now.duration_since(since).unwrap_or_default() <= JOINED_WITHIN,
     }
-}
-
-fn lock<T>(table: &Mutex<T>) -> MutexGuard<'_, T> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes a fetch from the table on drop, unless a newer fetch has replaced it.

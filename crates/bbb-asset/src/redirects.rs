@@ -4,13 +4,14 @@
 use std::time::{Duration, SystemTime};
 
 use bbb_cas::Error;
+use bbb_sync::with_causes;
 use http::{HeaderMap, StatusCode, header};
 use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
     Bounds, Origins,
-    failure::{Failed, Failure, error_chain},
+    failure::{Failed, Failure},
     origin::{Answer, HopError},
     uri::shown,
 };
@@ -47,7 +48,7 @@ impl From<Error> for Trouble {
 
 impl From<HopError> for Trouble {
     fn from(error: HopError) -> Self {
-        let text = error_chain(&error);
+        let text = with_causes(&error);
         match error {
             HopError::Refused(_) => Self::last(Failed::Denied, text),
             HopError::Proxy(status) => of_status(status, text, None),

@@ -28,14 +28,7 @@ impl Failure {
 
     /// A [`Failure::Connection`] with the whole error chain as its message.
     pub(crate) fn connection(error: &dyn std::error::Error) -> Self {
-        let mut message = error.to_string();
-        let mut cause = error.source();
-        while let Some(error) = cause {
-            message.push_str(": ");
-            message.push_str(&error.to_string());
-            cause = error.source();
-        }
-        Self::Connection(message)
+        Self::Connection(bbb_sync::with_causes(error))
     }
 
     /// Turns a `google.rpc.Status` other than OK into an error.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bbb_sync::with_causes;
 use object_store::{
     ClientConfigKey, ClientOptions, HeaderMap, HeaderValue, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
@@ -9,7 +10,7 @@ use object_store::{
 
 use super::{
     BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment, folder::Folder,
-    retry::chain, wire::Wire,
+    wire::Wire,
 };
 
 /// The HTTP client options that this module or the environment may have set.
@@ -82,7 +83,7 @@ pub(super) fn s3(
     // TLS already protects the body, and hashing it for the signature would cost three times as
     // much as the rest of the request.
     builder = builder.with_unsigned_payload(uses_tls);
-    let failed = |error: object_store::Error| BucketError::Settings { what: chain(&error) };
+    let failed = |error: object_store::Error| BucketError::Settings { what: with_causes(&error) };
     let copier = copier(builder.clone()).build().map_err(failed)?;
     let bulk = builder.clone().build().map_err(failed)?;
     // Every server has the plain DELETE; the library would send even one key in bulk.

@@ -8,7 +8,7 @@ use std::{error::Error as StdError, future::Future, io, time::Duration};
 
 use bbb_cas::Error;
 use bbb_digest::Digest;
-use bbb_sync::Backoff;
+use bbb_sync::{Backoff, with_causes};
 use tokio::time::{self, Instant};
 
 use super::{
@@ -65,7 +65,7 @@ pub(super) enum Failure {
 impl Failure {
     /// Converts the error of a request that is not retried.
     pub(super) fn of(error: object_store::Error) -> Self {
-        Self::new(Verdict::of(&error), chain(&error))
+        Self::new(Verdict::of(&error), with_causes(&error))
     }
 
     /// An unknown outcome whose cause is not an error from the bucket.
@@ -171,7 +171,7 @@ where
         let time = longest.min(ends - Instant::now());
         let (last, verdict) = match time::timeout(time, attempt()).await {
             Ok(Ok(done)) => return Ok(done),
-            Ok(Err(error)) => (chain(&error), Verdict::of(&error)),
+            Ok(Err(error)) => (with_causes(&error), Verdict::of(&error)),
             Err(_) => (format!("no answer within {time:?}"), Verdict::Fault),
         };
         match verdict {
@@ -193,21 +193,6 @@ where
 pub(super) fn cause<T: StdError + 'static>(error: &object_store::Error) -> Option<&T> {
     std::iter::successors(error.source(), |&cause| cause.source())
         .find_map(|cause| cause.downcast_ref())
-}
-
-/// An error and its causes in one line.
-pub(super) fn chain(error: &dyn StdError) -> String {
-    let mut line = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let said = cause.to_string();
-        // Many errors already include their cause in their message.
-        if !line.contains(&said) {
-            line = format!("{line}: {said}");
-        }
-        source = cause.source();
-    }
-    line.replace('\n', " ")
 }
 
 #[cfg(test)]

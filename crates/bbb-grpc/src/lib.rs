@@ -17,7 +17,6 @@ pub mod build_events;
 pub mod bytestream;
 pub mod capabilities;
 pub mod cas;
-mod causes;
 mod context;
 pub mod execution;
 mod health;

@@ -11,13 +11,14 @@ use bbb_scheduler::{
     ActionKey, Demand, End, Failure, InputPart, OperationId, OperationState, Platform, Stage,
     Submission,
 };
+use bbb_sync::lock;
 use tokio::time;
 
 use crate::{
     job::Job,
     net::Host,
     node::{Cluster, Request, Response},
-    world::{lock, note},
+    world::note,
 };
 
 /// A completion counts as recent if it was sent less than this long ago and the client had been

@@ -6,8 +6,9 @@ use std::{
 };
 
 use bbb_scheduler::{Ids, OperationId};
+use bbb_sync::lock;
 
-use crate::world::{World, lock};
+use crate::world::World;
 
 /// The clock of one machine. It outlives the processes there.
 #[derive(Debug)]

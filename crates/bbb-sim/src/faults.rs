@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_sync::lock;
 use tokio::time;
 
 use crate::{
     net::{CLIENTS, Host},
     node::Cluster,
     store::StoreFaults,
-    world::{lock, note},
+    world::note,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,11 +12,12 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_scheduler::Task;
+use bbb_sync::lock;
 use tokio::time;
 
 use crate::{
     net::Host,
-    world::{World, lock, note},
+    world::{World, note},
 };
 
 /// Time without faults after which nodes must have reconnected and exchanged their state.

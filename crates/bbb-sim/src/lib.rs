@@ -28,6 +28,7 @@ mod world;
 
 use std::{future::ready, pin::Pin, sync::Arc, time::Duration};
 
+use bbb_sync::lock;
 use tokio::{sync::oneshot, time};
 
 use crate::{client::Clients, node::Cluster, world::World};

@@ -10,6 +10,7 @@ use bbb_scheduler::{
     Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
 use bbb_storage::Cas;
+use bbb_sync::lock;
 use bytes::Bytes;
 use tokio::{
     sync::{mpsc, watch},
@@ -22,7 +23,7 @@ use crate::{
     judge::Judge,
     net::{Broken, CLIENTS, Host, Net},
     store::{Bucket, Disk, Store},
-    world::{World, lock, note},
+    world::{World, note},
 };
 
 /// Responses buffered per client call.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bbb_lifecycle::{Process, TaskGroup};
 use bbb_peer::work::{ClusterDispatch, WorkSettings};
 use bbb_scheduler::{Dispatch, Scheduler, core::Limits};
+use bbb_sync::lock;
 use bbb_worker::Slots;
 use tokio::sync::watch;
 
@@ -15,7 +16,7 @@ use crate::{
     store::Store,
     transport::Connector,
     views,
-    world::{lock, note},
+    world::note,
 };
 
 impl Cluster {

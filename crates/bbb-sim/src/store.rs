@@ -16,10 +16,11 @@ use bbb_storage::{
     ActionCache, ActionResult, Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent,
     Wanted,
 };
+use bbb_sync::lock;
 use bytes::Bytes;
 use tokio::time;
 
-use crate::world::{World, lock, note};
+use crate::world::{World, note};
 
 /// Attempts per bucket request.
 const MAX_ATTEMPTS: u32 = 6;

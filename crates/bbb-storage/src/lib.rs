@@ -18,7 +18,7 @@ pub use bbb_cas::{
 };
 pub use bbb_disk::{
     Disk, DiskHealth, DiskSettings, DiskStats, ExternalEntries, ExternalEntry, ExternalPin,
-    LocalFile, LocalFiles, OpenError, Reservation, SMALL_BLOB_BYTES, Synced,
+    LocalFile, LocalFiles, OpenError, Reservation, SMALL_BLOB_BYTES, Synced, write_durably,
 };
 pub use bbb_logs::{
     ActionLogs, JournalFolder, LocalLogs, LogBytes, LogError, LogPiece, LogStores, Logs, PagesOf,

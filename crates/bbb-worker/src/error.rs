@@ -4,6 +4,7 @@ use bbb_cas::TreeError;
 use bbb_digest::Digest;
 use bbb_reapi::{Invalid, proto::rpc, status};
 use bbb_scheduler::Outcome;
+use bbb_sync::with_causes;
 
 /// Why an action produced no result, classified by whether and where a retry can help.
 #[derive(Debug, thiserror::Error)]
@@ -85,22 +86,10 @@ impl Error {
             Self::Missing(digests) => decide(status::missing(digests)),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::Fault { .. } | Self::Unable(_) | Self::RanOutOfSpace(_) | Self::Late { .. } => {
-                Outcome::Failed(chain(&self))
+                Outcome::Failed(with_causes(&self))
             }
         }
     }
-}
-
-/// An error with all its causes, in one line.
-pub(crate) fn chain(error: &dyn error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }
 
 /// Runs `work` on a blocking thread. Use it for anything longer than half a millisecond.

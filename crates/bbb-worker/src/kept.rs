@@ -17,9 +17,10 @@ use bbb_cas::Error as Storage;
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::{ExecRoot, Kind, View, remove_tree};
+use bbb_sync::with_causes;
 
 use crate::{
-    error::{Error, blocking, chain},
+    error::{Error, blocking},
     renewal::Part,
     run::Ran,
     scratch::measure_unshared,
@@ -48,7 +49,10 @@ impl KeptRoots {
         tasks.spawn("kept exec roots", async move {
             if let Some(Err(error)) = stop.until_requested(earlier.register_existing(&folder)).await
             {
-                tracing::warn!(error = chain(&error), "Failed to account for some kept exec roots");
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "Failed to account for some kept exec roots"
+                );
             }
         });
         roots

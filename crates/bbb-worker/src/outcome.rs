@@ -11,13 +11,14 @@ use bbb_reapi::{
 };
 use bbb_sandbox::{ExecRoot, Mode, View, removal};
 use bbb_scheduler::Outcome;
+use bbb_sync::with_causes;
 use prost::Message as _;
 use rustix::fs::OFlags;
 
 use crate::{
     cleanup::Folder,
     collect::{OutputContext, OutputFile, Survey},
-    error::{Error, blocking, chain},
+    error::{Error, blocking},
     kept::KeptRoots,
     local::{Keep, Settings},
     renewal::Part,
@@ -243,7 +244,7 @@ async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_cas::Error::Incomplete(_)) => Err(Error::fault("cache the result", error)),
         Err(error) => {
-            tracing::warn!(%action, error = chain(&error), "Failed to cache the result");
+            tracing::warn!(%action, error = with_causes(&error), "Failed to cache the result");
             Ok(())
         }
     }

@@ -20,6 +20,7 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_disk::Reservation;
+use bbb_sync::with_causes;
 use http::HeaderMap;
 use tokio::{
     task,
@@ -30,7 +31,7 @@ use url::Url;
 use crate::{
     EntryPath, Origins, Qualifiers, Sink, UnpackError, UnpackLimits,
     directory::{Trees, part},
-    failure::{Failed, Failure, error_chain, scratch_error},
+    failure::{Failed, Failure, scratch_error},
     unpack::unpack_tar,
 };
 use program::{Git, GitError, bytes_in};
@@ -213,15 +214,15 @@ impl From<GitError> for Failure {
     fn from(error: GitError) -> Self {
         match error {
             GitError::NotInstalled => Self::NoGit,
-            GitError::NotFound(_) => Self::new(Failed::NotFound, error_chain(&error)),
-            GitError::TooLarge(_) => Self::new(Failed::Exhausted, error_chain(&error)),
+            GitError::NotFound(_) => Self::new(Failed::NotFound, with_causes(&error)),
+            GitError::TooLarge(_) => Self::new(Failed::Exhausted, with_causes(&error)),
             GitError::Failed(_, ref stderr) if stderr.contains(program::TOO_SLOW) => {
-                Self::new(Failed::TooLate, error_chain(&error))
+                Self::new(Failed::TooLate, with_causes(&error))
             }
             GitError::Failed(_, said) if DISK_FULL.iter().any(|text| said.contains(text)) => {
                 GitError::Broken(io::Error::new(io::ErrorKind::StorageFull, said)).into()
             }
-            GitError::Failed(..) => Self::new(Failed::Aborted, error_chain(&error)),
+            GitError::Failed(..) => Self::new(Failed::Aborted, with_causes(&error)),
             GitError::Broken(error) => {
                 Self::Storage(scratch_error("running git", RESERVE_STEP_BYTES, error))
             }

@@ -110,7 +110,7 @@ mod tests {
         match proxies(variables).of(&url.parse().unwrap()) {
             None => "none".to_owned(),
             Some(Ok(proxy)) => format!("{}:{}", proxy.host, proxy.port),
-            Some(Err(error)) => crate::failure::error_chain(&error),
+            Some(Err(error)) => bbb_sync::with_causes(&error),
         }
     }
 

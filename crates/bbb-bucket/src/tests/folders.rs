@@ -23,7 +23,7 @@ async fn assert_unavailable(bucket: &Arc<Bucket>) {
         results.get(digest).await.unwrap_err(),
     ] {
         assert!(matches!(error, Error::Unavailable { .. }), "{error}");
-        assert!(retry::chain(&error).contains("mount it again"), "{error:?}");
+        assert!(bbb_sync::with_causes(&error).contains("mount it again"), "{error:?}");
     }
     assert_eq!(bucket.stats().retries, 0);
     bucket.objects().put(&bucket.key("members"), "x".into()).await.unwrap_err();

@@ -2,11 +2,12 @@
 
 use std::{error::Error, io};
 
+use bbb_sync::with_causes;
 use rustls::{AlertDescription, CertificateError, Error as Tls, pki_types::UnixTime};
 
 /// Returns one line whose implied subject is the other node.
 pub(super) fn explain(error: &(dyn Error + 'static), we_are_open: bool) -> String {
-    let Some(tls) = find(error) else { return chain(error) };
+    let Some(tls) = find(error) else { return with_causes(error) };
     match tls {
         Tls::InvalidCertificate(certificate) => explain_certificate(certificate, we_are_open),
         Tls::NoCertificatesPresented => {
@@ -19,7 +20,7 @@ pub(super) fn explain(error: &(dyn Error + 'static), we_are_open: bool) -> Strin
         }
         Tls::PeerIncompatible(_) => format!("does not support TLS 1.3 as nodes use it ({tls})"),
         Tls::InvalidMessage(_) => format!("does not speak TLS: is it a node's port? ({tls})"),
-        _ => chain(error),
+        _ => with_causes(error),
     }
 }
 
@@ -83,16 +84,4 @@ fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Tls> {
         next = within.map(|error| error as _).or_else(|| error.source());
     }
     None
-}
-
-/// An error and its causes in one line.
-fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }

@@ -2,10 +2,9 @@
 
 use std::{io, net::SocketAddr};
 
-use bbb_sync::Throttle;
+use bbb_sync::{Throttle, with_causes};
 
 use super::handshake::Refused;
-use crate::causes::with_causes;
 
 /// Called with the address and error of each failed node handshake. A remote host can trigger it at
 /// any rate.

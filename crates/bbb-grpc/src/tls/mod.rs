@@ -14,6 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_sync::with_causes;
 use tokio::time::sleep;
 use tokio_rustls::rustls::{
     self, RootCertStore, ServerConfig,
@@ -22,8 +23,6 @@ use tokio_rustls::rustls::{
     server::{ResolvesServerCert, VerifierBuilderError, WebPkiClientVerifier},
     sign::{CertifiedKey, SigningKey, SingleCertAndKey},
 };
-
-use crate::causes::with_causes;
 
 mod der;
 mod diagnosis;

@@ -10,13 +10,14 @@ use std::{
 
 use bbb_cas::Error as Storage;
 use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_sync::with_causes;
 use tokio::{
     sync::{Notify, oneshot},
     time::{self, MissedTickBehavior},
 };
 
 use crate::{
-    error::{Error, blocking, chain},
+    error::{Error, blocking},
     free_space::{DiskSample, RESERVE_BYTES},
     reclaim::Reclaimer,
 };
@@ -266,7 +267,7 @@ impl Monitor {
                 if let Err(error) = self.look().await {
                     // File system errors also surface in the actions themselves.
                     tracing::debug!(
-                        error = chain(&error),
+                        error = with_causes(&error),
                         "Failed to check the disk usage of actions"
                     );
                 }

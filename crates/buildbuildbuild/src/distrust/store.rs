@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_storage::Bucket;
-use tokio::fs;
+use bbb_storage::{Bucket, write_durably};
+use tokio::{fs, task};
 
 use super::time;
 
@@ -44,7 +44,11 @@ impl CutoffStore {
             Self::Bucket(bucket) => {
                 bucket.write_setting(NAME, line.into()).await.with_context(context)
             }
-            Self::Folder(folder) => replace_file(folder, &line).await.with_context(context),
+            Self::Folder(folder) => {
+                let path = folder.join(NAME);
+                let written = task::spawn_blocking(move || write_durably(&path, line.as_bytes()));
+                written.await?.with_context(context)
+            }
         }
     }
 
@@ -66,13 +70,4 @@ impl fmt::Display for CutoffStore {
             Self::Folder(folder) => folder.join(NAME).display().fmt(f),
         }
     }
-}
-
-/// Replaces the file atomically and durably.
-async fn replace_file(folder: &Path, content: &str) -> io::Result<()> {
-    let temporary = folder.join(NAME).with_extension("new");
-    fs::write(&temporary, content).await?;
-    fs::File::open(&temporary).await?.sync_all().await?;
-    fs::rename(&temporary, folder.join(NAME)).await?;
-    fs::File::open(folder).await?.sync_all().await
 }
