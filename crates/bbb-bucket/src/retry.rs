@@ -120,7 +120,7 @@ impl Verdict {
         let mut source: Option<&(dyn StdError + 'static)> = Some(error);
         while let Some(cause) = source {
             if let Some(fault) = cause.downcast_ref::<ServerFault>() {
-                return fault.verdict();
+                return Self::of_response(fault);
             }
             if cause.is::<FolderGone>() {
                 return Self::Gone;
@@ -145,6 +145,35 @@ impl Verdict {
             | object_store::Error::NotImplemented { .. }
             | object_store::Error::InvalidPath { .. }
             | object_store::Error::UnknownConfigurationKey { .. } => Self::Refused,
+            _ => Self::Fault,
+        }
+    }
+
+    /// Classifies an S3 error response.
+    fn of_response(fault: &ServerFault) -> Self {
+        match (fault.status, fault.code.as_str()) {
+            // The codes of MinIO, Ceph, Garage and others.
+            (507, _)
+            | (
+                _,
+                "QuotaExceeded"
+                | "XMinioStorageFull"
+                | "XMinioAdminBucketQuotaExceeded"
+                | "InsufficientStorage"
+                | "StorageFull"
+                | "ServiceQuotaExceeded",
+            ) => Self::Full,
+            (_, "SlowDown" | "Throttling" | "ThrottlingException" | "TooManyRequests")
+            | (429, _) => Self::Throttled,
+            // The answer to a HEAD has no body that could say "SlowDown".
+            (503, "") => Self::Throttled,
+            (501, _) | (_, "NotImplemented") => Self::Refused,
+            (_, "NoSuchBucket") => Self::NoBucket,
+            (404, "NoSuchUpload") => Self::Missing,
+            (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => Self::Fault,
+            (408 | 409 | 425, _) => Self::Fault,
+            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Self::Fault,
+            (200..=499, _) => Self::Refused,
             _ => Self::Fault,
         }
     }

@@ -14,8 +14,6 @@ use object_store::{
     },
 };
 
-use super::retry::Verdict;
-
 /// How much of an error's body is read.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
@@ -38,35 +36,6 @@ impl ServerFault {
     /// Whether a proxy may have given up on the request while the server still works on it.
     pub(super) fn is_from_gateway(&self) -> bool {
         matches!(self.status, 502 | 504) || self.code.is_empty()
-    }
-
-    /// Classifies the error.
-    pub(super) fn verdict(&self) -> Verdict {
-        match (self.status, self.code.as_str()) {
-            // The codes of MinIO, Ceph, Garage and others.
-            (507, _)
-            | (
-                _,
-                "QuotaExceeded"
-                | "XMinioStorageFull"
-                | "XMinioAdminBucketQuotaExceeded"
-                | "InsufficientStorage"
-                | "StorageFull"
-                | "ServiceQuotaExceeded",
-            ) => Verdict::Full,
-            (_, "SlowDown" | "Throttling" | "ThrottlingException" | "TooManyRequests")
-            | (429, _) => Verdict::Throttled,
-            // The answer to a HEAD has no body that could say "SlowDown".
-            (503, "") => Verdict::Throttled,
-            (501, _) | (_, "NotImplemented") => Verdict::Refused,
-            (_, "NoSuchBucket") => Verdict::NoBucket,
-            (404, "NoSuchUpload") => Verdict::Missing,
-            (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => Verdict::Fault,
-            (408 | 409 | 425, _) => Verdict::Fault,
-            (200, "InternalError" | "ServiceUnavailable" | "OperationAborted") => Verdict::Fault,
-            (200..=499, _) => Verdict::Refused,
-            _ => Verdict::Fault,
-        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use tokio::{sync::watch, time::Instant};
 
-use super::written::Writer;
+use super::writer::Writer;
 
 /// Whether a log can still grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,6 +16,7 @@ mod journal;
 mod local;
 mod pages;
 mod tail;
+mod writer;
 mod written;
 
 use std::fmt;

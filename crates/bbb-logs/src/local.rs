@@ -26,7 +26,7 @@ use super::{
     journal::{Journal, MIN_LOG_AGE},
     pages::{Pages, PagesOf},
     tail,
-    written::{Totals, Writer},
+    writer::{Totals, Writer},
 };
 
 /// The maximum number of finished logs whose digests stay in memory.

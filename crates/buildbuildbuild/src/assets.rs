@@ -8,6 +8,7 @@ use std::{
 };
 
 use bbb_asset::{Assets, FetchPolicy, IsOwn, Kind, Origins, RecordsOf};
+use bbb_cluster::ClusterView;
 use bbb_digest::{Digest, InstanceName};
 use bbb_grpc::asset;
 use bbb_lifecycle::TaskGroup;
@@ -15,9 +16,10 @@ use bbb_peer::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
 use bbb_storage::{ActionCache, Bucket, Disk, Instances};
 use rustix::io::Errno;
+use tokio::sync::watch;
 use tonic::async_trait;
 
-use crate::{flags::FetchFlags, membership::Membership};
+use crate::flags::FetchFlags;
 
 /// Creates the asset service. Records go to the bucket if there is one, else to the disk. Fetches
 /// run in `tasks` and are limited to `limit_bytes`.
@@ -25,7 +27,7 @@ pub(crate) fn assets(
     flags: &FetchFlags,
     disk: &Arc<Disk>,
     bucket: Option<&Arc<Bucket>>,
-    membership: Option<&Membership>,
+    view: Option<watch::Receiver<Arc<ClusterView>>>,
     instances: &Arc<Instances>,
     limit_bytes: u64,
     tasks: &TaskGroup,
@@ -38,7 +40,6 @@ pub(crate) fn assets(
             None => near.assets(name),
         }
     });
-    let view = membership.map(Membership::view);
     let is_own: IsOwn = Arc::new(move |address| {
         let is_member = view.as_ref().is_some_and(|view| {
             let view = view.borrow();

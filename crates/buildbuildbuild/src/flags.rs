@@ -29,6 +29,7 @@ pub use events::EventFlags;
 pub use fetch::FetchFlags;
 pub use raw::{Flags, Tool};
 pub use refusal::Refusal;
-pub use settings::{KeepExecRoot, LogFormat, RequiredHeader, SandboxChoice, Settings};
+pub use settings::{KeepExecRoot, LogFormat, SandboxChoice, Settings};
 pub use tls::TlsFlags;
 pub use units::{format_bytes, format_duration};
+pub use values::RequiredHeader;

@@ -124,7 +124,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         &settings.fetch,
         &disk,
         bucket.as_ref(),
-        membership.as_ref(),
+        membership.as_ref().map(Membership::view),
         &instances,
         services::max_blob_bytes(&settings),
         &groups.assets,

@@ -19,8 +19,8 @@ use super::raw::Flags;
 use super::refusal::Refusal;
 use super::tls::{self, TlsFlags};
 use super::values::{
-    parse_choice, parse_count, parse_flag, parse_header, parse_log_filter, parse_name, parse_port,
-    parse_size, parse_timeout, platform,
+    RequiredHeader, parse_choice, parse_count, parse_flag, parse_header, parse_log_filter,
+    parse_name, parse_port, parse_size, parse_timeout, platform,
 };
 
 /// A node's validated configuration.
@@ -89,22 +89,6 @@ pub struct Settings {
     /// Memory in bytes that this process may use.
     pub machine_memory_bytes: u64,
     notes: Vec<String>,
-}
-
-/// A header that every client request must carry.
-#[derive(Clone, PartialEq, Eq)]
-pub struct RequiredHeader {
-    /// In lower case.
-    pub name: String,
-    /// Visible ASCII; a secret.
-    pub value: String,
-}
-
-/// Does not show the secret.
-impl std::fmt::Debug for RequiredHeader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}=...", self.name)
-    }
 }
 
 /// `--sandbox`

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use super::refusal::Refusal;
-use super::settings::RequiredHeader;
 use super::units;
 
 /// Longest name of a node or cluster, in bytes.
@@ -75,6 +74,22 @@ pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, Refus
         return Err(Refusal::value(flag, text, right));
     }
     Ok(text.to_owned())
+}
+
+/// A header that every client request must carry.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RequiredHeader {
+    /// In lower case.
+    pub name: String,
+    /// Visible ASCII; a secret.
+    pub value: String,
+}
+
+/// Does not show the secret.
+impl std::fmt::Debug for RequiredHeader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}=...", self.name)
+    }
 }
 
 /// A header name by RFC 9110, that gRPC carries as text; its value is not shown when refused.
