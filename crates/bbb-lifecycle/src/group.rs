@@ -8,7 +8,7 @@ use tokio::{sync::watch, task::AbortHandle, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument as _;
 
-use crate::Process;
+use crate::host;
 
 /// A named set of background tasks that shut down together.
 #[derive(Clone)]
@@ -67,8 +67,8 @@ impl TaskGroup {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
                 tracing::error!("task panicked");
                 let message = format!("task {group}/{name} panicked");
-                if let Some(process) = Process::current() {
-                    process.panicked(message.clone());
+                if let Some(host) = host::current() {
+                    host.panicked(message.clone());
                 }
                 failed.send_replace(Some(message));
                 stop.0.cancel();
@@ -77,9 +77,9 @@ impl TaskGroup {
         // No field may be called `name`: the JSON log uses that key for the name of the span.
         let span = tracing::info_span!("task", group, task = name);
         let task = guarded.instrument(span);
-        match Process::current() {
+        match host::current() {
             None => self.tracker.spawn(task),
-            Some(process) => self.tracker.spawn(process.wrap_task(task)),
+            Some(host) => self.tracker.spawn(host.wrap_task(Box::pin(task))),
         }
         .abort_handle()
     }

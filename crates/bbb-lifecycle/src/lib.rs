@@ -4,14 +4,14 @@
 //! groups shut down. A panic is logged, stops the task's group and resolves [`TaskGroup::failed`],
 //! so that a broken node does not appear healthy.
 //!
-//! In simulations, each node's tasks form a [`Process`], which can be suspended and killed.
+//! A simulation can suspend and kill tasks through a [`TaskHost`].
 //!
 //! This crate knows nothing about what the tasks do.
 
 mod group;
-mod process;
+mod host;
 mod signals;
 
 pub use group::{Stop, TaskGroup};
-pub use process::{DeterministicQueue, Process};
+pub use host::{BoxedTask, TaskHost, replace_host};
 pub use signals::{Signals, SignalsError};

@@ -18,6 +18,7 @@ mod job;
 mod judge;
 mod net;
 mod node;
+mod process;
 mod startup;
 mod store;
 mod trace;

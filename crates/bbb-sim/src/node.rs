@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use bbb_cluster::ClusterView;
 use bbb_digest::Digest;
-use bbb_lifecycle::{Process, TaskGroup};
+use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::{Ends, Work};
 use bbb_scheduler::{
     Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
@@ -22,6 +22,7 @@ use crate::{
     job::ExecutorFaults,
     judge::Judge,
     net::{Broken, CLIENTS, Host, Net},
+    process::Process,
     store::{Bucket, Disk, Store},
     world::{World, note},
 };

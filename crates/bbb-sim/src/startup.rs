@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbb_lifecycle::{Process, TaskGroup};
+use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::{ClusterDispatch, WorkSettings};
 use bbb_scheduler::{Dispatch, Scheduler, core::Limits};
 use bbb_sync::lock;
@@ -13,6 +13,7 @@ use crate::{
     job::SimulatedExecutor,
     net::Host,
     node::{Cluster, Machine, Node},
+    process::Process,
     store::Store,
     transport::Connector,
     views,

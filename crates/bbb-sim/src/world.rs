@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_lifecycle::{DeterministicQueue, Process, TaskGroup};
+use bbb_lifecycle::TaskGroup;
 use bbb_sync::lock;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;

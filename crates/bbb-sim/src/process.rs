@@ -1,31 +1,29 @@
-//! Simulated processes, which let `bbb-sim` suspend, resume and kill nodes within one OS process.
+//! Simulated processes, which let a test suspend, resume and kill nodes within one OS process.
 //!
-//! A task spawned through a [`TaskGroup`](crate::TaskGroup) inherits the current process. A stopped
+//! A task spawned through a [`TaskGroup`](bbb_lifecycle::TaskGroup) inherits the current process. A stopped
 //! or killed process runs no code, except that killing runs destructors, which close connections as
-//! the kernel would. Outside simulations, the cost is one thread-local read per spawn.
+//! the kernel would.
 //!
 //! On a single-threaded runtime, [`DeterministicQueue`] makes scheduling deterministic: tasks woken together run
 //! in spawn order. Tokio alone does not, because its watch channels wake waiters in random order.
 
 use std::{
-    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    fmt, future, mem,
+    future, mem,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    rc::Rc,
+    sync::{Arc, Mutex},
     task::{Context, Poll, Waker},
 };
 
-thread_local! {
-    /// The process whose code runs on this thread now.
-    static CURRENT: RefCell<Option<Process>> = const { RefCell::new(None) };
-}
+use bbb_lifecycle::{BoxedTask, TaskHost, replace_host};
+use bbb_sync::lock;
 
 /// A deterministic scheduler for the tasks of all processes in a simulation. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct DeterministicQueue(Arc<Mutex<RunQueue>>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DeterministicQueue(Arc<Mutex<RunQueue>>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct RunQueue {
     last_task: u64,
     /// Woken tasks that wait to be scheduled, by task number.
@@ -38,9 +36,9 @@ struct RunQueue {
 impl DeterministicQueue {
     /// Schedules tasks, and never returns. Must be spawned as a task: the runtime's FIFO order then
     /// ensures that all tasks woken by one batch have registered before the next batch starts.
-    pub async fn call(&self) {
+    pub(crate) async fn call(&self) {
         future::poll_fn(|context| {
-            let mut queue = self.queue();
+            let mut queue = lock(&self.0);
             queue.scheduler = Some(context.waker().clone());
             let waiting = mem::take(&mut queue.waiting);
             queue.runnable.extend(waiting.keys());
@@ -53,7 +51,7 @@ impl DeterministicQueue {
 
     /// Returns whether `task` may run now. Otherwise queues it to be woken when it may.
     fn may_run(&self, task: u64, waker: &Waker) -> bool {
-        let mut queue = self.queue();
+        let mut queue = lock(&self.0);
         if queue.runnable.remove(&task) {
             return true;
         }
@@ -67,36 +65,26 @@ impl DeterministicQueue {
     }
 
     fn start(&self) -> u64 {
-        let mut queue = self.queue();
+        let mut queue = lock(&self.0);
         queue.last_task += 1;
         queue.last_task
     }
 
     fn end(&self, task: u64) {
-        let mut queue = self.queue();
+        let mut queue = lock(&self.0);
         queue.waiting.remove(&task);
         queue.runnable.remove(&task);
-    }
-
-    fn queue(&self) -> MutexGuard<'_, RunQueue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for DeterministicQueue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeterministicQueue").finish_non_exhaustive()
     }
 }
 
 /// A simulated process. Cheap to clone.
-#[derive(Clone)]
-pub struct Process {
+#[derive(Clone, Debug)]
+pub(crate) struct Process {
     turns: DeterministicQueue,
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     status: Status,
     /// Wakers by task number, so that the wake order is deterministic.
@@ -114,76 +102,46 @@ enum Status {
 
 impl Process {
     /// Creates a running process without tasks.
-    pub fn new(turns: &DeterministicQueue) -> Self {
+    pub(crate) fn new(turns: &DeterministicQueue) -> Self {
         Self { turns: turns.clone(), state: Arc::default() }
     }
 
-    /// The caller's process, or `None` outside a simulation.
-    pub fn current() -> Option<Self> {
-        CURRENT.with_borrow(Clone::clone)
-    }
-
     /// Runs `work` in this process, so that the tasks it spawns belong to the process.
-    pub fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _restore = Entered(CURRENT.replace(Some(self.clone())));
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _restore = Entered(replace_host(Some(Rc::new(self.clone()))));
         work()
     }
 
     /// Suspends all tasks until [`resume`](Self::resume), like SIGSTOP. The clock keeps running.
-    pub fn stop(&self) {
-        let mut state = self.state();
+    pub(crate) fn stop(&self) {
+        let mut state = lock(&self.state);
         if state.status == Status::Running {
             state.status = Status::Stopped;
         }
     }
 
     /// Resumes a stopped process.
-    pub fn resume(&self) {
+    pub(crate) fn resume(&self) {
         self.set_status_if(Status::Running, |status| status == Status::Stopped);
     }
 
     /// Drops all tasks without polling them again.
-    pub fn kill(&self) {
+    pub(crate) fn kill(&self) {
         self.set_status_if(Status::Killed, |_| true);
     }
 
     /// Whether the process is stopped.
-    pub fn is_stopped(&self) -> bool {
-        self.state().status == Status::Stopped
-    }
-
-    /// Whether the process was killed.
-    pub fn is_killed(&self) -> bool {
-        self.state().status == Status::Killed
-    }
-
-    /// The number of tasks.
-    pub fn len(&self) -> usize {
-        self.state().tasks.len()
-    }
-
-    /// Whether the process has no tasks.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
+    pub(crate) fn is_stopped(&self) -> bool {
+        lock(&self.state).status == Status::Stopped
     }
 
     /// One message for each task that panicked.
-    pub fn panics(&self) -> Vec<String> {
-        self.state().panics.clone()
-    }
-
-    pub(crate) fn panicked(&self, message: String) {
-        self.state().panics.push(message);
-    }
-
-    /// Wraps `task` so that it runs in this process.
-    pub(crate) fn wrap_task<F: Future<Output = ()>>(self, task: F) -> ProcessTask<F> {
-        let number = self.turns.start();
-        ProcessTask { task: Some(Box::pin(task)), process: self, number }
+    pub(crate) fn panics(&self) -> Vec<String> {
+        lock(&self.state).panics.clone()
     }
 
     fn set_status_if(&self, to: Status, condition: impl FnOnce(Status) -> bool) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if !condition(state.status) {
             return;
         }
@@ -192,38 +150,36 @@ impl Process {
         drop(state);
         tasks.into_iter().for_each(Waker::wake);
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-impl fmt::Debug for Process {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.state();
-        let status = state.status;
-        let tasks = state.tasks.len();
-        f.debug_struct("Process").field("status", &status).field("tasks", &tasks).finish()
+impl TaskHost for Process {
+    fn wrap_task(&self, task: BoxedTask) -> BoxedTask {
+        let number = self.turns.start();
+        Box::pin(ProcessTask { task: Some(task), process: self.clone(), number })
+    }
+
+    fn panicked(&self, message: String) {
+        lock(&self.state).panics.push(message);
     }
 }
 
 /// Restores the thread's previous process on drop.
-struct Entered(Option<Process>);
+struct Entered(Option<Rc<dyn TaskHost>>);
 
 impl Drop for Entered {
     fn drop(&mut self) {
-        CURRENT.set(self.0.take());
+        replace_host(self.0.take());
     }
 }
 
 /// A task that runs only while its process does.
-pub(crate) struct ProcessTask<F> {
-    task: Option<Pin<Box<F>>>,
+struct ProcessTask {
+    task: Option<BoxedTask>,
     process: Process,
     number: u64,
 }
 
-impl<F: Future<Output = ()>> Future for ProcessTask<F> {
+impl Future for ProcessTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -231,7 +187,7 @@ impl<F: Future<Output = ()>> Future for ProcessTask<F> {
         if !this.process.turns.may_run(this.number, context.waker()) {
             return Poll::Pending;
         }
-        let mut state = this.process.state();
+        let mut state = lock(&this.process.state);
         state.tasks.insert(this.number, context.waker().clone());
         let status = state.status;
         drop(state);
@@ -249,11 +205,11 @@ impl<F: Future<Output = ()>> Future for ProcessTask<F> {
     }
 }
 
-impl<F> Drop for ProcessTask<F> {
+impl Drop for ProcessTask {
     fn drop(&mut self) {
         let task = mem::take(&mut self.task);
         self.process.enter(|| drop(task));
-        self.process.state().tasks.remove(&self.number);
+        lock(&self.process.state).tasks.remove(&self.number);
         self.process.turns.end(self.number);
     }
 }
@@ -265,10 +221,10 @@ mod tests {
         time::Duration,
     };
 
+    use bbb_lifecycle::TaskGroup;
     use tokio::{sync::watch, time};
 
     use super::*;
-    use crate::TaskGroup;
 
     /// Creates a process and starts its scheduler.
     fn process() -> Process {
@@ -319,7 +275,7 @@ mod tests {
         process.stop();
         process.kill();
         assert_eq!(group.shut_down(Duration::from_secs(1)).await, 0);
-        assert!(process.is_empty());
+        assert!(lock(&process.state).tasks.is_empty());
         assert_eq!(seconds.load(Ordering::Relaxed), 1);
         process.enter(|| group.spawn("late", async { panic!("it was run") }));
         time::sleep(Duration::from_secs(1)).await;
