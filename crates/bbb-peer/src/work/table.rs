@@ -14,7 +14,7 @@ use std::{
 };
 
 use bbb_scheduler::{ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission};
-use bbb_sync::Backoff;
+use bbb_sync::{Backoff, OrBug as _};
 
 use super::{
     Found, FromScheduler, ToScheduler,
@@ -300,7 +300,7 @@ impl Table {
     ) {
         let settling = if may_resubmit { SETTLING } else { SETTLING_ALONE };
         let Some(&seq) = self.by_id.get(&id) else { return };
-        let Some(entry) = self.entries.get_mut(&seq) else { return };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         if entry.is_ended() {
             return;
         }
@@ -329,7 +329,7 @@ impl Table {
         while let Some(&(due, seq)) = self.timers.first()
             && due <= now
         {
-            let Some(entry) = self.entries.get_mut(&seq) else {
+            let Some(entry) = self.entries.get_mut(&seq).or_bug() else {
                 self.timers.pop_first();
                 continue;
             };
@@ -379,7 +379,7 @@ impl Table {
     /// Applies `change` to an entry. Returns whether the entry exists.
     fn change(&mut self, id: OperationId, change: impl FnOnce(&mut TableEntry)) -> bool {
         let Some(&seq) = self.by_id.get(&id) else { return false };
-        let Some(entry) = self.entries.get_mut(&seq) else { return false };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return false };
         change(entry);
         self.touch(seq);
         true
@@ -388,7 +388,7 @@ impl Table {
     /// Updates the timer of a changed entry and queues the entry for sending.
     fn touch(&mut self, seq: Seq) {
         self.set_due(seq);
-        let Some(entry) = self.entries.get_mut(&seq) else { return };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         if self.connected_at.is_some() && !entry.is_in_outbox && entry.retry_at.is_none() {
             entry.is_in_outbox = true;
             self.outbox.push_back(seq);
@@ -396,7 +396,7 @@ impl Table {
     }
 
     fn set_due(&mut self, seq: Seq) {
-        let Some(entry) = self.entries.get_mut(&seq) else { return };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         let due = match entry.knowledge {
             Knowledge::Ended { at, .. } => Some(at + ENDED_KEPT_FOR),
             Knowledge::Sought { since } => {
@@ -418,7 +418,7 @@ impl Table {
     /// Records and publishes a state update.
     fn update_state(&mut self, now: Duration, id: OperationId, state: &Arc<OperationState>) {
         let Some(&seq) = self.by_id.get(&id) else { return };
-        let Some(entry) = self.entries.get_mut(&seq) else { return };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         if entry.is_ended() {
             return;
         }
@@ -457,7 +457,7 @@ impl Table {
     /// Schedules a resubmission with exponential backoff.
     fn retry_later(&mut self, now: Duration, id: OperationId) {
         let Some(&seq) = self.by_id.get(&id) else { return };
-        let Some(entry) = self.entries.get_mut(&seq) else { return };
+        let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         entry.reset_sent();
         entry.retry_at = Some(now + BACKOFF.delay(entry.retries));
         entry.retries += 1;
@@ -474,7 +474,7 @@ impl Table {
     }
 
     fn remove(&mut self, seq: Seq) {
-        let Some(entry) = self.entries.remove(&seq) else { return };
+        let Some(entry) = self.entries.remove(&seq).or_bug() else { return };
         self.by_id.remove(&entry.id);
         if let Some(due) = entry.due {
             self.timers.remove(&(due, seq));

@@ -3,6 +3,8 @@
 //! A failed attempt is normally retried after a backoff. With no healthy worker left, that would only delay the message
 //! that tells the operator what to do, by minutes for a whole build.
 
+use bbb_sync::OrBug as _;
+
 use super::{Core, Now, WorkerId, limits::BACKOFF, queue::Seq};
 use crate::{AttemptHistory, End, Failure, Outcome};
 
@@ -27,7 +29,7 @@ impl Core {
         seq: Seq,
         outcome: &Outcome,
     ) -> bool {
-        let Some(worker) = self.workers.get_mut(&id) else { return false };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return false };
         let attempt = match outcome {
             Outcome::Failed(reason) if reason.starts_with(PREFIX) => {
                 format!("worker {}: {reason}", worker.name)
@@ -39,7 +41,7 @@ impl Core {
         };
         // The report expires, so that a worker that has recovered is tried again.
         worker.disk_full_until = Some(now.since_start + BACKOFF.max);
-        let Some(operation) = self.operations.get_mut(&seq) else { return false };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
         let all_are_full = (self.workers.values())
             .filter(|worker| worker.pools.contains(&operation.pool))
             .all(|worker| worker.disk_full_until.is_some_and(|until| until > now.since_start));

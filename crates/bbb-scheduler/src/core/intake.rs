@@ -4,6 +4,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Full, Now,
     limits::{MAX_ATTEMPTS, MAX_NAMES, MAX_QUEUED_FOR, MAX_REASON_LEN, RESUBMIT_GRACE},
@@ -101,7 +103,7 @@ impl Core {
     pub fn watched(&mut self, now: Now, id: OperationId, watched: bool) {
         self.begin_event(now);
         let Some(&seq) = self.by_id.get(&id) else { return };
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.names.set_watched(id, watched);
         self.note_watched(now, seq);
     }
@@ -179,7 +181,7 @@ impl Core {
 
     /// Adds a submitter to an operation, which takes the more urgent of the two priorities.
     fn join(&mut self, now: Now, seq: Seq, id: OperationId, priority: i32) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.names.set_forget(id, false);
         let before = operation.priority;
         if priority < before
@@ -204,7 +206,7 @@ impl Core {
     }
 
     fn note_watched(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let since = operation.unwatched_since.unwrap_or(now.since_start);
         let since = (!operation.names.are_watched()).then_some(since);
         if operation.unwatched_since != since {

@@ -10,6 +10,16 @@
 //! `now` must never decrease. The driver must call [`Core::tick`] at [`Core::next_deadline`], and
 //! at least every second so that the core can distinguish a pause of this process from silent
 //! workers.
+//!
+//! # Which lookups cannot fail
+//! These use `or_bug`, so the property tests and the simulation check them.
+//! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
+//!   one, with its ids and timer, and only after `end` has dequeued it and revoked its grant.
+//! - The pool of an unfinished operation or of a worker exists. `drop_pool` takes only pools without
+//!   unfinished operations, and removes them from all workers.
+//! - A worker named by a timer or reservation exists, because `lose_worker` clears both.
+//!
+//! Ids and leases in events, the pool of a revoked grant and the receiver of a recall may be gone.
 
 mod disk_full;
 mod explain;

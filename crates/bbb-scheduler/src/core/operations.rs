@@ -5,6 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Effect, Now, WorkerId,
     limits::{
@@ -24,9 +26,9 @@ use crate::{
 impl Core {
     /// Queues an operation and dispatches it at once if a worker has capacity.
     pub(super) fn enqueue(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let id = operation.pool;
-        let Some(pool) = self.pools.get_mut(&id) else { return };
+        let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let most_urgent = pool.most_urgent();
         pool.queue.push(operation.priority, &operation.flow, seq);
         let position_at = now.since_start + position_interval(pool);
@@ -66,7 +68,7 @@ impl Core {
 
     /// Records a task's progress and starts the deadline of the new phase.
     pub(super) fn progressed(&mut self, now: Now, seq: Seq, progress: Progress) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Phase::Leased(leased) = &mut operation.phase else { return };
         if leased.progress >= progress {
             return;
@@ -93,7 +95,7 @@ impl Core {
 
     /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`].
     pub(super) fn attempt_failed(&mut self, now: Now, seq: Seq, what: String) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.failed_attempts.push(what);
         if operation.failed_attempts.len() >= MAX_ATTEMPTS {
             let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
@@ -132,7 +134,7 @@ impl Core {
 
     /// Counts a leased or awaiting operation as executing. [`Core::detach`] undoes this.
     pub(super) fn attached(&mut self, seq: Seq) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         self.executing += 1;
         if let Some(pool) = self.pools.get_mut(&operation.pool) {
             pool.queue.started(&operation.flow);
@@ -146,7 +148,7 @@ impl Core {
             return;
         }
         let leased = self.detach(now, seq);
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         if self.mergeable.get(&operation.key) == Some(&seq) {
             self.mergeable.remove(&operation.key);
         }
@@ -199,7 +201,7 @@ impl Core {
 
     /// Removes an id of a finished operation. Removing the last id drops the operation.
     pub(super) fn drop_name(&mut self, seq: Seq, id: OperationId) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         if operation.names.len() == 1 {
             return self.drop_operation(seq);
         }
@@ -210,7 +212,7 @@ impl Core {
 
     /// Forgets an operation that has ended.
     fn drop_operation(&mut self, seq: Seq) {
-        let Some(mut operation) = self.operations.remove(&seq) else { return };
+        let Some(mut operation) = self.operations.remove(&seq).or_bug() else { return };
         if let Phase::Ended { at, bytes } = operation.phase {
             self.finished.remove(&(at, seq));
             self.finished_bytes -= bytes;
@@ -226,7 +228,7 @@ impl Core {
     }
 
     pub(super) fn operation_due(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let passed = |at: Duration| at <= now.since_start;
         let unwatched = operation.unwatched_since.is_some_and(|at| passed(at + UNWATCHED_GRACE));
         let starves_at = operation.starves_at();
@@ -276,14 +278,14 @@ impl Core {
 
     /// Updates the operation's timer.
     pub(super) fn set_due(&mut self, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let at = operation.due_at();
         self.timers.set(Subject::Operation(seq), &mut operation.due, Some(at));
     }
 
     /// Publishes the state of an unfinished operation under all its ids.
     pub(super) fn publish(&mut self, seq: Seq) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(stage) = self.stage(seq) else { return };
         for id in operation.names.iter() {
             let state = operation.state(id, stage.clone());
@@ -293,7 +295,7 @@ impl Core {
 
     /// Publishes the state of an unfinished operation under one id.
     pub(super) fn publish_as(&mut self, seq: Seq, id: OperationId) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(stage) = self.stage(seq) else { return };
         self.effects.push(Effect::Publish(Arc::new(operation.state(id, stage))));
     }

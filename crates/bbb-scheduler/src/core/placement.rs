@@ -6,6 +6,8 @@
 
 use std::cmp::Reverse;
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Effect, Now, PoolId, WorkerId,
     limits::{
@@ -46,7 +48,7 @@ impl Core {
         let grant = self.workers.get(&id).and_then(|worker| worker.grants.get(&lease));
         let Some(grant) = grant else { return };
         let GrantState::For(seq) = grant.state else { return };
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let had = staged.needed_bytes.saturating_sub(staged.fetched_bytes);
         if had < grant.expected_cached_bytes / 2 {
             self.locality.forget(id);
@@ -78,9 +80,9 @@ impl Core {
         seq: Seq,
         progress: Progress,
     ) {
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
-        let Some(pool) = self.pools.get_mut(&operation.pool) else { return };
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let grant = Grant {
             state: GrantState::For(seq),
             pool: operation.pool,
@@ -141,7 +143,7 @@ impl Core {
             return;
         }
         for pool_id in &worker.pools {
-            let Some(pool) = self.pools.get_mut(pool_id) else { continue };
+            let Some(pool) = self.pools.get_mut(pool_id).or_bug() else { continue };
             if let Some(before) = before {
                 pool.free.remove(&before);
                 pool.spare.remove(&before);
@@ -154,9 +156,9 @@ impl Core {
 
     /// Cancels a pool's reservation, so that the reserved worker takes other operations again.
     pub(super) fn end_reservation(&mut self, now: Now, pool: PoolId) {
-        let Some(pool) = self.pools.get_mut(&pool) else { return };
+        let Some(pool) = self.pools.get_mut(&pool).or_bug() else { return };
         let Some((_, id)) = pool.reserved.take() else { return };
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         worker.reserved = None;
         // An already expired backoff triggers an immediate tick, which fills the worker.
         worker.backoff_until = worker.backoff_until.max(Some(now.since_start));
@@ -165,8 +167,8 @@ impl Core {
 
     /// Clears a reservation when the reserved worker gets the operation that it was reserved for.
     pub(super) fn claim_reservation(&mut self, seq: Seq, id: WorkerId) {
-        let Some(operation) = self.operations.get(&seq) else { return };
-        let Some(pool) = self.pools.get_mut(&operation.pool) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
         if pool.reserved == Some((seq, id)) {
             pool.reserved = None;
             if let Some(worker) = self.workers.get_mut(&id) {
@@ -177,11 +179,11 @@ impl Core {
 
     /// Starts the phase deadline of a prefetched task that should now have a slot.
     fn got_slot(&mut self, now: Now, id: WorkerId, lease: Lease) {
-        let Some(worker) = self.workers.get(&id) else { return };
+        let Some(worker) = self.workers.get(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         self.clear_prefetched(grant.pool, lease);
         let GrantState::For(seq) = grant.state else { return };
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         if let Phase::Leased(leased) = &mut operation.phase {
             let limit = phase_limit(leased.progress, operation.timeout);
             leased.deadline = now.since_start.saturating_add(limit);
@@ -202,7 +204,7 @@ impl Core {
         let mut head: Option<Head> = None;
         let mut oldest: Option<(Seq, PoolId, bool)> = None;
         for pool_id in &worker.pools {
-            let Some(pool) = self.pools.get(pool_id) else { continue };
+            let Some(pool) = self.pools.get(pool_id).or_bug() else { continue };
             let Some(first) = pool.queue.head() else { continue };
             let fits = worker.vacancy(*pool_id, pool.demand).is_some();
             if fits {

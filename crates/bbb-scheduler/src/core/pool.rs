@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Full, Now, PoolId, WorkerId,
     explain::explain,
@@ -133,7 +135,7 @@ impl Core {
     }
 
     fn drop_pool(&mut self, id: PoolId) {
-        let Some(mut pool) = self.pools.remove(&id) else { return };
+        let Some(mut pool) = self.pools.remove(&id).or_bug() else { return };
         self.timers.set(Subject::Pool(id), &mut pool.due, None);
         self.pool_names.remove(&(pool.requirement, pool.demand));
         for worker in self.workers.values_mut() {
@@ -144,14 +146,14 @@ impl Core {
     /// Counts a new unfinished operation. Returns its interned flow.
     pub(super) fn entered_pool(&mut self, id: PoolId, flow: Flow) -> Arc<Flow> {
         self.idle_pools.remove(&id);
-        let Some(pool) = self.pools.get_mut(&id) else { return Arc::new(flow) };
+        let Some(pool) = self.pools.get_mut(&id).or_bug() else { return Arc::new(flow) };
         pool.operations += 1;
         pool.queue.interned(flow)
     }
 
     /// Counts an operation as finished, and marks the pool idle if it was the last.
     pub(super) fn left_pool(&mut self, id: PoolId) {
-        let Some(pool) = self.pools.get_mut(&id) else { return };
+        let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         pool.operations -= 1;
         if pool.operations == 0 {
             self.idle_pools.insert(id);
@@ -160,8 +162,8 @@ impl Core {
 
     /// If the operation's pool has no worker, sets the timer that fails its queued operations.
     pub(super) fn arm_unsatisfiable_timer(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get(&seq) else { return };
-        let Some(pool) = self.pools.get_mut(&operation.pool) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
         if pool.members > 0 {
             return;
         }
@@ -176,7 +178,7 @@ impl Core {
 
     /// Refuses the queued operations of a pool without workers, unless a suitable worker is restarting.
     pub(super) fn pool_due(&mut self, now: Now, id: PoolId) {
-        let Some(pool) = self.pools.get_mut(&id) else { return };
+        let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let refuses_at = pool.refuses_at.take();
         self.timers.set(Subject::Pool(id), &mut pool.due, None);
         if refuses_at.is_none() || pool.members > 0 {

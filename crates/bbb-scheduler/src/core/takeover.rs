@@ -5,6 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Effect, Now, WorkerId,
     limits::phase_limit,
@@ -59,7 +61,7 @@ impl Core {
         worker: &Arc<str>,
         until: Duration,
     ) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Leased(leased) = operation.phase else { return };
         let awaiting = Awaiting {
             worker: Arc::clone(worker),
@@ -75,7 +77,7 @@ impl Core {
     /// Moves an operation to the `Awaiting` phase.
     pub(super) fn wait_for_worker(&mut self, now: Now, seq: Seq, awaiting: Awaiting) {
         self.detach(now, seq);
-        let Some(operation) = self.operations.get_mut(&seq) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         self.awaited.insert((Arc::clone(&awaiting.worker), seq));
         operation.phase = Phase::Awaiting(awaiting);
         self.attached(seq);
@@ -83,7 +85,7 @@ impl Core {
 
     /// Retries an operation whose awaited worker did not attach, or attached without it.
     pub(super) fn gave_up_waiting(&mut self, now: Now, seq: Seq, why: &str) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Awaiting(awaiting) = &operation.phase else { return };
         if awaiting.was_leased {
             let what = format!("worker {} was lost: {why}", awaiting.worker);
@@ -138,7 +140,7 @@ impl Core {
         (name, attempt_id): (OperationId, AttemptId),
         progress: Progress,
     ) -> bool {
-        let Some(operation) = self.operations.get(&seq) else { return false };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
         let since = match &operation.phase {
             Phase::Ended { .. } | Phase::Leased(_) => return false,
             Phase::Queued { .. } => now.wall,
@@ -146,7 +148,7 @@ impl Core {
         };
         self.detach(now, seq);
         let lease = self.next_lease();
-        let Some(operation) = self.operations.get_mut(&seq) else { return false };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
         let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
         operation.phase =
             Phase::Leased(Leased { worker: id, lease, progress, since, attempt_id, deadline });
@@ -160,7 +162,7 @@ impl Core {
     /// Applies the outcome of a task that ended while its worker was disconnected. A failure counts
     /// only if that worker was awaited; otherwise the attempt has already been counted.
     fn apply_held_outcome(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
-        let Some(operation) = self.operations.get(&seq) else { return };
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let waited_for = match &operation.phase {
             Phase::Awaiting(awaiting) => awaiting.worker == *worker,
             _ => false,

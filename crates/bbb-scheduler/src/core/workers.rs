@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use bbb_sync::OrBug as _;
+
 use super::{
     Core, Effect, Full, Now, WorkerId,
     limits::{
@@ -105,7 +107,7 @@ impl Core {
 
     /// Handles a progress report. A started task can no longer be recalled.
     fn handle_progress(&mut self, now: Now, id: WorkerId, lease: Lease, progress: Progress) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         if progress > Progress::Fetching {
             worker.begin(lease);
@@ -138,7 +140,7 @@ impl Core {
 
     pub(super) fn worker_due(&mut self, now: Now, id: WorkerId) {
         let floor = self.resumed_at;
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let now_at = now.since_start;
         if worker.last_seen.max(floor) + LOST_AFTER <= now_at {
             self.effects.push(Effect::Dismiss(id));
@@ -185,7 +187,7 @@ impl Core {
     fn returned(&mut self, now: Now, id: WorkerId, lease: Lease) {
         let recalled_for = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let asked_for = recalled_for.is_some() || worker.draining;
         if let GrantState::For(seq) = grant.state {
             if !asked_for {
@@ -201,7 +203,7 @@ impl Core {
     }
 
     fn drain(&mut self, now: Now, id: WorkerId) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         if !worker.draining {
             worker.draining = true;
             self.leave_pools(now, id);
@@ -246,7 +248,7 @@ impl Core {
         let indexed = worker.indexed.take();
         let reserved = worker.reserved.take();
         for pool_id in std::mem::take(&mut worker.pools) {
-            let Some(pool) = self.pools.get_mut(&pool_id) else { continue };
+            let Some(pool) = self.pools.get_mut(&pool_id).or_bug() else { continue };
             if let Some(load) = indexed {
                 pool.free.remove(&load);
                 pool.spare.remove(&load);
@@ -267,7 +269,7 @@ impl Core {
     /// fires.
     pub(super) fn set_worker_due(&mut self, id: WorkerId) {
         let floor = self.resumed_at;
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let lost_at = worker.last_seen.max(floor) + LOST_AFTER;
         let at = [worker.backoff_until, worker.revoked_by()]
             .into_iter()

@@ -17,6 +17,7 @@ use bbb_scheduler::{
     Demand, FromWorker, Holding, HoldingState, Lease, OperationId, Outcome, Progress, Staged, Task,
     ToWorker, WorkerOffer,
 };
+use bbb_sync::OrBug as _;
 use tokio::time::Instant;
 
 use super::ended::Ended;
@@ -321,7 +322,7 @@ impl Table {
     }
 
     fn claim(&mut self, id: RunId, lease: Lease) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         run.claim = Claim::Leased(lease);
         self.leases.insert(lease, id);
         let progress = run.progress;
@@ -332,7 +333,7 @@ impl Table {
     }
 
     fn progressed(&mut self, id: RunId, progress: Progress) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         // Only forward progress is reported.
         if run.progress > progress {
             return;
@@ -351,7 +352,7 @@ impl Table {
     }
 
     fn report_staged(&mut self, id: RunId) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         if let (Claim::Leased(lease), Some(staged)) = (run.claim, run.staged) {
             run.staged = None;
             self.report(FromWorker::Staged(lease, staged));
@@ -381,7 +382,7 @@ impl Table {
     }
 
     fn enter_slot(&mut self, id: RunId) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         self.waiting.remove(&id);
         if matches!(run.stage, Stage::Staging | Stage::Waiting { .. }) {
             run.stage = Stage::InSlot;
@@ -414,7 +415,7 @@ impl Table {
 
     /// Stops a task. It holds its slot until it has fully ended.
     fn stop(&mut self, id: RunId, fate: Fate) {
-        let Some(run) = self.runs.get_mut(&id) else { return };
+        let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         if run.fate == Fate::Open {
             self.effects.push(Effect::Stop(id));
         }
