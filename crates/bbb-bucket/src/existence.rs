@@ -4,6 +4,16 @@
 //! Absence is never cached, because another node may write at any time. Presence can be cached
 //! because an object that was reported as present is not deleted for a guaranteed time (see
 //! `lifetime`), and entries expire within that time.
+//!
+//! # Why the order of forgetting is safe
+//! 1. Forgetting early costs one request, so only an entry that stays too long can do harm.
+//! 2. Only `saw` and `wrote` set an expiry. A move between generations keeps it, so use does not
+//!    prolong an entry. `gone` clears both generations under one lock, so no old copy resurfaces.
+//! 3. `bar_damaged` bars first and forgets second, and `saw` holds the lock of the bars while it
+//!    inserts. An earlier `saw` is therefore forgotten and a later one is ignored.
+//!
+//! If something else deletes an object, its entry stays until it expires or a read misses. A delayed
+//! `saw` can restore the entry after that, and the next read removes it again.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -121,7 +131,13 @@ impl Existence {
 
     /// Records that the object was seen in the bucket.
     pub(super) fn saw(&self, id: Id) {
-        if !self.is_barred(id) {
+        let now = Instant::now();
+        // Keep the lock until the entry is in, or `bar_damaged` could run in between.
+        let mut barred = lock(&self.barred);
+        while barred.front().is_some_and(|(_, until)| *until <= now) {
+            barred.pop_front();
+        }
+        if barred.iter().all(|(barred, _)| *barred != id) {
             self.know(id);
         }
     }
@@ -173,15 +189,6 @@ impl Existence {
         let look = look.map(|found| found.map_err(|error| Fault::of(&error)));
         let (shared, is_late) = self.looks.join_or_start(id, look);
         Ok((shared.await.map_err(Fault::into_error)?, is_late))
-    }
-
-    fn is_barred(&self, id: Id) -> bool {
-        let now = Instant::now();
-        let mut barred = lock(&self.barred);
-        while barred.front().is_some_and(|(_, until)| *until <= now) {
-            barred.pop_front();
-        }
-        barred.iter().any(|(barred, _)| *barred == id)
     }
 
     fn know(&self, id: Id) {
