@@ -4,6 +4,15 @@
 //! The number of folders in use or awaiting cleanup is bounded; below that bound, cleanup never
 //! delays an action. Emptied folders are reused. A separate task removes large folders, so that
 //! they do not delay the reuse of small ones.
+//!
+//! # Why a reused folder carries nothing over
+//! 1. No code of the node still uses it. Only `Folder::drop` queues it, and blocking work holds a
+//!    reference.
+//! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it only
+//!    after the sandbox reports the exit of a command that had no host network.
+//! 3. The action could change only the parts mounted for it. Without namespaces the pool has size 0.
+//! 4. `renew` empties or removes each part, and the folder enters the pool only if that succeeds.
+//! 5. One action gets it, because `Spare::take` removes it from the pool. The pool starts empty.
 
 use std::{
     ffi::OsStr,
@@ -245,9 +254,9 @@ impl Folder {
         &self.kept
     }
 
-    /// Prevents reuse of the folder, because a process outside the action may hold it open.
-    pub(crate) fn retire(&self) {
-        self.may_be_renewed.store(false, Ordering::Relaxed);
+    /// Sets whether another action may get the folder.
+    pub(crate) fn set_reusable(&self, is_reusable: bool) {
+        self.may_be_renewed.store(is_reusable, Ordering::Relaxed);
     }
 }
 

@@ -76,6 +76,8 @@ impl Prepared {
             self.lease.task.submission.timeout.saturating_add(request.grace).saturating_add(SLACK);
         let mut watched = watch.begin(self.folder.path(), Arc::clone(self.folder.claim()));
         let started = SystemTime::now();
+        // If the launcher dies, the processes of the action can briefly outlive the run.
+        self.folder.set_reusable(false);
         let ran = tokio::select! {
             biased;
             ran = tokio::time::timeout(limit, sandbox.run(request)) => ran,
@@ -85,6 +87,8 @@ impl Prepared {
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
+                // On the host network, the action could have passed open files to other processes.
+                self.folder.set_reusable(!network);
                 let excess = blame(&exit, &watched).await?;
                 Ok(Ran { prepared: self, mount_point, exit, excess, memory_fault: None })
             }
@@ -110,11 +114,6 @@ impl Prepared {
         alive: oneshot::Sender<()>,
     ) -> Request {
         let command = &self.lease.command;
-        if network {
-            // An action on the host network could pass open file descriptors to other processes, so
-            // its folder is not reused.
-            self.folder.retire();
-        }
         Request {
             environment: (command.environment.iter())
                 .map(|(name, value)| (name.into(), value.into()))

@@ -1,6 +1,11 @@
 //! A reused folder leaks nothing from one action to the next.
 
+use std::path::PathBuf;
+
 use bbb_sandbox::Mode;
+use bbb_scheduler::Outcome;
+use bbb_worker::{Executor as _, Report};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::rig::{Rig, Tree, command, until};
 
@@ -49,5 +54,21 @@ async fn folder_is_not_reused_after_network_access() {
     })
     .await;
     rig.run(Tree::default(), &command("true", &[])).await;
+    rig.is_clean().await;
+}
+
+#[tokio::test]
+async fn folder_is_not_reused_after_the_launcher_died() {
+    let rig = rig(8).await;
+    let script = command("echo started; sleep 600", &[]);
+    let task = rig.task(rig.action(Tree::default(), &script, |_| {}).await);
+    let kill = async {
+        let size = |folder: PathBuf| folder.join("stdout").metadata().map_or(0, |file| file.len());
+        until(|| rig.folders().into_iter().any(|folder| size(folder) > 0)).await;
+        let launcher = rig.sandbox.launcher_process().await.try_into().unwrap();
+        kill_process(Pid::from_raw(launcher).unwrap(), Signal::KILL).unwrap();
+    };
+    let (outcome, ()) = tokio::join!(rig.local.execute(task, Report::to(|_| {})), kill);
+    assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
     rig.is_clean().await;
 }
