@@ -1,5 +1,14 @@
 //! Implements `Cas` for one instance over the local cache and a backing store. Decides whether a
 //! read starts a fetch, joins one or goes directly to the backing store.
+//!
+//! # Why a read finds every blob that the backing store acknowledged before it
+//! A local miss or error is never the answer, so `Missing` comes from the backing store. It is valid
+//! if that request began after the read did:
+//! 1. That holds for a direct read, and for a fetch that the read starts.
+//! 2. A joined fetch may be older, so its miss is retried once. A fetch leaves the table before it
+//!    publishes a failure. The retry thus gets a fetch that entered the table after the first join.
+//!
+//! The count of completed fetches only saves duplicate fetches; no answer depends on it.
 
 use std::{collections::HashSet, fmt, sync::Arc};
 

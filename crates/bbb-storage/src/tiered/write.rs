@@ -9,6 +9,14 @@
 //! If the client is slow, the upload is cancelled and restarted once the local cache has the whole
 //! blob. The backing store reserves memory for each upload, so a few slow or vanished clients could
 //! otherwise exhaust it.
+//!
+//! # Why an acknowledged blob is whole and stored
+//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Each tier verifies the
+//!    digest itself, so a pipe that closes early stores nothing.
+//! 2. After a stall, `given_bytes` is exactly what entered the upload's pipe, and the rest is read
+//!    from there once the local write has succeeded. Compressed uploads start again instead.
+//! 3. `write_both` owns the first upload, so that upload is dropped before the second starts.
+//! 4. `write_later` returns `Ok` only if the blob is in the write-back journal or the backing store.
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc, time::Duration};
 
