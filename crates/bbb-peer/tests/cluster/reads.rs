@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use bbb_peer::Bounds;
 use bbb_storage::{Wanted, conformance};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 
-use crate::rig::{Rig, blob};
+use crate::{
+    link::State,
+    rig::{Rig, blob, until},
+};
 
 /// Small ones that fit into one message, some that do not, and large ones that are streamed.
 const SIZES: [usize; 4] = [100, 900 << 10, 3 << 20, 9 << 20];
@@ -111,12 +115,20 @@ async fn an_owner_that_has_lost_its_disk_finds_what_others_hold() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hints_of_concurrent_writes_are_batched() {
-    let rig = Rig::of(&["a", "b", "c"]).await;
+    // Writes do not wait for their hints, and the first call to each owner hangs until all are queued.
+    let bounds = Bounds { tell: Duration::ZERO, ..Bounds::default().times(200) };
+    let rig = Rig::with(&["a", "b", "c"], bounds).await;
+    let set_links = |state| ["b", "c"].map(|name| rig.node(name).link.set(state));
     let blobs: Vec<_> = (0..1_000).map(|_| rig.blob_of(&["b", "c"], 300)).collect();
-    join_all(blobs.iter().map(|blob| rig.node("a").put(blob))).await;
+    set_links(State::Hung);
+    let cas = rig.node("a").cas();
+    let writes = blobs.iter().map(|(digest, bytes)| cas.put(*digest, bytes.clone().into()));
+    try_join_all(writes).await.unwrap();
+    set_links(State::Whole);
+    until(|| rig.node("a").peers.stats().hints_told >= 2_000).await;
     let stats = rig.node("a").peers.stats();
     assert_eq!((stats.hints_told, stats.hints_dropped), (2_000, 0));
-    assert!(stats.hint_calls < 500, "{} calls", stats.hint_calls);
+    assert!(stats.hint_calls <= 4, "{} calls", stats.hint_calls);
     for name in ["b", "c"] {
         assert_eq!(rig.node(name).peers.stats().hints, 1_000);
         join_all(blobs.iter().map(|blob| rig.node(name).read(blob))).await;

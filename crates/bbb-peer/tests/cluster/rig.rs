@@ -78,7 +78,8 @@ impl Rig {
         Self::with(names, bounds).await
     }
 
-    async fn with(names: &[&str], bounds: Bounds) -> Self {
+    /// Starts a cluster with these timeouts.
+    pub(crate) async fn with(names: &[&str], bounds: Bounds) -> Self {
         let mut rig = Self { nodes: Vec::new(), objects: Arc::new(InMemory::new()), bounds };
         for name in names {
             rig.add(name).await;
