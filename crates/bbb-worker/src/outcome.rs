@@ -1,7 +1,16 @@
 //! The last stage: stores the outputs, caches the result if allowed, and encodes the response.
+//!
+//! # Why the order in `settle` is safe
+//! Each step runs only if all before it have succeeded.
+//! 1. The blobs are stored first, so a log, result or response names only acknowledged blobs.
+//! 2. The check for lost writes follows the last read of an output and precedes all three.
+//! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
+//! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
+//! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
 
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
+use bbb_digest::Digest;
 use bbb_logs::ActionLogs;
 use bbb_reapi::{
     ToProto as _,
@@ -28,6 +37,14 @@ use crate::{
     usage,
 };
 
+/// Outputs whose blobs the store has acknowledged.
+struct StoredOutputs {
+    result: reapi::ActionResult,
+    survey: Survey,
+    /// The digests of stdout and stderr.
+    streams: Option<(Digest, Digest)>,
+}
+
 impl Ran {
     /// Stores the outputs and, if it is cacheable, the result.
     pub(crate) async fn settle(
@@ -40,20 +57,55 @@ impl Ran {
         kept_roots: Option<&Arc<KeptRoots>>,
     ) -> Result<Outcome, Error> {
         let uploads_from = clock.now();
-        let lease = Arc::clone(&self.prepared.lease);
-        let function = lease.task.submission.key.action.function();
-        let folder = Arc::clone(&self.prepared.folder);
         let ended_well = self.exit.status.code() == 0 && !self.exit.timed_out;
         // Do not keep the exec root of an action that was killed for writing too much.
         let keeps = settings.keep.keeps(ended_well) && self.excess.is_none();
-        let hashing = Hashing { function, folder: Arc::clone(&folder), keep: keeps };
+        let function = self.prepared.lease.task.submission.key.action.function();
+        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
         let first = hashing.clone();
         let (ran, survey, begun, is_cut) = blocking("scan outputs", move || {
             let (survey, begun, is_cut) = self.collect_and_hash(&first, mode)?;
             Ok((self, survey, begun, is_cut))
         })
         .await?;
+        let StoredOutputs { mut result, survey, streams } =
+            ran.store_outputs(settings, hashing, survey, begun).await?;
+        ran.prepared.lost_writes.check()?;
+        // A truncated log is dropped instead, so that readers see it as cut.
+        if !is_cut && let Some((shown, (stdout, stderr))) = shown.zip(streams) {
+            shown.end(stdout, stderr);
+        }
 
+        let metadata = metadata(&ran, settings, clock, times, uploads_from);
+        result.execution_metadata = Some(metadata);
+        if let Some(refused) = refused_if_too_large(&result) {
+            return Ok(refused);
+        }
+        let status = ran.status(&survey);
+        if ran.is_cacheable(&status) {
+            cache(&ran, &result).await?;
+        }
+        let kept = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
+        let message = ran.message(survey, kept);
+        let response = reapi::ExecuteResponse {
+            result: Some(result),
+            status: Some(status),
+            message,
+            ..reapi::ExecuteResponse::default()
+        };
+        Ok(Outcome::Decided(response.encode_to_vec().into()))
+    }
+
+    /// Finishes hashing, stores all output blobs and describes them in a result.
+    async fn store_outputs(
+        &self,
+        settings: &Settings,
+        hashing: Hashing,
+        survey: Survey,
+        begun: PartlyHashed,
+    ) -> Result<StoredOutputs, Error> {
+        let lease = &self.prepared.lease;
+        let Hashing { function, keep, .. } = hashing;
         let mut blobs = OutputBlobs::default();
         let mut digests = hashing.finish(&mut blobs, begun).await?;
         let stderr = digests.pop();
@@ -70,37 +122,18 @@ impl Ran {
         } else {
             assembled()?
         };
-        result.exit_code = ran.exit.status.code();
+        result.exit_code = self.exit.status.code();
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
-        let claim = (!keeps).then(|| &**folder.claim());
+        let claim = (!keep).then(|| &**self.prepared.folder.claim());
         blobs.store(&lease.stores, settings.download_concurrency, claim).await?;
-        ran.prepared.lost_writes.check()?;
-        // A truncated log is dropped instead, so that readers see it as cut.
-        if !is_cut && let (Some(shown), Some(stdout), Some(stderr)) = (shown, stdout, stderr) {
-            shown.end(stdout, stderr);
-        }
+        Ok(StoredOutputs { result, survey, streams: stdout.zip(stderr) })
+    }
 
-        let metadata = metadata(&ran, settings, clock, times, uploads_from);
-        result.execution_metadata = Some(metadata);
-        if let Some(refused) = refused_if_too_large(&result) {
-            return Ok(refused);
-        }
-        let status = ran.status(&survey);
+    fn is_cacheable(&self, status: &rpc::Status) -> bool {
+        let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
         // A script can ignore that its memory limit killed a child, and another run may not lose that child.
-        let is_cacheable = !lease.action.do_not_cache && !ran.exit.out_of_memory;
-        if status.code == Code::Ok as i32 && result.exit_code == 0 && is_cacheable {
-            cache(&ran, &result).await?;
-        }
-        let kept = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
-        let message = ran.message(survey, kept);
-        let response = reapi::ExecuteResponse {
-            result: Some(result),
-            status: Some(status),
-            message,
-            ..reapi::ExecuteResponse::default()
-        };
-        Ok(Outcome::Decided(response.encode_to_vec().into()))
+        has_succeeded && !self.exit.out_of_memory && !self.prepared.lease.action.do_not_cache
     }
 
     /// Keeps the exec root if there is space, and logs its path.
