@@ -290,28 +290,37 @@ impl Disk {
 
     /// Verifies an upload's digest and commits it.
     pub(super) async fn finish(self: &Arc<Self>, key: Key, upload: Upload) -> Result<()> {
-        let disk = Arc::clone(self);
         let Upload { file, temporary, hasher, mut reservation, unconfirmed } = upload;
-        let rest = charge(key.digest.size_bytes()).saturating_sub(reservation.bytes());
-        reservation.grow(rest).await?;
-        blocking("storing a blob", move || {
+        let size_bytes = key.digest.size_bytes();
+        reservation.grow(charge(size_bytes).saturating_sub(reservation.bytes())).await?;
+        let mtime = self.mtime;
+        let temporary = blocking("storing a blob", move || {
             let found = hasher.finish();
             if found != key.digest {
                 return Err(Error::Mismatch { expected: key.digest, found: found.to_string() });
             }
-            file::seal(&file, key.kind, disk.mtime)
-                .and_then(|()| {
-                    drop(file);
-                    disk.commit(
-                        &key,
-                        found.size_bytes(),
-                        &temporary,
-                        Some(unconfirmed),
-                        reservation,
-                        || {},
-                    )
+            file::seal(&file, key.kind, mtime)
+                .map_err(|error| Error::unavailable(format!("storing {found}"), error))?;
+            Ok(Arc::new(temporary))
+        })
+        .await?;
+        let mut reservation = Some(reservation);
+        // The rename can need space for new folders. A failed commit releases its reservation.
+        self.retry_when_full(key.digest, || {
+            let disk = Arc::clone(self);
+            let temporary = Arc::clone(&temporary);
+            let unconfirmed = Some(unconfirmed.clone());
+            let reservation = reservation.take();
+            async move {
+                let reservation = match reservation {
+                    Some(reservation) => reservation,
+                    None => disk.reserve_file(size_bytes).await?,
+                };
+                blocking("storing a blob", move || {
+                    Ok(disk.commit(&key, size_bytes, &temporary, unconfirmed, reservation, || {}))
                 })
-                .map_err(|error| Error::unavailable(format!("storing {found}"), error))
+                .await
+            }
         })
         .await
     }

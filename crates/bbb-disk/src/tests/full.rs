@@ -72,7 +72,22 @@ async fn child_on_a_small_file_system() {
     fill();
     let store = Store::open(&dir.join("store"), 1 << 30);
     try_put(&store, 100).await.unwrap();
+    fs::remove_file(&foreign).unwrap();
+    commit_evicts_when_no_folder_can_be_made(dir).await;
     println!("all went well");
+}
+
+async fn commit_evicts_when_no_folder_can_be_made(dir: &Path) {
+    let store = Store::open(&dir.join("second store"), 1 << 30);
+    for _ in 0..20 {
+        store.put(100).await;
+    }
+    let digest = Digest::of(Function::Sha256, b"data");
+    let upload = store.disk.grow(&"new".parse().unwrap(), digest).await.unwrap();
+    let upload = upload.append(vec!["data".into()]).await.unwrap();
+    let has_no_inodes = (0..2048).any(|name| fs::write(dir.join(name.to_string()), "").is_err());
+    assert!(has_no_inodes);
+    upload.finish().await.unwrap();
 }
 
 async fn try_put(store: &Store, len: usize) -> Result<()> {
@@ -87,7 +102,9 @@ fn a_full_file_system_makes_room_and_recovers() {
     let small = |script: &str| {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-ec"]);
-        command.arg(format!("mount -t tmpfs -o size=8m tmpfs \"$0\"; {script}")).arg(dir.path());
+        command
+            .arg(format!("mount -t tmpfs -o size=8m,nr_inodes=2048 tmpfs \"$0\"; {script}"))
+            .arg(dir.path());
         command
     };
     if !small("true").status().is_ok_and(|status| status.success()) {
