@@ -215,7 +215,7 @@ impl PeerStream {
                     return Ok(Some(self.taken(piece.data)));
                 }
                 Ok(None) => {
-                    self.resume_from_bucket("the peer's stream ended early".to_owned()).await?
+                    self.resume_from_bucket("the peer's stream ended early".to_owned()).await?;
                 }
                 Err(error) => self.resume_from_bucket(error.to_string()).await?,
             }

@@ -312,21 +312,17 @@ impl Accepting {
         let now = self.now();
         match self.table.look(now, id) {
             Err(error) => drop(reply.send(Err(full(error)))),
-            Ok(()) => {
-                match self.watch(id) {
-                    Some(watch) => drop(reply.send(Ok(Some(watch)))),
-                    None => {
-                        let waiters = self.waiters.entry(id).or_default();
-                        if waiters.len() < MAX_WAITERS {
-                            waiters.push(reply);
-                        } else {
-                            drop(reply.send(Err(full(Full(
-                                "too many calls are looking up this operation",
-                            )))));
-                        }
+            Ok(()) => match self.watch(id) {
+                Some(watch) => drop(reply.send(Ok(Some(watch)))),
+                None => {
+                    let waiters = self.waiters.entry(id).or_default();
+                    if waiters.len() < MAX_WAITERS {
+                        waiters.push(reply);
+                    } else {
+                        drop(reply.send(Err(full(Full(MAX_WAITERS, "lookups of one operation")))));
                     }
                 }
-            }
+            },
         }
     }
 
@@ -447,6 +443,6 @@ fn names(view: &ClusterView) -> BTreeSet<Arc<str>> {
     view.members().iter().map(|member| Arc::clone(&member.id.name)).collect()
 }
 
-fn full(Full(what): Full) -> DispatchError {
-    DispatchError::Full(what.to_owned())
+fn full(Full(limit, what): Full) -> DispatchError {
+    DispatchError::Full(format!("the limit is {limit} {what} per node"))
 }

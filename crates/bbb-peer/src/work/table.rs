@@ -78,9 +78,9 @@ pub(super) enum Effect {
     Ask(OperationId),
 }
 
-/// A limit was reached and the request had no effect.
+/// A limit that was reached, and what it counts. The request had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Full(pub(super) &'static str);
+pub(super) struct Full(pub(super) usize, pub(super) &'static str);
 
 /// An entry's sequence number, in order of insertion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -150,9 +150,7 @@ impl Table {
             self.touch(seq);
             return Ok(id);
         }
-        if self.unfinished() >= self.limits.unfinished {
-            return Err(Full("too many unfinished operations on this node"));
-        }
+        self.check_unfinished()?;
         let key = Arc::new(submission.key.clone());
         let state = OperationState {
             id,
@@ -184,9 +182,10 @@ impl Table {
             self.touch(seq);
             return Ok(());
         }
-        if self.sought >= self.limits.sought || self.unfinished() >= self.limits.unfinished {
-            return Err(Full("too many operation lookups are in progress"));
+        if self.sought >= self.limits.sought {
+            return Err(Full(self.limits.sought, "concurrent operation lookups"));
         }
+        self.check_unfinished()?;
         self.sought += 1;
         self.insert(id, Knowledge::Sought { since: now });
         Ok(())
@@ -359,6 +358,11 @@ impl Table {
         Counts { unfinished: self.unfinished(), ended: self.ended.len() }
     }
 
+    fn check_unfinished(&self) -> Result<(), Full> {
+        let limit = self.limits.unfinished;
+        if self.unfinished() < limit { Ok(()) } else { Err(Full(limit, "unfinished operations")) }
+    }
+
     fn unfinished(&self) -> usize {
         self.entries.len() - self.ended.len() - self.sought
     }
@@ -422,16 +426,12 @@ impl Table {
         if entry.is_ended() {
             return;
         }
-        let state = if state.id == id {
-            Arc::clone(state)
-        } else {
-            Arc::new(OperationState { id, ..OperationState::clone(state) })
-        };
+        let renamed = || Arc::new(OperationState { id, ..OperationState::clone(state) });
+        let state = if state.id == id { Arc::clone(state) } else { renamed() };
         if matches!(entry.knowledge, Knowledge::Sought { .. }) {
             self.sought -= 1;
         }
-        let bytes = entry.learn(now, Arc::clone(&state));
-        if let Some(bytes) = bytes {
+        if let Some(bytes) = entry.learn(now, Arc::clone(&state)) {
             self.ended.insert((now, seq));
             self.ended_bytes += bytes;
             self.unmerge(&state.key, seq);
