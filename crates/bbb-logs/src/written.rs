@@ -60,11 +60,9 @@ impl LocalLogs {
         let share = self.reserve_space(&growing, &piece).await?;
         let is_last = piece.is_last;
         let writing = Arc::clone(&growing);
-        let append = move || {
-            Ok(writing
-                .writer
-                .as_ref()
-                .map_or(Err(LogError::Unknown), |writer| writer.append(&piece, share)))
+        let append = move || match &writing.writer {
+            Some(writer) => Ok(writer.append(&piece, share)),
+            None => Ok(Err(LogError::Unknown)),
         };
         let committed = blocking("appending to a log", append).await??;
         growing.status.send_modify(|_| {});

@@ -114,7 +114,7 @@ async fn settle(world: &World, cluster: &Cluster, clients: &Clients) {
             "clients still waiting {ENDS_WITHIN:?} after the last fault: {open}"
         ));
     }
-    let promised: Vec<_> = world::lock(&clients.promised).iter().copied().collect();
+    let promised: Vec<_> = lock(&clients.promised).iter().copied().collect();
     for machine in &cluster.machines {
         clients.read("the last reader", machine.host, promised.clone()).await;
     }

@@ -2,7 +2,7 @@
 
 use std::{
     fmt, mem,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, SystemTime},
 };
 
@@ -11,7 +11,10 @@ use bbb_sync::lock;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
-use crate::trace::Trace;
+use crate::{
+    process::{DeterministicQueue, Process},
+    trace::Trace,
+};
 
 /// The Unix time at which a simulation starts.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);

@@ -53,7 +53,7 @@ impl ConnectionLog {
         let error = with_causes(refused);
         match refused {
             Refused::Broken(_) => {
-                tracing::debug!(%from, error, "Connection failed before its first request")
+                tracing::debug!(%from, error, "Refused a connection");
             }
             Refused::NoTls => {
                 let Some(left_out) = self.no_tls.admit() else { return };
@@ -61,13 +61,13 @@ impl ConnectionLog {
             }
             Refused::Client(_) => {
                 let Some(left_out) = self.client.admit() else { return };
-                tracing::info!(%from, left_out, error, "Refused a client");
+                tracing::info!(%from, left_out, error, "Refused a client connection");
             }
             Refused::Node(cause) => {
                 if let Some(callback) = &self.on_refused_node {
                     callback(from, cause);
                 } else if let Some(left_out) = self.node.admit() {
-                    tracing::warn!(%from, left_out, error, "Refused a node");
+                    tracing::warn!(%from, left_out, error, "Refused a node connection");
                 }
             }
         }

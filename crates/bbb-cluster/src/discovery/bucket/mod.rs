@@ -271,7 +271,7 @@ fn report(outcome: Result<(), RequestError>, throttle: &Throttle, what: &str) {
         Ok(()) if throttle.clear() => tracing::info!("can {what} again"),
         Ok(()) => {}
         Err(error) if throttle.admit().is_some() => {
-            tracing::warn!(%error, "cannot {what}; will retry")
+            tracing::warn!(%error, "cannot {what}; will retry");
         }
         Err(error) => tracing::debug!(%error, "still cannot {what}"),
     }
