@@ -24,6 +24,6 @@ pub use mask::MASK;
 pub use outputs::{conflict_files, diff_outputs, outputs};
 pub use terminal::Printable;
 pub use text_diff::{DiffLine, LineKind, TextDiff, diff_blobs, diff_text};
-pub use tree::{TreeEntry, TreeNode, list_directory};
+pub use tree::{TreeEntry, TreeNode, entries, list_directory};
 pub use tree_diff::{FileChange, TreeDiff, diff_trees};
 pub use why::{Explanation, explain, explain_against};

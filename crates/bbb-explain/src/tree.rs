@@ -69,7 +69,8 @@ pub async fn list_directory(cas: &dyn Cas, digest: Digest) -> Result<Vec<TreeEnt
     Ok(entries(&read_directory(cas, digest).await?))
 }
 
-pub(crate) fn entries(directory: &Directory) -> Vec<TreeEntry> {
+/// The entries of a directory that is already in memory, in the order of [`list_directory`].
+pub fn entries(directory: &Directory) -> Vec<TreeEntry> {
     let directories = directory
         .directories
         .iter()

@@ -84,7 +84,7 @@ const scrollToEnd = (box) => box.scrollTo(0, box.scrollHeight);
 const assetsOf = (page) => [...page.head.querySelectorAll("link, script")].length;
 
 async function refresh(main) {
-  const response = await fetch(location.href, { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
+  const response = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
   if (response.status >= 500) throw new Error(response.statusText);
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   if (assetsOf(page) > assetsOf(document)) location.reload();

@@ -175,7 +175,7 @@ impl Page {
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · buildbuildbuild" }
                     link rel="icon" href=(ICON.url());
-                    @for asset in [SITE_CSS, SITE_JS].iter().chain(&self.assets) {
+                    @for asset in [SITE_CSS, crate::ansi::CSS, SITE_JS].iter().chain(&self.assets) {
                         @if asset.name.ends_with(".css") {
                             link rel="stylesheet" href=(asset.url());
                         } @else {

@@ -58,3 +58,24 @@ impl From<bbb_cas::Error> for Error {
         }
     }
 }
+
+impl From<bbb_explain::Error> for Error {
+    fn from(error: bbb_explain::Error) -> Self {
+        match error {
+            bbb_explain::Error::Missing(digest) => bbb_cas::Error::Missing(digest).into(),
+            bbb_explain::Error::Unavailable(fault) => fault.into(),
+            bbb_explain::Error::Invalid(invalid) => Self::bad_request(format!(
+                "The digest names another kind of blob ({invalid}). Search for it to see what it is."
+            )),
+        }
+    }
+}
+
+impl From<bbb_index::Error> for Error {
+    fn from(error: bbb_index::Error) -> Self {
+        match error {
+            bbb_index::Error::Query { .. } => Self::bad_request(error.to_string()),
+            fault => Self::unavailable(fault),
+        }
+    }
+}

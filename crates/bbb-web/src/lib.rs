@@ -3,7 +3,20 @@
 //! A handler takes a `Visit`, gathers a view that can be serialized, and passes it to
 //! `Visit::answer` with the function that draws it. So HTML and JSON always have the same content.
 
+mod access;
+mod action;
+mod cluster;
+mod connect;
+mod diff;
 mod error;
+mod files;
+mod history;
+mod live;
+mod parts;
+mod search;
+mod session;
+mod stored;
+mod target;
 mod raw;
 mod router;
 mod routes;
@@ -12,4 +25,5 @@ mod urls;
 mod visit;
 
 pub use router::router;
-pub use site::Site;
+pub use site::{Cluster, Endpoint, Node, Site};
+pub use access::{Access, Secret};

@@ -1,44 +1,180 @@
-//! The way of a request: checks, route, access rule, handler, response headers.
+//! The steps of a request: host and origin checks, route, access rule, handler, response headers.
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use bbb_html::{Reader, Url};
-use http::StatusCode;
+use bbb_html::{Nav, Page, Reader, Url};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, HOST};
+use http::request::Parts;
+use http::uri::Authority;
+use http::{HeaderValue, Method, StatusCode};
+use maud::html;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
-use crate::routes::Routes;
+use crate::error::Error;
+use crate::routes::{Audience, Routes};
+use crate::session;
 use crate::site::Site;
-use crate::visit::Visit;
+use crate::visit::{Answer, Visit};
 
-fn all_routes() -> Routes {
-    let mut routes = Routes::default();
-    routes.assets.extend([bbb_html::SITE_CSS, bbb_html::SITE_JS, bbb_html::ICON]);
-    routes
-}
+/// How many pages are prepared at a time, and how long another request waits to be one of them.
+const MAX_CONCURRENT_PAGES: usize = 16;
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The time until a response begins. Downloads may last longer.
+const MAX_ANSWER_TIME: Duration = Duration::from_secs(60);
+const MAX_FORM_BYTES: usize = 64 << 10;
+
+/// Every response gets those of these headers that it does not set itself.
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+         connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    // Under `no-referrer`, browsers send `Origin: null` with the pages' own forms.
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cache-control", "private, no-cache"),
+];
 
 /// Serves all pages.
 pub fn router(site: Site) -> axum::Router {
-    let site = Arc::new(site);
-    let routes = Arc::new(all_routes());
-    axum::Router::new().fallback(move |request| async move { serve(site, &routes, request).await })
+    let permits = Semaphore::new(MAX_CONCURRENT_PAGES);
+    let server = Arc::new(Server { site: Arc::new(site), routes: all_routes(), permits });
+    axum::Router::new().fallback(move |request: Request| async move { server.serve(request).await })
 }
 
-async fn serve(site: Arc<Site>, routes: &Routes, request: Request) -> Response {
-    let (head, _) = request.into_parts();
-    let path = head.uri.path().trim_end_matches(".json");
-    let Some((route, params)) = routes.find(&head.method, path) else {
-        return StatusCode::NOT_FOUND.into_response();
+fn all_routes() -> Routes {
+    let mut routes = Routes::default();
+    routes.assets.extend([bbb_html::SITE_CSS, bbb_html::ansi::CSS, bbb_html::SITE_JS, bbb_html::ICON]);
+    session::routes(&mut routes);
+    crate::cluster::routes(&mut routes);
+    crate::history::routes(&mut routes);
+    crate::target::routes(&mut routes);
+    crate::search::routes(&mut routes);
+    crate::action::routes(&mut routes);
+    crate::files::routes(&mut routes);
+    routes
+}
+
+struct Server {
+    site: Arc<Site>,
+    routes: Routes,
+    permits: Semaphore,
+}
+
+impl Server {
+    async fn serve(&self, request: Request) -> Response {
+        let (Parts { method, uri, headers, .. }, body) = request.into_parts();
+        let path = uri.path().strip_suffix(".json").unwrap_or(uri.path());
+        let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let mut visit = Visit {
+            site: Arc::clone(&self.site),
+            host: uri.authority().cloned().or(host).unwrap_or(Authority::from_static("localhost")),
+            url: Url::new(&format!("{path}?{}", uri.query().unwrap_or_default())),
+            wants_json: path != uri.path(),
+            reader: self.site.access.reader(&headers, now),
+            headers,
+            now,
+            body: bytes::Bytes::new(),
+            params: Vec::new(),
+        };
+        let answer = timeout(MAX_ANSWER_TIME, self.answer(&method, &mut visit, body)).await;
+        let answer = answer.unwrap_or_else(|_| Err(busy("The page took too long")));
+        let mut response = answer.unwrap_or_else(|error| error_response(&visit, &error));
+        for (name, value) in HEADERS {
+            response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        }
+        if !self.site.access.is_secure_context(&visit.host) {
+            // Browsers ignore the header there, and log an error about it.
+            response.headers_mut().remove("cross-origin-opener-policy");
+        }
+        response
+    }
+
+    async fn answer(&self, method: &Method, visit: &mut Visit, body: Body) -> Answer {
+        if let Some(asset) = self.asset(&visit.url) {
+            return Ok(asset);
+        }
+        let access = &self.site.access;
+        if !access.allows_host(&visit.host) {
+            visit.reader = Reader::Guest;
+            return Err(forbidden("Unknown host name"));
+        }
+        if !method.is_safe() && !access.allows_origin(&visit.headers, &visit.host) {
+            return Err(forbidden("The form came from another site"));
+        }
+        let unmet_secret = access.secret.as_ref().filter(|_| visit.is_guest());
+        let Some((route, params)) = self.routes.find(method, visit.url.path()) else {
+            return match unmet_secret {
+                Some(secret) => session::refuse(visit, secret),
+                None => Err(self.unknown_page()),
+            };
+        };
+        visit.params = params;
+        if !method.is_safe() {
+            let too_large = |_| Error::bad_request(format!("A form may have {MAX_FORM_BYTES} bytes."));
+            visit.body = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_large)?;
+        }
+        let permit = timeout(MAX_WAIT, self.permits.acquire()).await;
+        let _permit = permit.map_err(|_| busy("Too many pages are loading"))?;
+        match (unmet_secret, route.audience) {
+            (None, _) | (_, Audience::Anyone) => route.handler.handle(visit.clone()).await,
+            (Some(secret), Audience::Members) => session::refuse(visit, secret),
+            (Some(secret), Audience::Guests) => {
+                session::admit_guest(visit, secret, &*route.handler).await
+            }
+        }
+    }
+
+    fn asset(&self, url: &Url) -> Option<Response> {
+        let name = url.path().strip_prefix("/assets/")?;
+        let asset = self.routes.assets.iter().find(|asset| asset.name == name)?;
+        // During an upgrade, a page of another release may ask for its version of the file.
+        let is_current = url.to_string() == asset.url();
+        let caching = if is_current { "max-age=31536000, immutable" } else { "no-cache" };
+        let headers = [(CONTENT_TYPE, asset.content_type()), (CACHE_CONTROL, caching)];
+        Some((headers, asset.text).into_response())
+    }
+
+    fn unknown_page(&self) -> Error {
+        let pages = self.routes.entry_paths().join(", ");
+        let others = "/cluster, /distrust, /healthz and /metrics";
+        Error::not_found("No such page", format!("The pages are {pages}. A node also has {others}."))
+    }
+}
+
+fn forbidden(title: &str) -> Error {
+    let detail = "If the pages are behind a proxy or have a DNS name, start the node with \
+                  --public_url set to the address in your browser.";
+    Error::new(StatusCode::FORBIDDEN, title, detail)
+}
+
+fn busy(title: &str) -> Error {
+    let detail = "The node or its bucket is busy. Try again in a moment.";
+    Error::new(StatusCode::SERVICE_UNAVAILABLE, title, detail)
+}
+
+fn error_response(visit: &Visit, error: &Error) -> Response {
+    let response = if visit.wants_json {
+        axum::Json(error).into_response()
+    } else if visit.wants_html() {
+        let page = Page::new(Nav::None, &error.title).body(html! {
+            p.muted { (error.detail) }
+            @if !visit.is_guest() {
+                div.row { a.button href="/i" { "All builds" } a.button href="/search" { "Search" } }
+            }
+        });
+        visit.html(&page, false)
+    } else {
+        format!("{}. {}\n", error.title, error.detail).into_response()
     };
-    let visit = Visit {
-        site,
-        url: Url::new(&format!("{path}?{}", head.uri.query().unwrap_or_default())),
-        wants_json: path != head.uri.path(),
-        headers: head.headers,
-        body: bytes::Bytes::new(),
-        reader: Reader::Member,
-        params,
-    };
-    let answer = route.handler.handle(visit).await;
-    answer.unwrap_or_else(|error| (error.status, axum::Json(error)).into_response())
+    (error.status, response).into_response()
 }

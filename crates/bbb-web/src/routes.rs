@@ -73,6 +73,13 @@ impl Routes {
         self.routes.push(Route { method, pattern, audience, handler: Box::new(handler) });
     }
 
+    /// The pages that a reader can open without knowing an id.
+    pub(crate) fn entry_paths(&self) -> Vec<&'static str> {
+        let pages = self.routes.iter().filter(|route| route.method == Method::GET);
+        let paths = pages.map(|route| route.pattern).filter(|path| path.rfind('/') == Some(0));
+        paths.filter(|path| !["/index", "/login", "/t", "/invocation"].contains(path)).collect()
+    }
+
     pub(crate) fn find(&self, method: &Method, path: &str) -> Option<(&Route, Params)> {
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let candidates = self.routes.iter().filter(|route| route.method == method);

@@ -1,6 +1,7 @@
 //! The addresses of pages that other pages link to.
 
 use bbb_digest::Digest;
+use bbb_explain::TreeNode;
 use bbb_html::Url;
 
 /// The list of builds. Filters: `user`, `repo`, `branch`, `commit`, `target`, `command`, `status`.
@@ -42,6 +43,19 @@ pub(crate) fn blob(instance: &str, digest: &Digest, name: &str) -> Url {
 /// The bytes of a file. `name` may be empty.
 pub(crate) fn raw(instance: &str, digest: &Digest, name: &str) -> Url {
     stored("/raw", instance, digest).with("name", name)
+}
+
+/// The page of a file or directory at `path`. A symbolic link has none.
+pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> {
+    let url = match node {
+        TreeNode::File { digest, .. } => blob(instance, digest, ""),
+        TreeNode::Directory { digest } => tree(instance, digest),
+        TreeNode::Tree { digest } => {
+            tree(instance, digest).with("packed", format!("{}/{}", digest.hex(), digest.size_bytes()))
+        }
+        TreeNode::Symlink { .. } => return None,
+    };
+    Some(url.with("name", path))
 }
 
 fn stored(root: &str, instance: &str, digest: &Digest) -> Url {

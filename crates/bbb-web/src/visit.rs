@@ -9,11 +9,16 @@ use bbb_cas::Stores;
 use bbb_html::{Frame, Page, Reader, Theme, Url};
 use bytes::Bytes;
 use http::HeaderMap;
+use http::header::ACCEPT;
+use http::uri::Authority;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use crate::access::cookies;
 use crate::error::{Error, Result};
 use crate::site::Site;
+
+pub(crate) const THEME_COOKIE: &str = "bbb_theme";
 
 /// What a handler returns.
 pub(crate) type Answer = Result<Response>;
@@ -22,6 +27,10 @@ pub(crate) type Answer = Result<Response>;
 #[derive(Clone)]
 pub(crate) struct Visit {
     pub(crate) site: Arc<Site>,
+    /// The host and port that the reader asked for.
+    pub(crate) host: Authority,
+    /// When the request arrived, in Unix seconds.
+    pub(crate) now: u64,
     /// The address without `.json`.
     pub(crate) url: Url,
     pub(crate) wants_json: bool,
@@ -44,6 +53,18 @@ impl Visit {
         let Some(text) = self.url.get(name) else { return Ok(None) };
         let refuse = |error| Error::bad_request(format!("Cannot read {name}={text}: {error}."));
         text.parse().map(Some).map_err(refuse)
+    }
+
+    /// A field of the posted form; empty if there is none.
+    pub(crate) fn field(&self, name: &str) -> String {
+        let form = Url::new(&format!("?{}", String::from_utf8_lossy(&self.body)));
+        form.get(name).unwrap_or_default().to_owned()
+    }
+
+    /// Whether a browser asks for a page.
+    pub(crate) fn wants_html(&self) -> bool {
+        let accept = self.headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+        !self.wants_json && accept.is_some_and(|types| types.contains("text/html"))
     }
 
     /// The stores of an instance.
@@ -82,12 +103,13 @@ impl Visit {
     }
 
     pub(crate) fn html(&self, page: &Page, has_json: bool) -> Response {
+        let served_by = format!("Served by {} · version {}", self.site.node_name, env!("CARGO_PKG_VERSION"));
         let frame = Frame {
             url: &self.url,
-            theme: Theme::Auto,
+            theme: cookies(&self.headers, THEME_COOKIE).next().map(Theme::named).unwrap_or_default(),
             reader: self.reader,
-            banners: html! {},
-            served_by: "",
+            banners: html! { @if !self.is_guest() { @for notice in self.site.notices() { (notice) } } },
+            served_by: if self.is_guest() { "" } else { &served_by },
             has_json,
         };
         Html(page.document(&frame)).into_response()

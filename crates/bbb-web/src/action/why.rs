@@ -1,0 +1,68 @@
+//! Why an action was not cached: the answer in a sentence, then its proof.
+
+use bbb_explain::Explanation;
+use bbb_facts::{ActionRow, MissReason, Outcome};
+use bbb_html::{Page, Tone, banner, command, format, section};
+use maud::html;
+
+use super::subject::{MAX_RUNS, Subject};
+use crate::error::{Error, Result};
+use crate::parts::{build_link, miss_label, run_url};
+use crate::visit::{Answer, Visit};
+use crate::{connect, diff, urls};
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let subject = Subject::read(&visit).await?;
+    let digest = subject.stored.digest;
+    let cas = &*subject.stored.stores.cas;
+    let explanation = match (visit.url.get("against"), &subject.run) {
+        (Some(other), _) => {
+            let other = bbb_explain::parse_digest(digest.function().name(), other)
+                .ok_or_else(|| Error::bad_request(format!("against={other} is not a hash/size.")))?;
+            bbb_explain::explain_against(cas, other, digest).await?
+        }
+        (None, Some(run)) => bbb_explain::explain(cas, run, &history(&visit, run).await?).await?,
+        (None, None) => Explanation {
+            reason: MissReason::Unknown,
+            sentence: "No finished request for this action is recorded yet.".to_owned(),
+            earlier: None,
+            diff: None,
+        },
+    };
+    visit.answer(&explanation, |explanation| draw(&visit, &subject, explanation))
+}
+
+/// Earlier requests for the same action or for one of the same shape.
+async fn history(visit: &Visit, run: &ActionRow) -> Result<Vec<ActionRow>> {
+    let index = &visit.site.index;
+    let mut rows = index.runs(&run.action, Some(run.ts), MAX_RUNS).await?;
+    if run.shape != 0 {
+        rows.extend(index.of_shape(run.shape, Some(run.ts), MAX_RUNS).await?);
+    }
+    Ok(rows)
+}
+
+fn draw(visit: &Visit, subject: &Subject, explanation: &Explanation) -> Page {
+    let instance = &subject.stored.instance;
+    let was_cached = subject.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
+    let (tone, title) = match explanation.reason {
+        MissReason::Unknown if was_cached => (Tone::Good, "It was cached"),
+        reason => (Tone::Info, miss_label(reason)),
+    };
+    let in_terminal = connect::tool_command(visit, "why", instance, &subject.stored.digest);
+    subject.page("why").live(subject.is_pending()).body(html! {
+        div.stack {
+            (banner(tone, title, &explanation.sentence))
+            @if let Some(earlier) = &explanation.earlier {
+                p.muted {
+                    "Compared with " a href=[run_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
+                    @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) } "."
+                }
+            } @else if let Some(changes) = &explanation.diff {
+                p.muted { "Compared with " a href=(urls::action(instance, &changes.before)) { "this action" } "." }
+            }
+        }
+        @if let Some(changes) = &explanation.diff { (diff::action(instance, changes)) }
+        (section("In a terminal", command(&in_terminal)))
+    })
+}

@@ -1,0 +1,103 @@
+//! The list of nodes, and the page of one.
+
+use bbb_html::{
+    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status, status_icon,
+};
+use bbb_record::LiveAction;
+use maud::html;
+use serde::Serialize;
+
+use super::attention::{self, MIN_BUCKET_FAULTS};
+use super::state::State;
+use crate::error::Error;
+use crate::site::Node;
+use crate::visit::{Answer, Visit};
+use crate::{live, urls};
+
+#[derive(Serialize)]
+struct NodeView {
+    node: Node,
+    actions: Vec<LiveAction>,
+}
+
+pub(super) async fn list(visit: Visit) -> Answer {
+    visit.answer(&State::read(&visit.site).await, |state| {
+        state.page("/nodes").body(html! {
+            div.stack { @for notice in attention::of_nodes(&state.nodes) { (notice) } }
+            (table(&state.nodes))
+        })
+    })
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let name = visit.param("name");
+    let mut nodes = State::read(&visit.site).await.nodes.into_iter();
+    let node = nodes.find(|node| node.name == name).ok_or_else(|| {
+        let detail = format!("{name} has left the cluster or was never in it. /nodes lists the members.");
+        Error::not_found("No such node", detail)
+    })?;
+    let mut actions = live::list(&visit.site, live::MAX_SEARCHED).await;
+    actions.retain(|action| action.worker == name);
+    visit.answer(&NodeView { node, actions }, draw)
+}
+
+pub(super) fn table(nodes: &[Node]) -> Table {
+    let columns = [
+        Column::main("Node"),
+        Column::text("Address").wide_only(),
+        Column::text("Version").wide_only(),
+        Column::number("Busy slots"),
+        Column::number("Disk cache"),
+    ];
+    let mut table = Table::new("Nodes", columns);
+    for node in nodes {
+        let (tone, label) = health(node);
+        let name = html! {
+            (status_icon(tone, label)) a href=(urls::node(&node.name)) { (node.name) }
+            @if node.schedules && nodes.len() > 1 { " " span.muted { "scheduler" } }
+            @if tone != Tone::Good { span.sub { (label) } }
+        };
+        table.row(&[
+            &name,
+            &node.address,
+            &node.version,
+            &html! { (node.busy_slots) " of " (node.slots) (meter(node.busy_slots.into(), node.slots.into())) },
+            &html! { (format::bytes(node.cache_bytes)) (meter(node.cache_bytes, node.cache_limit_bytes)) },
+        ]);
+    }
+    table
+}
+
+fn draw(NodeView { node, actions }: &NodeView) -> Page {
+    let (tone, label) = health(node);
+    let limit = html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
+    let figures = Figures::new()
+        .figure("Busy slots", node.busy_slots, format!("of {}", node.slots))
+        .figure("Load", format!("{:.2}", node.load), "per processor")
+        .figure("Disk cache", format::bytes(node.cache_bytes), limit);
+    let details = KeyValues::new()
+        .row("Address", &node.address)
+        .row("Version", &node.version)
+        .row("Started", format::time(node.started_ms))
+        .row("Platform", html! { @for (name, value) in &node.platform { div.mono { (name) "=" (value) } } });
+    let idle = if node.slots == 0 { "This node has no worker slots." } else { "The worker is idle." };
+    Page::new(Nav::Cluster, &node.name)
+        .crumb("Nodes", &Url::new("/nodes"))
+        .meta(status(tone, label))
+        .meta(if node.schedules { "Runs the scheduler" } else { "" })
+        .body(html! { div.stack { @for notice in attention::of_nodes(std::slice::from_ref(node)) { (notice) } } })
+        .body(figures)
+        .body(section("Details", details))
+        .body(section("In progress", live::table(actions).or(html! { p.muted { (idle) } })))
+        .live(true)
+}
+
+fn health(node: &Node) -> (Tone, &'static str) {
+    match node {
+        Node { disk_failing: true, .. } => (Tone::Bad, "Disk failing"),
+        Node { disk_full: true, .. } => (Tone::Bad, "Disk full"),
+        Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
+        Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
+        _ => (Tone::Good, "Healthy"),
+    }
+}

@@ -1,0 +1,99 @@
+//! What the cluster's pages share: the nodes, the scheduler's counts, and the heading.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bbb_html::{Nav, Page, Tabs, Url, format};
+use bbb_scheduler::PoolState;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::site::{Node, Site};
+
+/// The pages also load while the scheduler or the bucket does not answer.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
+/// How many pools are shown: first those without workers, then the longest queues.
+const MAX_POOLS: usize = 100;
+
+#[derive(Default, Serialize)]
+pub(super) struct State {
+    pub(super) nodes: Vec<Node>,
+    pub(super) scheduler_answers: bool,
+    /// Actions that workers have, including those that they prepare ahead of a free slot.
+    pub(super) running: u64,
+    pub(super) queued: u64,
+    pub(super) pools: Vec<Pool>,
+}
+
+/// The unfinished actions that ask for the same kind of worker.
+#[derive(Default, Serialize)]
+pub(super) struct Pool {
+    pub(super) asks_for: Vec<String>,
+    pub(super) running: u64,
+    pub(super) queued: u64,
+    pub(super) slots: u64,
+    pub(super) oldest_wait_ms: u64,
+}
+
+impl State {
+    pub(super) async fn read(site: &Site) -> Self {
+        let mut nodes = site.cluster.nodes();
+        nodes.sort_by(|left, right| left.name.cmp(&right.name));
+        let Ok(Ok(snapshot)) = timeout(MAX_WAIT, site.dispatch.snapshot()).await else {
+            return Self { nodes, ..Self::default() };
+        };
+        // The scheduler's numbers are newer than those that the nodes reported.
+        let busy: HashMap<_, _> = snapshot.workers.iter().map(|worker| (&worker.offer.name, worker.busy)).collect();
+        for node in &mut nodes {
+            node.busy_slots = busy.get(&node.name).map_or(0, |&busy| busy.min(node.slots));
+        }
+        let mut pools: Vec<_> = snapshot.pools.iter().map(Pool::from).collect();
+        pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
+        pools.truncate(MAX_POOLS);
+        Self { nodes, scheduler_answers: true, running: snapshot.executing as u64, queued: snapshot.queued as u64, pools }
+    }
+
+    pub(super) fn total(&self, value: fn(&Node) -> u64) -> u64 {
+        self.nodes.iter().map(value).sum()
+    }
+
+    /// An empty page whose current tab is the one at `current`.
+    pub(super) fn page(&self, current: &str) -> Page {
+        let mut tabs = Tabs::new();
+        for (label, count, path) in [
+            ("Overview", 0, "/"),
+            ("Queue", self.running + self.queued, "/queue"),
+            ("Nodes", self.nodes.len() as u64, "/nodes"),
+        ] {
+            tabs = tabs.counted(label, count, &Url::new(path), path == current);
+        }
+        Page::new(Nav::Cluster, "Cluster").tabs(tabs).live(true)
+    }
+}
+
+impl Pool {
+    pub(super) fn name(&self) -> String {
+        if self.asks_for.is_empty() { "any worker".to_owned() } else { self.asks_for.join(", ") }
+    }
+}
+
+impl From<&PoolState> for Pool {
+    fn from(pool: &PoolState) -> Self {
+        let properties = pool.requirement.redacted();
+        let mut asks_for: Vec<_> = properties.map(|(name, value)| format!("{name}={value}")).collect();
+        if pool.demand.millicpus > 0 {
+            asks_for.push(format!("cpus={}", pool.demand.millicpus as f64 / 1000.0));
+        }
+        if pool.demand.memory_bytes > 0 {
+            asks_for.push(format!("memory={}", format::bytes(pool.demand.memory_bytes)));
+        }
+        Self {
+            asks_for,
+            running: pool.executing as u64,
+            queued: pool.queued as u64,
+            slots: pool.slots,
+            oldest_wait_ms: pool.oldest_wait.as_millis() as u64,
+        }
+    }
+}

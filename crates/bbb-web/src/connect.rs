@@ -1,0 +1,52 @@
+//! Flags and commands that connect a tool to this cluster.
+
+use bbb_digest::Digest;
+
+use crate::visit::Visit;
+
+/// The lines for a `.bazelrc`.
+pub(crate) fn bazelrc(visit: &Visit) -> String {
+    let site = &visit.site;
+    let server = server(visit);
+    let executes = site.cluster.nodes().iter().any(|node| node.slots > 0);
+    let mut flags = vec![
+        format!("--remote_{}={server}", if executes { "executor" } else { "cache" }),
+        format!("--bes_backend={server}"),
+        format!("--bes_results_url={}/i/", site.access.base_url(&visit.host)),
+    ];
+    if let Some(name) = &site.endpoint.header_name {
+        flags.push(format!("--remote_header={name}=VALUE --bes_header={name}=VALUE"));
+    }
+    if site.access.client_certificates {
+        flags.push("--tls_client_certificate=FILE --tls_client_key=FILE".to_owned());
+    }
+    format!("build {}", flags.join("\nbuild "))
+}
+
+/// The shell command that runs `buildbuildbuild TOOL` on an action.
+pub(crate) fn tool_command(visit: &Visit, tool: &str, instance: &str, action: &Digest) -> String {
+    let quote = |text: &str| shlex::try_quote(text).unwrap_or_default().into_owned();
+    let mut line = format!("buildbuildbuild {tool} --server={} ", quote(&server(visit)));
+    if !instance.is_empty() {
+        line += &format!("--instance={} ", quote(instance));
+    }
+    if let Some(name) = &visit.site.endpoint.header_name {
+        line += &format!("--header={}=VALUE ", quote(name));
+    }
+    if !action.function().is_inferred() {
+        line += &format!("{}/", action.function());
+    }
+    line + &format!("{}/{}", action.hex(), action.size_bytes())
+}
+
+/// The address of the gRPC services. The reader's own is preferred, because it is known to work
+/// through port mappings and matches the certificate. A proxy may not forward gRPC, though.
+fn server(visit: &Visit) -> String {
+    let site = &visit.site;
+    let scheme = if site.access.tls { "grpcs" } else { "grpc" };
+    if site.endpoint.shares_port && visit.host.port().is_some() {
+        format!("{scheme}://{}", visit.host)
+    } else {
+        format!("{scheme}://{}", site.endpoint.address)
+    }
+}

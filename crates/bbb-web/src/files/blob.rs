@@ -1,0 +1,97 @@
+//! One file: as text, as an image, or as a download.
+
+use bbb_html::{Nav, Page, Url, ansi, copy_button, empty, format, paging};
+use maud::html;
+use serde::Serialize;
+
+use crate::error::Error;
+use crate::parts::{file_name, first_of};
+use crate::stored::{Stored, digest_text};
+use crate::visit::{Answer, Visit};
+use crate::{raw, urls};
+
+const PAGE_BYTES: u64 = 128 << 10;
+
+#[derive(Serialize)]
+struct File<'a> {
+    name: &'a str,
+    digest: String,
+    size_bytes: u64,
+    raw_url: Url,
+    offset: u64,
+    /// Null for a binary file.
+    text: Option<String>,
+    /// The parameter `offset` of the next page.
+    next: Option<u64>,
+}
+
+pub(super) async fn download(visit: Visit) -> Answer {
+    let Stored { stores, digest, .. } = Stored::of(&visit)?;
+    raw::blob(&stores, &digest, visit.url.get("name").unwrap_or(visit.param("hash"))).await
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let stored = Stored::of(&visit)?;
+    let size_bytes = stored.digest.size_bytes();
+    let offset = visit.parsed("offset")?.unwrap_or(0);
+    if offset > size_bytes {
+        return Err(Error::bad_request(format!("offset={offset} is past the end of the file.")));
+    }
+    let mut bytes = stored.read(stored.digest, offset, PAGE_BYTES).await?;
+    let has_more = offset + PAGE_BYTES < size_bytes;
+    if has_more {
+        bytes.truncate(page_end(&bytes));
+    }
+    let name = visit.url.get("name").unwrap_or_default();
+    let file = File {
+        name,
+        digest: digest_text(&stored.digest),
+        size_bytes,
+        raw_url: urls::raw(&stored.instance, &stored.digest, name),
+        offset,
+        text: (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned()),
+        next: has_more.then_some(offset + bytes.len() as u64),
+    };
+    visit.answer(&file, |file| draw(&visit.url, file))
+}
+
+/// Where to cut a page: after its last line, or else before its last character.
+fn page_end(bytes: &[u8]) -> usize {
+    let after_line = bytes.iter().rposition(|&byte| byte == b'\n').map(|index| index + 1);
+    let before_char = bytes.iter().rposition(|&byte| byte & 0xc0 != 0x80);
+    after_line.or(before_char).filter(|&end| end > 0).unwrap_or(bytes.len())
+}
+
+fn draw(url: &Url, file: &File<'_>) -> Page {
+    let page = Page::new(Nav::Builds, first_of([file_name(file.name), "File"]))
+        .meta(format::bytes(file.size_bytes))
+        .meta(html! { @if file.name.contains('/') { code { (file.name) } } })
+        .action(copy_button("Copy digest", &file.digest))
+        .action(html! { a.button href=(file.raw_url) download { "Download" } });
+    if raw::inline_type(file.name).is_some_and(|kind| kind.starts_with("image/")) {
+        return page.body(html! { div { img src=(file.raw_url) alt=(file.name); } });
+    }
+    match &file.text {
+        None => page.body(empty("This file is not text", "Download it to look inside.")),
+        Some(_) if file.size_bytes == 0 => page.body(empty("This file is empty", "")),
+        Some(text) => {
+            let end = file.next.unwrap_or(file.size_bytes);
+            let range = format!("Bytes {} to {}", format::count(file.offset), format::count(end));
+            let previous = (file.offset > 0).then(|| url.with("offset", file.offset.saturating_sub(PAGE_BYTES)));
+            let next = file.next.map(|offset| url.with("offset", offset));
+            page.body(ansi::block(text.as_bytes())).body(paging(&range, previous, next))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::page_end;
+
+    #[test]
+    fn pages_end_between_lines_or_characters_and_are_never_empty() {
+        assert_eq!(page_end(b"one\ntwo"), 4);
+        assert_eq!(page_end(&"ab€".as_bytes()[..4]), 2);
+        assert_eq!(page_end(&[b'a', 0x80, 0x80]), 3);
+    }
+}

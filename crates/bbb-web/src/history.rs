@@ -1,0 +1,100 @@
+//! The list of builds, with its filters.
+
+use bbb_facts::{BuildStatus, Timestamp};
+use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
+use bbb_index::BuildFilter;
+use chrono::{NaiveDate, NaiveTime};
+use maud::html;
+use serde::Serialize;
+
+use crate::connect;
+use crate::error::{Error, Result};
+use crate::parts::{BuildSummary, build_status, builds_table};
+use crate::routes::Routes;
+use crate::target::full_label;
+use crate::visit::{Answer, Visit};
+
+const PAGE_ROWS: usize = 50;
+const DAY_US: i64 = 86_400_000_000;
+
+const FIELDS: [(&str, &str); 5] =
+    [("user", "User"), ("branch", "Branch"), ("commit", "Commit"), ("target", "Target"), ("command", "Command")];
+/// Filters that links set. They have a field only while they are in use.
+const LINKED_FIELDS: [(&str, &str); 5] =
+    [("repo", "Repository"), ("tool", "Tool"), ("group", "CI job"), ("id", "Id"), ("day", "Day (UTC)")];
+
+#[derive(Serialize)]
+struct History {
+    builds: Vec<BuildSummary>,
+    /// The parameter `cursor` of the next page.
+    next: Option<String>,
+}
+
+pub(crate) fn routes(routes: &mut Routes) {
+    routes.get("/i", page);
+}
+
+/// The filter that the parameters of a history address describe.
+pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
+    let text = |name| url.get(name).map(str::to_owned);
+    let since = url.get("day").map(start_of_day).transpose()?;
+    Ok(BuildFilter {
+        user: text("user"),
+        branch: text("branch"),
+        commit: text("commit"),
+        repo: text("repo"),
+        target: url.get("target").map(full_label),
+        command: text("command"),
+        group: text("group"),
+        tool: text("tool"),
+        id_prefix: text("id"),
+        status: url.get("status").map(status).transpose()?,
+        since,
+        until: since.map(|start| Timestamp(start.0 + DAY_US)),
+    })
+}
+
+async fn page(visit: Visit) -> Answer {
+    let filter = filter(&visit.url)?;
+    let found = visit.site.index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
+    let builds = found.builds.into_iter().map(Into::into).collect();
+    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history))
+}
+
+fn draw(visit: &Visit, history: &History) -> Page {
+    let url = &visit.url;
+    let is_unfiltered = !url.to_string().contains('?');
+    let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
+    if history.builds.is_empty() && is_unfiltered {
+        return page.body(empty("No builds yet", html! {
+            p { "Add these lines to your " code { ".bazelrc" } " and run a build." }
+            (command(&connect::bazelrc(visit)))
+        }));
+    }
+    let mut outcomes = vec![("", "Any")];
+    outcomes.extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
+    let mut filters = Filters::new(url).select("status", "Outcome", &outcomes);
+    let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
+    for (name, label) in FIELDS.into_iter().chain(linked) {
+        filters = filters.text(name, label);
+    }
+    let nothing = empty("No builds match", "Names must be complete, but a commit may be shortened. Try fewer filters.");
+    let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
+    page.body(filters)
+        .body(builds_table(&history.builds).or(nothing))
+        .body(paging(&format::plural(history.builds.len() as u64, "build"), None, next))
+}
+
+fn status(word: &str) -> Result<BuildStatus> {
+    let known = BuildStatus::ALL.iter().find(|status| status.as_str().eq_ignore_ascii_case(word));
+    known.copied().ok_or_else(|| {
+        let words: Vec<_> = BuildStatus::ALL.iter().map(|status| status.as_str()).collect();
+        Error::bad_request(format!("status={word} is not one of {}.", words.join(", ")))
+    })
+}
+
+fn start_of_day(text: &str) -> Result<Timestamp> {
+    let refuse = |_| Error::bad_request(format!("day={text} is not a date like 2026-03-31."));
+    let day: NaiveDate = text.parse().map_err(refuse)?;
+    Ok(Timestamp(day.and_time(NaiveTime::MIN).and_utc().timestamp_micros()))
+}

@@ -1,0 +1,74 @@
+//! Actions that are queued or running.
+
+use std::time::Duration;
+
+use bbb_facts::Timestamp;
+use bbb_html::{Column, Table, Tone, Url, format, status_icon};
+use bbb_record::{LiveAction, LiveStage};
+use maud::html;
+
+use crate::parts::{build_link, file_name, first_of};
+use crate::site::Site;
+use crate::stored::{Stored, digest_text};
+use crate::urls;
+
+/// How many unfinished actions are searched for one. Running actions come first.
+pub(crate) const MAX_SEARCHED: usize = 5000;
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// Running actions, then queued ones; nothing if the scheduler does not answer.
+pub(crate) async fn list(site: &Site, limit: usize) -> Vec<LiveAction> {
+    tokio::time::timeout(MAX_WAIT, site.tracker.live(None, None, limit)).await.unwrap_or_default()
+}
+
+pub(crate) async fn find(site: &Site, stored: &Stored) -> Option<LiveAction> {
+    let digest = digest_text(&stored.digest);
+    let mut actions = list(site, MAX_SEARCHED).await.into_iter();
+    actions.find(|action| action.action == digest && action.instance == stored.instance)
+}
+
+pub(crate) fn url(action: &LiveAction) -> Option<Url> {
+    let digest = bbb_explain::parse_digest(&action.digest_function, &action.action)?;
+    Some(urls::action(&action.instance, &digest).with("build", &action.invocation))
+}
+
+pub(crate) fn stage(action: &LiveAction) -> (Tone, &'static str) {
+    match action.stage {
+        LiveStage::Queued => (Tone::Waiting, "Queued"),
+        LiveStage::Fetching => (Tone::Running, "Preparing"),
+        LiveStage::Running => (Tone::Running, "Running"),
+        LiveStage::Uploading => (Tone::Running, "Storing outputs"),
+    }
+}
+
+/// The time since the action was queued.
+pub(crate) fn age(action: &LiveAction) -> String {
+    format::micros(Timestamp::now().micros_since(action.queued))
+}
+
+pub(crate) fn table(actions: &[LiveAction]) -> Table {
+    let columns = [
+        Column::main("Action"),
+        Column::prose("State"),
+        Column::text("Build").wide_only(),
+        Column::number("Age").wide_only(),
+    ];
+    let mut table = Table::new("Actions in progress", columns);
+    for action in actions {
+        let (tone, label) = stage(action);
+        let name = first_of([&action.target, file_name(&action.output), format::short(&action.action)]);
+        let title = html! {
+            (status_icon(tone, label)) a href=[url(action)] { (name) } " " span.muted { (action.mnemonic) }
+        };
+        let state = html! {
+            @if action.worker.is_empty() {
+                span.muted { (first_of([&action.waiting, label])) }
+            } @else {
+                (label) " on " (action.worker)
+                @if action.attempt > 1 { ", attempt " (action.attempt) }
+            }
+        };
+        table.row(&[&title, &state, &build_link(&action.invocation), &age(action)]);
+    }
+    table
+}
