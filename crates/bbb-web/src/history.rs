@@ -20,8 +20,8 @@ const DAY_US: i64 = 86_400_000_000;
 const FIELDS: [(&str, &str); 5] =
     [("user", "User"), ("branch", "Branch"), ("commit", "Commit"), ("target", "Target"), ("command", "Command")];
 /// Filters that links set. They have a field only while they are in use.
-const LINKED_FIELDS: [(&str, &str); 5] =
-    [("repo", "Repository"), ("tool", "Tool"), ("group", "CI job"), ("id", "Id"), ("day", "Day (UTC)")];
+const LINKED_FIELDS: [(&str, &str); 6] =
+    [("q", "Contains"), ("repo", "Repository"), ("tool", "Tool"), ("group", "CI job"), ("id", "Id"), ("day", "Day (UTC)")];
 
 #[derive(Serialize)]
 struct History {
@@ -47,6 +47,7 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         command: text("command"),
         group: text("group"),
         tool: text("tool"),
+        text: text("q"),
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,
         since,

@@ -99,6 +99,10 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
             matches.push(Match::new("target", &label, urls::target(&label)));
         }
     }
+    let containing = urls::history().with("q", text);
+    if matches.is_empty() && !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
+        matches.push(Match::new("builds", "Builds that mention this", containing));
+    }
     Ok(matches)
 }
 

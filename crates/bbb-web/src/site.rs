@@ -38,6 +38,10 @@ pub struct Site {
     pub index: Index,
     /// The build events.
     pub builds: Builds,
+    /// What slots, bytes and requests cost.
+    pub prices: Option<bbb_trends::Prices>,
+    /// The root of the recorded data, as other tools name it.
+    pub data_location: String,
 }
 
 /// What the pages need to print flags and commands for clients.

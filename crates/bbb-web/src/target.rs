@@ -1,7 +1,7 @@
 //! The history of one target: its builds, test runs and actions.
 
 use bbb_facts::{ActionRow, TargetRow, TargetStatus, TestRow, TestStatus, Timestamp};
-use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, copy_button, empty, format, paging, status};
+use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, copy_button, empty, format, paging, status};
 use maud::html;
 use serde::Serialize;
 
@@ -67,6 +67,8 @@ fn draw(visit: &Visit, history: &TargetHistory) -> Page {
     let page = Page::new(Nav::Builds, label)
         .crumb("Builds", &urls::history())
         .meta(builds.rows.first().map_or("", |row| &row.0.kind))
+        .action(html! { @if !tests.rows.is_empty() { a.button href=(Url::new("/tests").with("q", label)) { "By day" } } })
+        .action(html! { a.button href=(Url::new("/cost").with("target", label)) { "Cost" } })
         .action(copy_button("Copy label", label));
     let mut views = vec![
         ("tests", "Test runs", tests.rows.len(), tests.next, tests_table(&tests.rows)),

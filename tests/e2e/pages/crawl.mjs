@@ -13,6 +13,7 @@ export const routeOf = (path) =>
     .split("?")[0]
     .replace(/[0-9a-f]{8}-[0-9a-f-]{27}/g, "ID")
     .replace(/(sha256\/)?[0-9a-f]{64}\/\d+/, "DIGEST")
+    .replace(/[0-9a-f]{64}/, "HASH")
     .replace(/^\/(nodes|g)\/.+/, "/$1/NAME");
 
 export const linksOf = (html) =>

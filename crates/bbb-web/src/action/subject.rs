@@ -107,7 +107,8 @@ async fn selected_run(visit: &Visit, stored: &Stored, at: Option<i64>, build: Op
     let before = at.map(|at| Timestamp(at.saturating_add(1)));
     let mut rows = index.runs(&digest, before, MAX_RUNS).await?;
     if let Some(build) = build.filter(|_| rows.len() == MAX_RUNS && !rows.iter().any(is_wanted)) {
-        rows = index.actions_of(build).await?;
+        let digest = digest.clone();
+        rows = index.map_actions_of(build, move |row| (row.action == digest).then_some(row)).await?;
     }
     let rank = |row: &ActionRow| (row.outcome.ran(), row.outcome == Outcome::Hit, row.ts);
     Ok(rows.into_iter().filter(is_wanted).max_by_key(rank))
