@@ -52,6 +52,16 @@ pub struct Load {
     pub per_processor: f32,
     /// Bytes that the node's local store holds.
     pub stored_bytes: u64,
+    /// The limit of the local store; 0 from releases that do not report it.
+    pub store_limit_bytes: u64,
+    /// Whether the disk has no space left.
+    pub disk_full: bool,
+    /// Whether the disk returns errors.
+    pub disk_failing: bool,
+    /// Bucket requests that failed or were throttled in the last minute.
+    pub bucket_faults: u64,
+    /// Rows that could not be recorded in the last hour.
+    pub dropped_rows: u64,
 }
 
 /// A node of the cluster, this one or another.

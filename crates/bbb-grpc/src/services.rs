@@ -86,6 +86,8 @@ impl Budgets {
 pub struct Services {
     router: Router,
     replies: Budget,
+    /// Answers the HTTP requests that `router` has no route for.
+    site: Option<Router>,
     gzip: Budget,
     required_header: Option<RequiredHeader>,
     uploads: Vec<Arc<Uploads>>,
@@ -135,6 +137,7 @@ impl Services {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
+            site: None,
             required_header: settings.required_header,
             uploads: served.uploads,
             health: served.health,
@@ -216,6 +219,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             required_header: None,
+            site: None,
             uploads: vec![uploads],
             health: Health::default(),
             grpc_health: None,
@@ -268,6 +272,27 @@ impl Services {
         self
     }
 
+    /// Lets `site` answer every other HTTP request. The required header is not checked for it,
+    /// because browsers cannot send one: `site` must control access itself.
+    #[must_use]
+    pub fn with_site(self, site: Option<Router>) -> Self {
+        Self { site, ..self }
+    }
+
+    /// The router of a port that serves nothing but `site`.
+    pub fn only_site(site: Router) -> Self {
+        Self {
+            router: Router::new(),
+            site: Some(site),
+            gzip: Budget::new(0),
+            replies: Budget::new(0),
+            required_header: None,
+            uploads: Vec::new(),
+            health: Health::default(),
+            grpc_health: None,
+        }
+    }
+
     /// Nests `others` under a prefix such as `/near`. Only the required header of `self` applies.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
@@ -287,7 +312,7 @@ impl Services {
         };
         let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
-        match self.required_header {
+        let api = match self.required_header {
             Some(required) => {
                 let check = move |request: Request, next: Next| {
                     let refusal = required.refusal(&request);
@@ -301,7 +326,12 @@ impl Services {
                 router.layer(middleware::from_fn(check))
             }
             None => router,
-        }
+        };
+        let Some(site) = self.site else { return api };
+        api.clone().fallback(move |request: Request| {
+            let router = if is_grpc(request.headers()) { api } else { site };
+            router.oneshot(request)
+        })
     }
 
     /// The upload tables, which the caller must drive and sweep.

@@ -39,13 +39,12 @@ pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId
 impl From<Properties> for proto::Properties {
     fn from(properties: Properties) -> Self {
         let Properties { version, slots, platform, is_leaving, load } = properties;
-        let Load { running, queued, per_processor, stored_bytes } = load;
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
-            load: Some(proto::Load { running, queued, per_processor, stored_bytes }),
+            load: Some(proto::Load { running: load.running, queued: load.queued, per_processor: load.per_processor, stored_bytes: load.stored_bytes, store_limit_bytes: load.store_limit_bytes, disk_full: load.disk_full, disk_failing: load.disk_failing, bucket_faults: load.bucket_faults, dropped_rows: load.dropped_rows }),
         }
     }
 }
@@ -53,13 +52,13 @@ impl From<Properties> for proto::Properties {
 impl From<proto::Properties> for Properties {
     fn from(message: proto::Properties) -> Self {
         let proto::Properties { version, slots, platform, is_leaving, load } = message;
-        let proto::Load { running, queued, per_processor, stored_bytes } = load.unwrap_or_default();
+        let load = load.unwrap_or_default();
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
-            load: Load { running, queued, per_processor, stored_bytes },
+            load: Load { running: load.running, queued: load.queued, per_processor: load.per_processor, stored_bytes: load.stored_bytes, store_limit_bytes: load.store_limit_bytes, disk_full: load.disk_full, disk_failing: load.disk_failing, bucket_faults: load.bucket_faults, dropped_rows: load.dropped_rows },
         }
     }
 }

@@ -69,6 +69,15 @@ impl Insight {
     }
 }
 
+/// The root of the objects as other tools name it: an `s3://` URL or a folder.
+pub(crate) fn location(settings: &Settings) -> String {
+    let root = match &settings.bucket {
+        Some(flags) => flags.location.to_string(),
+        None => settings.cache_dir.display().to_string(),
+    };
+    format!("{}/{FOLDER}/{VERSION}", root.trim_start_matches("file://"))
+}
+
 fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let root = format!("{FOLDER}/{VERSION}");
     if let Some(bucket) = bucket {

@@ -15,6 +15,8 @@ pub mod log_writer;
 mod logs;
 mod membership;
 mod memory;
+mod load;
+mod pages;
 mod metrics;
 pub mod node;
 mod open_files;

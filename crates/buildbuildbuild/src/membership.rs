@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Instant, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -27,18 +27,14 @@ use bbb_storage::{Bucket, Disk, LocalLogs};
 use tokio::{
     net::UdpSocket,
     sync::watch,
-    time::{MissedTickBehavior, interval},
 };
 
 use crate::{
     assets::AssetForwarder,
     cluster_page::InCluster,
     flags::{ClusterFlags, Settings},
-    work::Work,
 };
 
-/// How often the node samples its load.
-const LOAD_EVERY: Duration = Duration::from_secs(1);
 
 /// The cluster components of a node.
 pub(crate) struct Membership {
@@ -199,23 +195,9 @@ impl Membership {
         SharedLogs::new(Arc::clone(local), self.cluster.view(), Arc::clone(&self.connections))
     }
 
-    /// Periodically samples the load that this node advertises.
-    pub(crate) fn measure(&self, disk: &Arc<Disk>, work: &Work, tasks: &TaskGroup) {
-        let about = Arc::clone(&self.about);
-        let stop = tasks.stop();
-        let disk = Arc::clone(disk);
-        let work = work.clone();
-        tasks.spawn("load", async move {
-            let mut ticks = interval(LOAD_EVERY);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let measure = async {
-                loop {
-                    ticks.tick().await;
-                    about.load.send_replace(load(&disk, &work).await);
-                }
-            };
-            stop.until_requested(measure).await;
-        });
+    /// Where to publish the load that this node advertises.
+    pub(crate) fn load(&self) -> watch::Sender<Load> {
+        self.about.load.clone()
     }
 
     /// Where gossip listens.
@@ -273,25 +255,6 @@ fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
         return Ok(KeyRing::open(&flags.name));
     }
     KeyRing::new(&flags.name, &flags.secret_keys).context("--secret_key")
-}
-
-/// How busy the node is now.
-async fn load(disk: &Disk, work: &Work) -> Load {
-    let queued = work.scheduled_here().await.map_or(0, |scheduled| scheduled.queued);
-    Load {
-        running: work.own().await.busy_slots,
-        queued: u32::try_from(queued).unwrap_or(u32::MAX),
-        per_processor: load_per_processor().unwrap_or_default(),
-        stored_bytes: disk.stats().taken_bytes,
-    }
-}
-
-/// The system's load average over a minute, for each processor.
-fn load_per_processor() -> io::Result<f32> {
-    let text = std::fs::read_to_string("/proc/loadavg")?;
-    let average = text.split(' ').next().and_then(|minute| minute.parse::<f32>().ok());
-    let average = average.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(average / std::thread::available_parallelism()?.get() as f32)
 }
 
 /// Seals gossip with the keys of the cluster.

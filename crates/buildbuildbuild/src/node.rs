@@ -33,7 +33,8 @@ use crate::{
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
-    open_files,
+    load::LoadSources,
+    open_files, pages,
     sampling::Sampler,
     services::{self, Dependencies},
     shutdown::Shutdown,
@@ -153,8 +154,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         insight: &insight,
         cluster: membership.as_ref().zip(storage.tiered()),
     };
+    let load = membership.as_ref().map(Membership::load).unwrap_or_default();
+    let site = pages::start(&dependencies, bound, load.subscribe(), client_tls.clone(), &groups.services).await?;
+    LoadSources { disk: Arc::clone(&disk), bucket: bucket.clone(), work: work.clone(), recorder: insight.recorder.clone() }.spawn_sampler(load, &groups.gossip);
     let port =
-        dependencies.port(client_tls, &groups.scheduler)?.with_open_files(open_files::limit());
+        dependencies.port(site, client_tls, &groups.scheduler)?.with_open_files(open_files::limit());
     disk_health::spawn_reporter(Arc::clone(&disk), port.health(), &groups.services);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
@@ -171,7 +175,6 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     // Start discovery only now that the node can serve peers.
     if let (Some(membership), Some(flags), Some(bucket)) = (&membership, &settings.cluster, &bucket)
     {
-        membership.measure(&disk, &work, &groups.gossip);
         membership.meet(flags, bucket, &groups.meeting)?;
     }
     let outcome = shutdown.run(signals).await;

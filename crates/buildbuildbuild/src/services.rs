@@ -61,12 +61,13 @@ impl Dependencies<'_> {
     /// If `--required_header` is invalid.
     pub(crate) fn port(
         &self,
+        site: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
         scheduler: &TaskGroup,
     ) -> anyhow::Result<Port> {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes);
-        let clients = self.clients(&budgets)?.with_pages(self.pages());
+        let clients = self.clients(&budgets)?.with_pages(self.pages()).with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients);
         if let Some(tls) = client_tls {
             port = port.with_client_tls(tls);

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 pub use actions::WorkerCapabilities;
 
-use crate::flags::{BucketFlags, ClusterFlags, Settings, format_bytes, format_duration};
+use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
 /// Lines for the terminal or the log, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +64,7 @@ pub fn summary(
             settings.cores, settings.cores
         ));
     }
+    lines.extend(pages_line(settings, bound.port));
     lines.extend(settings.notes().iter().cloned());
     let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
     warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
@@ -73,7 +74,6 @@ pub fn summary(
 
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
-    let host = if bound.ip().is_unspecified() { settings.client_host } else { bound.ip() };
     let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
     let role = if takes_actions(settings) { "executor" } else { "cache" };
     let header = settings.required_header.as_ref().map_or(String::new(), |header| {
@@ -86,8 +86,23 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     };
     format!(
         "listens on {bound}; use it with: bazel build --remote_{role}={scheme}://{}{header}{certificate} //...",
-        SocketAddr::new(host, bound.port())
+        settings.client_address(bound)
     )
+}
+
+/// Where the pages are, and the flags that put a build on them.
+fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
+    let pages = &settings.pages;
+    let secure = if settings.tls.is_some() { "s" } else { "" };
+    let own = format!("http{secure}://{}", settings.client_address(pages.listen.unwrap_or(bound)));
+    let url = pages.public_url.as_ref().unwrap_or(&own);
+    let backend = format!("grpc{secure}://{}", settings.client_address(bound));
+    let header = settings.required_header.as_ref().map_or(String::new(), |header| {
+        format!(" --bes_header={}=<the value of --required_header>", header.name)
+    });
+    (pages.mode != PagesMode::Off).then(|| {
+        format!("shows builds at {url}/ if you add: --bes_backend={backend} --bes_results_url={url}/i/{header}")
+    })
 }
 
 /// Whether the node accepts actions, to run locally or on other nodes.

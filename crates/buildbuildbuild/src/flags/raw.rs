@@ -145,6 +145,15 @@ pub struct Flags {
     /// Authority whose certificates clients must have, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_client_ca: Option<String>,
+    /// Web pages: auto (protected like the API), open (without the required header) or off [default: auto]
+    #[arg(long, value_name = "MODE", help_heading = ACCESS)]
+    pub pages: Option<String>,
+    /// Serve the pages at this address instead of the node's port [default: none]
+    #[arg(long, value_name = "IP:PORT", help_heading = ACCESS)]
+    pub pages_listen: Option<String>,
+    /// Address of the pages behind a proxy, for links [default: the address that was asked]
+    #[arg(long, value_name = "URL", help_heading = ACCESS)]
+    pub public_url: Option<String>,
     /// Clients may write action results; false trusts workers alone [default: true]
     #[arg(long, value_name = "BOOL", help_heading = ACCESS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]

@@ -15,6 +15,7 @@ use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
 use super::oversize;
+use super::pages::PagesFlags;
 use super::raw::Flags;
 use super::refusal::Refusal;
 use super::tls::{self, TlsFlags};
@@ -78,6 +79,8 @@ pub struct Settings {
     pub cluster: Option<ClusterFlags>,
     /// TLS for clients; none serves them in plain text.
     pub tls: Option<TlsFlags>,
+    /// The web pages.
+    pub pages: PagesFlags,
     /// Which exec roots are kept.
     pub keep_exec_root: KeepExecRoot,
     /// Directives for the filter of logs: `info`, or `warn,bbb_storage=debug`.
@@ -177,6 +180,7 @@ impl Settings {
                 &mut notes,
             )?,
             tls: tls::resolve(flags)?,
+            pages: PagesFlags::parse(flags, host)?,
             keep_exec_root: parse_choice(
                 "no_cleanup_execroot",
                 flags.no_cleanup_execroot.as_deref(),
@@ -198,6 +202,12 @@ impl Settings {
         settings.notes.extend(oversize::cache_size(settings.cache_size_bytes, &settings.cache_dir));
         settings.notes.extend(oversize::memory(settings.memory_bytes, machine.memory_bytes));
         Ok(settings)
+    }
+
+    /// The address to show clients for a `bound` one, which may be a wildcard.
+    pub fn client_address(&self, bound: SocketAddr) -> SocketAddr {
+        let host = if bound.ip().is_unspecified() { self.client_host } else { bound.ip() };
+        SocketAddr::new(host, bound.port())
     }
 
     /// One-line notes about fallbacks and oversized limits, to log at startup.

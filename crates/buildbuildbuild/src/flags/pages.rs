@@ -1,0 +1,82 @@
+//! `--pages`, `--pages_listen` and `--public_url`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use reqwest::Url;
+
+use super::{raw::Flags, refusal::Refusal, values::parse_choice};
+
+/// Where the pages are served, and to whom.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PagesFlags {
+    /// Who may read them.
+    pub mode: PagesMode,
+    /// Their own address. With `None`, they are on the node's port.
+    pub listen: Option<SocketAddr>,
+    /// The scheme, host and port that people use, as a browser writes them in `Origin`.
+    pub public_url: Option<String>,
+}
+
+/// `--pages`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PagesMode {
+    /// Protected like the API.
+    Auto,
+    /// Readable without the required header.
+    Open,
+    /// Not served.
+    Off,
+}
+
+const MODES: [(&str, PagesMode); 3] = [("auto", PagesMode::Auto), ("open", PagesMode::Open), ("off", PagesMode::Off)];
+
+impl PagesFlags {
+    /// `host` is that of `--listen`.
+    pub(super) fn parse(flags: &Flags, host: IpAddr) -> Result<Self, Refusal> {
+        let mode = parse_choice("pages", flags.pages.as_deref(), &MODES, PagesMode::Auto)?;
+        let listen = flags.pages_listen.as_deref().map(|text| address(text, host)).transpose()?;
+        if mode == PagesMode::Off && listen.is_some() {
+            let what = "--pages=off serves no pages: leave out --pages_listen";
+            return Err(Refusal::Contradiction(what.to_owned()));
+        }
+        Ok(Self { mode, listen, public_url: flags.public_url.as_deref().map(origin).transpose()? })
+    }
+}
+
+fn address(text: &str, host: IpAddr) -> Result<SocketAddr, Refusal> {
+    let typed = text.trim().to_ascii_lowercase().replace("localhost:", "127.0.0.1:");
+    let port_alone = typed.trim_start_matches(':').parse().map(|port| SocketAddr::new(host, port));
+    let address = port_alone.or_else(|_| typed.parse()).ok().filter(|address| address.port() > 0);
+    let right = "use a port from 1 to 65535, alone or with an IP address: 8080 or 127.0.0.1:8080";
+    address.ok_or_else(|| Refusal::value("pages_listen", text, right))
+}
+
+fn origin(text: &str) -> Result<String, Refusal> {
+    let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+    let origin = url.and_then(|url| {
+        Some(url.origin().ascii_serialization()).filter(|origin| format!("{origin}/") == url.as_str())
+    });
+    let right = "use http:// or https:// and a host, without a path: https://builds.example.com";
+    origin.ok_or_else(|| Refusal::value("public_url", text, right))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn public_url_becomes_an_origin() {
+        assert_eq!(origin(" HTTPS://Builds.Example:443/ ").unwrap(), "https://builds.example");
+        for text in ["builds.example:80", "grpc://a", "http://a/i/", "http://a?b", "http://u:p@a"] {
+            assert!(origin(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn port_alone_takes_the_host_of_listen() {
+        let parse = |text| address(text, [127, 0, 0, 2].into()).map(|address| address.to_string());
+        assert_eq!(parse(":80").unwrap(), "127.0.0.2:80");
+        assert_eq!(parse("Localhost:80").unwrap(), "127.0.0.1:80");
+        assert!(parse("0").is_err() && parse("127.0.0.1").is_err());
+    }
+}

@@ -1,0 +1,88 @@
+//! Samples this node's load and faults, for its pages and for other nodes.
+
+use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+
+use bbb_cluster::Load;
+use bbb_facts::Recorder;
+use bbb_lifecycle::TaskGroup;
+use bbb_storage::{Bucket, Disk, DiskHealth};
+use tokio::{sync::watch, time::sleep};
+
+use crate::work::Work;
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLES_PER_MINUTE: usize = 60;
+
+/// The parts that are sampled.
+pub(crate) struct LoadSources {
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) work: Work,
+    pub(crate) recorder: Recorder,
+}
+
+impl LoadSources {
+    /// Keeps `load` up to date until `tasks` stops.
+    pub(crate) fn spawn_sampler(self, load: watch::Sender<Load>, tasks: &TaskGroup) {
+        let stop = tasks.stop();
+        tasks.spawn("load", async move {
+            stop.until_requested(self.run(&load)).await;
+        });
+    }
+
+    async fn run(&self, load: &watch::Sender<Load>) {
+        let mut faults = Growth::over(SAMPLES_PER_MINUTE);
+        let mut drops = Growth::over(60 * SAMPLES_PER_MINUTE);
+        loop {
+            let queued = self.work.scheduled_here().await.map_or(0, |scheduled| scheduled.queued);
+            let stored = self.disk.stats();
+            let health = self.disk.health();
+            load.send_replace(Load {
+                running: self.work.own().await.busy_slots,
+                queued: u32::try_from(queued).unwrap_or(u32::MAX),
+                per_processor: load_per_processor().unwrap_or_default(),
+                stored_bytes: stored.taken_bytes,
+                store_limit_bytes: stored.limit_bytes,
+                disk_full: matches!(health, DiskHealth::Full(_)),
+                disk_failing: matches!(health, DiskHealth::Failing(_)),
+                bucket_faults: faults.sample(self.bucket.as_ref().map_or(0, |bucket| bucket.stats().faults)),
+                dropped_rows: drops.sample(self.recorder.dropped_total()),
+            });
+            sleep(SAMPLE_EVERY).await;
+        }
+    }
+}
+
+/// How much a counter has grown over its last samples.
+struct Growth(VecDeque<u64>);
+
+impl Growth {
+    fn over(samples: usize) -> Self {
+        Self(vec![0; samples].into())
+    }
+
+    fn sample(&mut self, total: u64) -> u64 {
+        let oldest = self.0.pop_front().unwrap_or(0);
+        self.0.push_back(total);
+        total.saturating_sub(oldest)
+    }
+}
+
+/// The system's load average over a minute, for each processor.
+fn load_per_processor() -> io::Result<f32> {
+    let text = std::fs::read_to_string("/proc/loadavg")?;
+    let average = text.split(' ').next().and_then(|minute| minute.parse::<f32>().ok());
+    let average = average.ok_or(io::ErrorKind::InvalidData)?;
+    Ok(average / std::thread::available_parallelism()?.get() as f32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Growth;
+
+    #[test]
+    fn old_faults_leave_the_window() {
+        let mut growth = Growth::over(2);
+        assert_eq!([5, 7, 7, 7].map(|total| growth.sample(total)), [5, 7, 2, 0]);
+    }
+}

@@ -1,0 +1,160 @@
+//! Gives the pages of `bbb-web` this node's parts, and a port of their own with `--pages_listen`.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use anyhow::Context as _;
+use axum::Router;
+use bbb_cluster::{ClusterView, Load, Properties};
+use bbb_facts::Timestamp;
+use bbb_grpc::{ClientTls, Port, Services};
+use bbb_journal::Journal;
+use bbb_lifecycle::TaskGroup;
+use bbb_web::{Access, Cluster, Endpoint, Node, Secret, Site};
+use tokio::{net::TcpListener, sync::watch};
+
+use crate::{
+    flags::{PagesMode, Settings},
+    services::Dependencies,
+};
+
+/// The flow-control windows of `--pages_listen`, which allow 128 connections.
+const WINDOW_BYTES: u64 = 16 << 20;
+
+/// Starts the pages. Returns their router if they belong on the node's port, which is `bound`.
+///
+/// # Errors
+/// If `--pages_listen` cannot be bound.
+pub(crate) async fn start(
+    node: &Dependencies<'_>,
+    bound: SocketAddr,
+    load: watch::Receiver<Load>,
+    tls: Option<Arc<ClientTls>>,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Option<Router>> {
+    let flags = &node.settings.pages;
+    if flags.mode == PagesMode::Off {
+        return Ok(None);
+    }
+    let router = bbb_web::router(site(node, node.settings.client_address(bound), load));
+    let Some(address) = flags.listen else { return Ok(Some(router)) };
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("cannot listen on {address} (--pages_listen)"))?;
+    let mut port = Port::new(WINDOW_BYTES, Services::only_site(router));
+    if let Some(tls) = tls {
+        port = port.with_client_tls(tls);
+    }
+    port.serve(listener, tasks);
+    Ok(None)
+}
+
+fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load>) -> Site {
+    let Dependencies { settings, insight, .. } = *node;
+    let members = match node.cluster {
+        Some((membership, _)) => Members::Cluster(membership.view()),
+        None => Members::Alone {
+            settings: Box::new(settings.clone()),
+            address,
+            started_ms: Timestamp::now().0 / 1000,
+            load,
+        },
+    };
+    Site {
+        node_name: settings.node_name.clone(),
+        access: access(settings),
+        endpoint: Endpoint {
+            address,
+            shares_port: settings.pages.listen.is_none(),
+            header_name: settings.required_header.as_ref().map(|header| header.name.clone()),
+        },
+        cluster: Box::new(ClusterState { members, has_bucket: node.bucket.is_some(), journal: insight.journal.clone() }),
+        instances: Arc::clone(node.instances),
+        dispatch: node.work.dispatch(),
+        tracker: node.tracker.clone(),
+        logs: Arc::clone(&node.logs.all),
+        index: insight.index.clone(),
+        builds: node.build_events.builds.clone(),
+        prices: None,
+        data_location: crate::insight::location(settings),
+    }
+}
+
+fn access(settings: &Settings) -> Access {
+    let pages = &settings.pages;
+    let header = settings.required_header.as_ref().filter(|_| pages.mode != PagesMode::Open);
+    Access {
+        secret: header.map(|header| Secret::new(&header.name, &header.value)),
+        client_certificates: settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
+        tls: settings.tls.is_some(),
+        loopback: pages.listen.unwrap_or(settings.listen).ip().is_loopback(),
+        public_url: pages.public_url.clone(),
+    }
+}
+
+struct ClusterState {
+    members: Members,
+    has_bucket: bool,
+    journal: Journal,
+}
+
+enum Members {
+    Cluster(watch::Receiver<Arc<ClusterView>>),
+    Alone { settings: Box<Settings>, address: SocketAddr, started_ms: i64, load: watch::Receiver<Load> },
+}
+
+impl Cluster for ClusterState {
+    fn nodes(&self) -> Vec<Node> {
+        match &self.members {
+            Members::Cluster(view) => {
+                let view = Arc::clone(&view.borrow());
+                let scheduler = &view.scheduler().id;
+                let nodes = view.members().iter().map(|member| Node {
+                    started_ms: member.id.generation.cast_signed(),
+                    schedules: member.id == *scheduler,
+                    ..node(&member.id.name, member.id.port, &member.properties)
+                });
+                nodes.collect()
+            }
+            Members::Alone { settings, address, started_ms, load } => {
+                let properties = Properties {
+                    version: env!("CARGO_PKG_VERSION").to_owned(),
+                    slots: settings.worker_slots as u32,
+                    platform: settings.platform.iter().cloned().collect(),
+                    is_leaving: false,
+                    load: *load.borrow(),
+                };
+                let node = node(&settings.node_name, *address, &properties);
+                vec![Node { started_ms: *started_ms, schedules: true, ..node }]
+            }
+        }
+    }
+
+    fn has_bucket(&self) -> bool {
+        self.has_bucket
+    }
+
+    fn journal_problem(&self) -> Option<String> {
+        self.journal.is_behind()
+    }
+}
+
+fn node(name: &str, address: SocketAddr, properties: &Properties) -> Node {
+    let Properties { version, slots, platform, is_leaving, load } = properties;
+    let platform = platform.iter().map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));
+    Node {
+        name: name.to_owned(),
+        address: address.to_string(),
+        version: version.clone(),
+        leaving: *is_leaving,
+        platform: platform.collect(),
+        slots: *slots,
+        busy_slots: load.running,
+        load: load.per_processor,
+        cache_bytes: load.stored_bytes,
+        cache_limit_bytes: load.store_limit_bytes,
+        disk_full: load.disk_full,
+        disk_failing: load.disk_failing,
+        bucket_faults: load.bucket_faults,
+        dropped_rows: load.dropped_rows,
+        ..Node::default()
+    }
+}
