@@ -44,7 +44,17 @@ impl From<Properties> for proto::Properties {
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
-            load: Some(proto::Load { running: load.running, queued: load.queued, per_processor: load.per_processor, stored_bytes: load.stored_bytes, store_limit_bytes: load.store_limit_bytes, disk_full: load.disk_full, disk_failing: load.disk_failing, bucket_faults: load.bucket_faults, dropped_rows: load.dropped_rows }),
+            load: Some(proto::Load {
+                running: load.running,
+                queued: load.queued,
+                per_processor: load.per_processor,
+                stored_bytes: load.stored_bytes,
+                store_limit_bytes: load.store_limit_bytes,
+                disk_full: load.disk_full,
+                disk_failing: load.disk_failing,
+                bucket_faults: load.bucket_faults,
+                dropped_rows: load.dropped_rows,
+            }),
         }
     }
 }
@@ -58,7 +68,17 @@ impl From<proto::Properties> for Properties {
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
-            load: Load { running: load.running, queued: load.queued, per_processor: load.per_processor, stored_bytes: load.stored_bytes, store_limit_bytes: load.store_limit_bytes, disk_full: load.disk_full, disk_failing: load.disk_failing, bucket_faults: load.bucket_faults, dropped_rows: load.dropped_rows },
+            load: Load {
+                running: load.running,
+                queued: load.queued,
+                per_processor: load.per_processor,
+                stored_bytes: load.stored_bytes,
+                store_limit_bytes: load.store_limit_bytes,
+                disk_full: load.disk_full,
+                disk_failing: load.disk_failing,
+                bucket_faults: load.bucket_faults,
+                dropped_rows: load.dropped_rows,
+            },
         }
     }
 }

@@ -53,7 +53,8 @@ impl Access {
         let values = headers.get_all(&secret.header_name);
         if values.iter().any(|value| secret.matches(value.as_bytes())) {
             Reader::Member
-        } else if cookies(headers, SESSION_COOKIE).any(|it| secret.accepts(it, Grant::Session, now)) {
+        } else if cookies(headers, SESSION_COOKIE).any(|it| secret.accepts(it, Grant::Session, now))
+        {
             Reader::SignedIn
         } else {
             Reader::Guest

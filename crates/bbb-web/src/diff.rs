@@ -8,7 +8,11 @@ use crate::urls;
 
 /// One section for each part of the action that changed.
 pub(crate) fn action(instance: &str, diff: &ActionDiff) -> Markup {
-    let settings = [("Environment", &diff.environment), ("Platform", &diff.platform), ("Settings", &diff.settings)];
+    let settings = [
+        ("Environment", &diff.environment),
+        ("Platform", &diff.platform),
+        ("Settings", &diff.settings),
+    ];
     html! {
         @if !diff.inputs.changes.is_empty() { (section("Inputs", files(instance, &diff.inputs))) }
         @for (title, changes) in settings {

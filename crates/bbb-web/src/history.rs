@@ -17,11 +17,22 @@ use crate::visit::{Answer, Visit};
 const PAGE_ROWS: usize = 50;
 const DAY_US: i64 = 86_400_000_000;
 
-const FIELDS: [(&str, &str); 5] =
-    [("user", "User"), ("branch", "Branch"), ("commit", "Commit"), ("target", "Target"), ("command", "Command")];
+const FIELDS: [(&str, &str); 5] = [
+    ("user", "User"),
+    ("branch", "Branch"),
+    ("commit", "Commit"),
+    ("target", "Target"),
+    ("command", "Command"),
+];
 /// Filters that links set. They have a field only while they are in use.
-const LINKED_FIELDS: [(&str, &str); 6] =
-    [("q", "Contains"), ("repo", "Repository"), ("tool", "Tool"), ("group", "CI job"), ("id", "Id"), ("day", "Day (UTC)")];
+const LINKED_FIELDS: [(&str, &str); 6] = [
+    ("q", "Contains"),
+    ("repo", "Repository"),
+    ("tool", "Tool"),
+    ("group", "CI job"),
+    ("id", "Id"),
+    ("day", "Day (UTC)"),
+];
 
 #[derive(Serialize)]
 struct History {
@@ -67,23 +78,32 @@ fn draw(visit: &Visit, history: &History) -> Page {
     let is_unfiltered = !url.to_string().contains('?');
     let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
     if history.builds.is_empty() && is_unfiltered {
-        return page.body(empty("No builds yet", html! {
-            p { "Add these lines to your " code { ".bazelrc" } " and run a build." }
-            (command(&connect::bazelrc(visit)))
-        }));
+        return page.body(empty(
+            "No builds yet",
+            html! {
+                p { "Add these lines to your " code { ".bazelrc" } " and run a build." }
+                (command(&connect::bazelrc(visit)))
+            },
+        ));
     }
     let mut outcomes = vec![("", "Any")];
-    outcomes.extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
+    outcomes
+        .extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
     let mut filters = Filters::new(url).select("status", "Outcome", &outcomes);
     let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
     for (name, label) in FIELDS.into_iter().chain(linked) {
         filters = filters.text(name, label);
     }
-    let nothing = empty("No builds match", "Names must be complete, but a commit may be shortened. Try fewer filters.");
+    let nothing = empty(
+        "No builds match",
+        "Names must be complete, but a commit may be shortened. Try fewer filters.",
+    );
     let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
-    page.body(filters)
-        .body(builds_table(&history.builds).or(nothing))
-        .body(paging(&format::plural(history.builds.len() as u64, "build"), None, next))
+    page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(
+        &format::plural(history.builds.len() as u64, "build"),
+        None,
+        next,
+    ))
 }
 
 fn status(word: &str) -> Result<BuildStatus> {

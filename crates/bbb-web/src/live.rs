@@ -56,7 +56,8 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
     let mut table = Table::new("Actions in progress", columns);
     for action in actions {
         let (tone, label) = stage(action);
-        let name = first_of([&action.target, file_name(&action.output), format::short(&action.action)]);
+        let name =
+            first_of([&action.target, file_name(&action.output), format::short(&action.action)]);
         let title = html! {
             (status_icon(tone, label)) a href=[url(action)] { (name) } " " span.muted { (action.mnemonic) }
         };

@@ -57,7 +57,8 @@ impl Rows<ActionRow> {
         let key = |row: &ActionRow| (row.invocation.clone(), row.action.clone());
         let ran: HashSet<_> = rows.iter().filter(|row| row.outcome.ran()).map(key).collect();
         let mut page = Self::new(rows, limit, |row| row.ts);
-        page.rows.retain(|AllColumns(row)| row.outcome != Outcome::Miss || !ran.contains(&key(row)));
+        page.rows
+            .retain(|AllColumns(row)| row.outcome != Outcome::Miss || !ran.contains(&key(row)));
         page
     }
 }
@@ -87,7 +88,8 @@ impl From<bbb_index::Build> for BuildSummary {
     fn from(build: bbb_index::Build) -> Self {
         let row = build.row;
         let is_running = row.status == BuildStatus::Running;
-        let wall_us = if is_running { Timestamp::now().micros_since(row.started) } else { row.wall_us };
+        let wall_us =
+            if is_running { Timestamp::now().micros_since(row.started) } else { row.wall_us };
         Self {
             url: urls::build(&row.invocation),
             id: row.invocation,

@@ -52,7 +52,12 @@ pub fn router(site: Site) -> axum::Router {
 
 fn all_routes() -> Routes {
     let mut routes = Routes::default();
-    routes.assets.extend([bbb_html::SITE_CSS, bbb_html::ansi::CSS, bbb_html::SITE_JS, bbb_html::ICON]);
+    routes.assets.extend([
+        bbb_html::SITE_CSS,
+        bbb_html::ansi::CSS,
+        bbb_html::SITE_JS,
+        bbb_html::ICON,
+    ]);
     session::routes(&mut routes);
     crate::cluster::routes(&mut routes);
     crate::history::routes(&mut routes);
@@ -120,7 +125,8 @@ impl Server {
         };
         visit.params = params;
         if !method.is_safe() {
-            let too_large = |_| Error::bad_request(format!("A form may have {MAX_FORM_BYTES} bytes."));
+            let too_large =
+                |_| Error::bad_request(format!("A form may have {MAX_FORM_BYTES} bytes."));
             visit.body = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_large)?;
         }
         let permit = timeout(MAX_WAIT, self.permits.acquire()).await;
@@ -147,7 +153,10 @@ impl Server {
     fn unknown_page(&self) -> Error {
         let pages = self.routes.entry_paths().join(", ");
         let others = "/cluster, /distrust, /healthz and /metrics";
-        Error::not_found("No such page", format!("The pages are {pages}. A node also has {others}."))
+        Error::not_found(
+            "No such page",
+            format!("The pages are {pages}. A node also has {others}."),
+        )
     }
 }
 

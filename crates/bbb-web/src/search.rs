@@ -92,7 +92,9 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
             matches.push(Match::new("node", &node.name, urls::node(&node.name)));
         }
     }
-    for label in BTreeSet::from([text.to_owned(), full_label(text), full_label(&format!("//{text}"))]) {
+    for label in
+        BTreeSet::from([text.to_owned(), full_label(text), full_label(&format!("//{text}"))])
+    {
         if !site.index.target_history(&label, None, 1).await?.is_empty()
             || !site.index.target_actions(&label, None, 1).await?.is_empty()
         {
@@ -100,7 +102,9 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
         }
     }
     let containing = urls::history().with("q", text);
-    if matches.is_empty() && !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
+    if matches.is_empty()
+        && !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty()
+    {
         matches.push(Match::new("builds", "Builds that mention this", containing));
     }
     Ok(matches)
@@ -136,7 +140,8 @@ async fn recorded_action(site: &Site, hash: &str) -> Result<Option<Match>> {
 /// The unfinished action with this hash or operation id.
 async fn in_progress(site: &Site, id: &str) -> Option<Match> {
     let actions = live::list(site, live::MAX_SEARCHED).await;
-    let found = actions.iter().find(|it| it.operation.ends_with(id) || it.action.starts_with(id))?;
+    let found =
+        actions.iter().find(|it| it.operation.ends_with(id) || it.action.starts_with(id))?;
     Some(Match::new("action", &found.action, live::url(found)?))
 }
 

@@ -131,18 +131,24 @@ impl Site {
         let dropped_rows = self.cluster.nodes().iter().map(|node| node.dropped_rows).sum();
         if dropped_rows > 0 {
             let rows = format::plural(dropped_rows, "row");
-            let detail = format!("{rows} could not be stored in the last hour, so counts are too low. Builds are not affected.");
+            let detail = format!(
+                "{rows} could not be stored in the last hour, so counts are too low. Builds are not affected."
+            );
             warn("dropped_rows", "Some activity was not recorded", detail);
         }
         let backlog = self.builds.backlog();
         if backlog.dropped_events > 0 {
             let events = format::plural(backlog.dropped_events, "event");
-            let detail = format!("This node could not store {events} since it started. Its log has the cause.");
+            let detail = format!(
+                "This node could not store {events} since it started. Its log has the cause."
+            );
             warn("dropped_events", "Some builds are incomplete", detail);
         }
         if backlog.spooled_bytes > 0 {
             let size = format::bytes(backlog.spooled_bytes);
-            let detail = format!("{size} are on this node's disk. Other nodes show them when the bucket answers again.");
+            let detail = format!(
+                "{size} are on this node's disk. Other nodes show them when the bucket answers again."
+            );
             warn("spooled_events", "Build events are waiting for the bucket", detail);
         }
         let index = self.index.status();

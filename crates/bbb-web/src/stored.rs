@@ -16,17 +16,26 @@ pub(crate) struct Stored {
 
 impl Stored {
     pub(crate) fn of(visit: &Visit) -> Result<Self> {
-        let refuse = |cause| Error::bad_request(format!("The address has no valid digest: {cause}."));
-        let [function, hash, size] = ["function", "hash", "size"].map(|name| visit.param(name).to_ascii_lowercase());
-        let function = Function::from_name(&function).ok_or_else(|| refuse(format!("{function} is not a digest function such as sha256")))?;
+        let refuse =
+            |cause| Error::bad_request(format!("The address has no valid digest: {cause}."));
+        let [function, hash, size] =
+            ["function", "hash", "size"].map(|name| visit.param(name).to_ascii_lowercase());
+        let function = Function::from_name(&function)
+            .ok_or_else(|| refuse(format!("{function} is not a digest function such as sha256")))?;
         let size = size.parse().map_err(|_| refuse(format!("{size} is not a size in bytes")))?;
-        let digest = Digest::parse(function, &hash, size).map_err(|error| refuse(error.to_string()))?;
+        let digest =
+            Digest::parse(function, &hash, size).map_err(|error| refuse(error.to_string()))?;
         let instance = visit.url.get("instance").unwrap_or_default();
         Ok(Self { instance: instance.to_owned(), digest, stores: visit.stores(instance)? })
     }
 
     /// At most `limit` bytes of a blob of the same instance.
-    pub(crate) async fn read(&self, digest: Digest, offset: u64, limit: u64) -> bbb_cas::Result<Vec<u8>> {
+    pub(crate) async fn read(
+        &self,
+        digest: Digest,
+        offset: u64,
+        limit: u64,
+    ) -> bbb_cas::Result<Vec<u8>> {
         let blob = self.stores.cas.get(digest, Wanted::part(offset, Some(limit))).await?;
         blob.into_stream().map_ok(Vec::from).try_concat().await
     }

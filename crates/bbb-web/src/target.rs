@@ -1,7 +1,9 @@
 //! The history of one target: its builds, test runs and actions.
 
 use bbb_facts::{ActionRow, TargetRow, TargetStatus, TestRow, TestStatus, Timestamp};
-use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, copy_button, empty, format, paging, status};
+use bbb_html::{
+    Column, Nav, Page, Table, Tabs, Tone, Url, copy_button, empty, format, paging, status,
+};
 use maud::html;
 use serde::Serialize;
 

@@ -50,9 +50,8 @@ pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> 
     let url = match node {
         TreeNode::File { digest, .. } => blob(instance, digest, ""),
         TreeNode::Directory { digest } => tree(instance, digest),
-        TreeNode::Tree { digest } => {
-            tree(instance, digest).with("packed", format!("{}/{}", digest.hex(), digest.size_bytes()))
-        }
+        TreeNode::Tree { digest } => tree(instance, digest)
+            .with("packed", format!("{}/{}", digest.hex(), digest.size_bytes())),
         TreeNode::Symlink { .. } => return None,
     };
     Some(url.with("name", path))

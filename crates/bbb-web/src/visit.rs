@@ -103,10 +103,14 @@ impl Visit {
     }
 
     pub(crate) fn html(&self, page: &Page, has_json: bool) -> Response {
-        let served_by = format!("Served by {} · version {}", self.site.node_name, env!("CARGO_PKG_VERSION"));
+        let served_by =
+            format!("Served by {} · version {}", self.site.node_name, env!("CARGO_PKG_VERSION"));
         let frame = Frame {
             url: &self.url,
-            theme: cookies(&self.headers, THEME_COOKIE).next().map(Theme::named).unwrap_or_default(),
+            theme: cookies(&self.headers, THEME_COOKIE)
+                .next()
+                .map(Theme::named)
+                .unwrap_or_default(),
             reader: self.reader,
             banners: html! { @if !self.is_guest() { @for notice in self.site.notices() { (notice) } } },
             served_by: if self.is_guest() { "" } else { &served_by },

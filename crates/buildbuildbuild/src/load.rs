@@ -45,7 +45,8 @@ impl LoadSources {
                 store_limit_bytes: stored.limit_bytes,
                 disk_full: matches!(health, DiskHealth::Full(_)),
                 disk_failing: matches!(health, DiskHealth::Failing(_)),
-                bucket_faults: faults.sample(self.bucket.as_ref().map_or(0, |bucket| bucket.stats().faults)),
+                bucket_faults: faults
+                    .sample(self.bucket.as_ref().map_or(0, |bucket| bucket.stats().faults)),
                 dropped_rows: drops.sample(self.recorder.dropped_total()),
             });
             sleep(SAMPLE_EVERY).await;

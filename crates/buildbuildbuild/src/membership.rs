@@ -24,17 +24,13 @@ use bbb_peer::{
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
 use bbb_storage::{Bucket, Disk, LocalLogs};
-use tokio::{
-    net::UdpSocket,
-    sync::watch,
-};
+use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
     assets::AssetForwarder,
     cluster_page::InCluster,
     flags::{ClusterFlags, Settings},
 };
-
 
 /// The cluster components of a node.
 pub(crate) struct Membership {

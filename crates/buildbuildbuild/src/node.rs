@@ -29,11 +29,11 @@ use crate::{
     groups::Groups,
     insight::Insight,
     listener::BoundPort,
+    load::LoadSources,
     log_writer::LossyWriter,
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
-    load::LoadSources,
     open_files, pages,
     sampling::Sampler,
     services::{self, Dependencies},
@@ -155,10 +155,19 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         cluster: membership.as_ref().zip(storage.tiered()),
     };
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
-    let site = pages::start(&dependencies, bound, load.subscribe(), client_tls.clone(), &groups.services).await?;
-    LoadSources { disk: Arc::clone(&disk), bucket: bucket.clone(), work: work.clone(), recorder: insight.recorder.clone() }.spawn_sampler(load, &groups.gossip);
-    let port =
-        dependencies.port(site, client_tls, &groups.scheduler)?.with_open_files(open_files::limit());
+    let site =
+        pages::start(&dependencies, bound, load.subscribe(), client_tls.clone(), &groups.services)
+            .await?;
+    LoadSources {
+        disk: Arc::clone(&disk),
+        bucket: bucket.clone(),
+        work: work.clone(),
+        recorder: insight.recorder.clone(),
+    }
+    .spawn_sampler(load, &groups.gossip);
+    let port = dependencies
+        .port(site, client_tls, &groups.scheduler)?
+        .with_open_files(open_files::limit());
     disk_health::spawn_reporter(Arc::clone(&disk), port.health(), &groups.services);
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {

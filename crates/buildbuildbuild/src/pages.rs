@@ -38,7 +38,8 @@ pub(crate) async fn start(
     let router = bbb_web::router(site(node, node.settings.client_address(bound), load));
     let Some(address) = flags.listen else { return Ok(Some(router)) };
     let listener = TcpListener::bind(address).await;
-    let listener = listener.with_context(|| format!("cannot listen on {address} (--pages_listen)"))?;
+    let listener =
+        listener.with_context(|| format!("cannot listen on {address} (--pages_listen)"))?;
     let mut port = Port::new(WINDOW_BYTES, Services::only_site(router));
     if let Some(tls) = tls {
         port = port.with_client_tls(tls);
@@ -66,7 +67,11 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
             shares_port: settings.pages.listen.is_none(),
             header_name: settings.required_header.as_ref().map(|header| header.name.clone()),
         },
-        cluster: Box::new(ClusterState { members, has_bucket: node.bucket.is_some(), journal: insight.journal.clone() }),
+        cluster: Box::new(ClusterState {
+            members,
+            has_bucket: node.bucket.is_some(),
+            journal: insight.journal.clone(),
+        }),
         instances: Arc::clone(node.instances),
         dispatch: node.work.dispatch(),
         tracker: node.tracker.clone(),
@@ -98,7 +103,12 @@ struct ClusterState {
 
 enum Members {
     Cluster(watch::Receiver<Arc<ClusterView>>),
-    Alone { settings: Box<Settings>, address: SocketAddr, started_ms: i64, load: watch::Receiver<Load> },
+    Alone {
+        settings: Box<Settings>,
+        address: SocketAddr,
+        started_ms: i64,
+        load: watch::Receiver<Load>,
+    },
 }
 
 impl Cluster for ClusterState {
@@ -139,7 +149,9 @@ impl Cluster for ClusterState {
 
 fn node(name: &str, address: SocketAddr, properties: &Properties) -> Node {
     let Properties { version, slots, platform, is_leaving, load } = properties;
-    let platform = platform.iter().map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));
+    let platform = platform
+        .iter()
+        .map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));
     Node {
         name: name.to_owned(),
         address: address.to_string(),

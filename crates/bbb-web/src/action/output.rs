@@ -49,7 +49,12 @@ impl Output {
     }
 
     /// The output of a result, which has a `digest`, `inline` bytes, or neither.
-    pub(super) async fn stored(stored: &Stored, digest: Option<Digest>, inline: &[u8], name: &str) -> Result<Self> {
+    pub(super) async fn stored(
+        stored: &Stored,
+        digest: Option<Digest>,
+        inline: &[u8],
+        name: &str,
+    ) -> Result<Self> {
         let Some(digest) = digest else { return Ok(Self::inline(inline)) };
         let size_bytes = digest.size_bytes();
         let limit = TAIL_BYTES as u64;

@@ -3,7 +3,8 @@
 use bbb_explain::{ActionView, TreeEntry, TreeNode, Variable};
 use bbb_facts::{ActionRow, ConflictRow, Outcome, QueueCause};
 use bbb_html::{
-    Column, Figures, KeyValues, Page, Table, Tone, banner, command, empty, format, paging, section, section_with, stacked_bar,
+    Column, Figures, KeyValues, Page, Table, Tone, banner, command, empty, format, paging, section,
+    section_with, stacked_bar,
 };
 use bbb_record::LiveAction;
 use maud::{Markup, html};
@@ -39,7 +40,10 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let stored = &subject.stored;
     let digest = digest_text(&stored.digest);
     let (stdout, stderr) = printed(&visit, &subject).await?;
-    let outputs = subject.result.as_ref().map(|result| bbb_explain::outputs(stored.digest.function(), result));
+    let outputs = subject
+        .result
+        .as_ref()
+        .map(|result| bbb_explain::outputs(stored.digest.function(), result));
     let overview = Overview {
         conflict: subject.conflict(&visit).await?.map(AllColumns),
         digest,
@@ -60,7 +64,10 @@ pub(super) async fn page(visit: Visit) -> Answer {
 async fn printed(visit: &Visit, subject: &Subject) -> Result<(Output, Output)> {
     if let Some(live) = &subject.live {
         let logs = &*visit.site.logs;
-        return Ok(tokio::join!(Output::live(logs, &live.stdout), Output::live(logs, &live.stderr)));
+        return Ok(tokio::join!(
+            Output::live(logs, &live.stdout),
+            Output::live(logs, &live.stderr)
+        ));
     }
     let stored = &subject.stored;
     let function = stored.digest.function();
@@ -68,7 +75,9 @@ async fn printed(visit: &Visit, subject: &Subject) -> Result<(Output, Output)> {
     let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
     let [stdout, stderr] = match (&subject.run, &subject.result) {
         // A cached result beside a failed run is that of another run.
-        (Some(run), result) if run.failed() || result.is_none() => [of_row(&run.stdout), of_row(&run.stderr)],
+        (Some(run), result) if run.failed() || result.is_none() => {
+            [of_row(&run.stdout), of_row(&run.stderr)]
+        }
         (_, Some(result)) => [
             (of_result(result.stdout_digest.as_ref()), &result.stdout_raw[..]),
             (of_result(result.stderr_digest.as_ref()), &result.stderr_raw[..]),
@@ -125,7 +134,9 @@ fn progress(action: &LiveAction) -> Markup {
 }
 
 fn cost(run: &ActionRow) -> Markup {
-    let known = |value, show: fn(u64) -> String| if value > 0 { show(value) } else { format::NONE.to_owned() };
+    let known = |value, show: fn(u64) -> String| {
+        if value > 0 { show(value) } else { format::NONE.to_owned() }
+    };
     let figures = match run.outcome {
         Outcome::Miss | Outcome::Uploaded | Outcome::Unknown => return html! {},
         Outcome::Hit | Outcome::Merged => Figures::new()
@@ -138,7 +149,12 @@ fn cost(run: &ActionRow) -> Markup {
     };
     let exit_code = run.exit_code.map_or_else(|| format::NONE.to_owned(), |code| code.to_string());
     let status = html! { @if run.status != 0 { "gRPC status " (run.status) } };
-    let phases = [("Queue", run.queue_us), ("Fetch", run.fetch_us), ("Run", run.exec_us), ("Upload", run.upload_us)];
+    let phases = [
+        ("Queue", run.queue_us),
+        ("Fetch", run.fetch_us),
+        ("Run", run.exec_us),
+        ("Upload", run.upload_us),
+    ];
     html! {
         div.stack {
             (figures.figure("Exit code", exit_code, status))
@@ -156,9 +172,13 @@ fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
             TreeNode::Symlink { target } => format!("link to {target}"),
             TreeNode::Directory { .. } | TreeNode::Tree { .. } => "directory".to_owned(),
         };
-        table.row(&[&html! { a.mono href=[urls::entry(&subject.stored.instance, node, name)] { (name) } }, &size]);
+        table.row(&[
+            &html! { a.mono href=[urls::entry(&subject.stored.instance, node, name)] { (name) } },
+            &size,
+        ]);
     }
-    let previous = (offset > 0).then(|| subject.url.with("offset", offset.saturating_sub(OUTPUTS_PER_PAGE)));
+    let previous =
+        (offset > 0).then(|| subject.url.with("offset", offset.saturating_sub(OUTPUTS_PER_PAGE)));
     let next = (end < entries.len()).then(|| subject.url.with("offset", end));
     html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
 }
@@ -166,7 +186,11 @@ fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
 fn details(subject: &Subject, digest: &str) -> KeyValues {
     let mut pairs = KeyValues::new();
     if let Some(run) = subject.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
-        let inputs = format!("{}, {}", format::plural(run.input_files, "file"), format::bytes(run.input_bytes));
+        let inputs = format!(
+            "{}, {}",
+            format::plural(run.input_files, "file"),
+            format::bytes(run.input_bytes)
+        );
         pairs = pairs
             .row("Worker", html! { @if !run.worker.is_empty() { a href=(urls::node(&run.worker)) { (run.worker) } } })
             .row("Attempts", run.attempts)

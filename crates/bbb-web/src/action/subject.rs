@@ -72,7 +72,9 @@ impl Subject {
     /// An empty page whose current tab is the one with the path segment `current`.
     pub(super) fn page(&self, current: &str) -> Page {
         let ((tone, state), [build, target, mnemonic]) = match (&self.live, &self.run) {
-            (Some(live), _) => (live::stage(live), [&*live.invocation, &live.target, &live.mnemonic]),
+            (Some(live), _) => {
+                (live::stage(live), [&*live.invocation, &live.target, &live.mnemonic])
+            }
             (_, Some(run)) => (action_status(run), [&*run.invocation, &run.target, &run.mnemonic]),
             _ if self.result.is_some() => ((Tone::Good, "In the cache"), [""; 3]),
             _ => ((Tone::Neutral, "No run recorded"), [""; 3]),
@@ -81,7 +83,8 @@ impl Subject {
         let output = self.action.as_ref().and_then(|action| action.outputs.first());
         let name = first_of([output.map_or("", |path| file_name(path)), format::short(&digest)]);
         let mut tabs = Tabs::new().tab("Overview", &self.url, current.is_empty());
-        for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")] {
+        for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")]
+        {
             tabs = tabs.tab(label, &self.url.join(segment), segment == current);
         }
         let page = Page::new(Nav::Builds, format!("{} {name}", first_of([mnemonic, "Action"])))
@@ -95,7 +98,12 @@ impl Subject {
     }
 }
 
-async fn selected_run(visit: &Visit, stored: &Stored, at: Option<i64>, build: Option<&str>) -> Result<Option<ActionRow>> {
+async fn selected_run(
+    visit: &Visit,
+    stored: &Stored,
+    at: Option<i64>,
+    build: Option<&str>,
+) -> Result<Option<ActionRow>> {
     let index = &visit.site.index;
     let digest = digest_text(&stored.digest);
     let is_wanted = |row: &ActionRow| {
@@ -108,7 +116,8 @@ async fn selected_run(visit: &Visit, stored: &Stored, at: Option<i64>, build: Op
     let mut rows = index.runs(&digest, before, MAX_RUNS).await?;
     if let Some(build) = build.filter(|_| rows.len() == MAX_RUNS && !rows.iter().any(is_wanted)) {
         let digest = digest.clone();
-        rows = index.map_actions_of(build, move |row| (row.action == digest).then_some(row)).await?;
+        rows =
+            index.map_actions_of(build, move |row| (row.action == digest).then_some(row)).await?;
     }
     let rank = |row: &ActionRow| (row.outcome.ran(), row.outcome == Outcome::Hit, row.ts);
     Ok(rows.into_iter().filter(is_wanted).max_by_key(rank))

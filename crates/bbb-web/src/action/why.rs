@@ -17,8 +17,10 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let cas = &*subject.stored.stores.cas;
     let explanation = match (visit.url.get("against"), &subject.run) {
         (Some(other), _) => {
-            let other = bbb_explain::parse_digest(digest.function().name(), other)
-                .ok_or_else(|| Error::bad_request(format!("against={other} is not a hash/size.")))?;
+            let other =
+                bbb_explain::parse_digest(digest.function().name(), other).ok_or_else(|| {
+                    Error::bad_request(format!("against={other} is not a hash/size."))
+                })?;
             bbb_explain::explain_against(cas, other, digest).await?
         }
         (None, Some(run)) => bbb_explain::explain(cas, run, &history(&visit, run).await?).await?,

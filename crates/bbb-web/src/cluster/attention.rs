@@ -22,7 +22,8 @@ pub(super) fn of_nodes(nodes: &[Node]) -> Vec<Notice> {
         kind: "disk_full",
         tone: Tone::Bad,
         title: format!("The disk is full on {names}"),
-        detail: "Free some space on the file system of --cache_dir, or lower --cache_size.".to_owned(),
+        detail: "Free some space on the file system of --cache_dir, or lower --cache_size."
+            .to_owned(),
     });
     let failing = names(nodes, |node| node.disk_failing).map(|names| Notice {
         kind: "disk_failing",
@@ -48,7 +49,8 @@ pub(super) fn of_queue(state: &State) -> Vec<Notice> {
         kind: "no_scheduler",
         tone: Tone::Warn,
         title: "The scheduler does not answer".to_owned(),
-        detail: "The queue cannot be shown. If the scheduling node is gone, another takes over.".to_owned(),
+        detail: "The queue cannot be shown. If the scheduling node is gone, another takes over."
+            .to_owned(),
     }]
 }
 
@@ -58,7 +60,10 @@ fn of_pool(pool: &Pool) -> Option<Notice> {
         let detail = if pool.asks_for.is_empty() {
             "Start a node with --worker_slots above 0.".to_owned()
         } else {
-            format!("Start a node that offers {} (--platform), or change the build's exec_properties.", pool.name())
+            format!(
+                "Start a node that offers {} (--platform), or change the build's exec_properties.",
+                pool.name()
+            )
         };
         let title = format!("No worker can run {actions}");
         return Some(Notice { kind: "no_worker", tone: Tone::Bad, title, detail });
@@ -66,8 +71,15 @@ fn of_pool(pool: &Pool) -> Option<Notice> {
     (pool.oldest_wait_ms >= LONG_WAIT_MS).then(|| Notice {
         kind: "long_wait",
         tone: Tone::Warn,
-        title: format!("Actions have been waiting for up to {}", format::millis(pool.oldest_wait_ms)),
-        detail: format!("{actions} for {}, on {}. More nodes would shorten the wait.", pool.name(), format::plural(pool.slots, "slot")),
+        title: format!(
+            "Actions have been waiting for up to {}",
+            format::millis(pool.oldest_wait_ms)
+        ),
+        detail: format!(
+            "{actions} for {}, on {}. More nodes would shorten the wait.",
+            pool.name(),
+            format::plural(pool.slots, "slot")
+        ),
     })
 }
 
@@ -87,7 +99,8 @@ mod tests {
 
     #[test]
     fn many_full_disks_make_one_notice() {
-        let node = |index| Node { name: format!("n{index}"), disk_full: index > 0, ..Node::default() };
+        let node =
+            |index| Node { name: format!("n{index}"), disk_full: index > 0, ..Node::default() };
         let notices = of_nodes(&(0..6).map(node).collect::<Vec<_>>());
         assert_eq!(notices.len(), 1);
         assert_eq!(notices[0].title, "The disk is full on n1, n2, n3 and 2 more");

@@ -1,7 +1,8 @@
 //! The list of nodes, and the page of one.
 
 use bbb_html::{
-    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status, status_icon,
+    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,
+    status_icon,
 };
 use bbb_record::LiveAction;
 use maud::html;
@@ -33,7 +34,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let name = visit.param("name");
     let mut nodes = State::read(&visit.site).await.nodes.into_iter();
     let node = nodes.find(|node| node.name == name).ok_or_else(|| {
-        let detail = format!("{name} has left the cluster or was never in it. /nodes lists the members.");
+        let detail =
+            format!("{name} has left the cluster or was never in it. /nodes lists the members.");
         Error::not_found("No such node", detail)
     })?;
     let mut actions = live::list(&visit.site, live::MAX_SEARCHED).await;
@@ -70,7 +72,8 @@ pub(super) fn table(nodes: &[Node]) -> Table {
 
 fn draw(NodeView { node, actions }: &NodeView) -> Page {
     let (tone, label) = health(node);
-    let limit = html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
+    let limit =
+        html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
     let figures = Figures::new()
         .figure("Busy slots", node.busy_slots, format!("of {}", node.slots))
         .figure("Load", format!("{:.2}", node.load), "per processor")
@@ -79,8 +82,12 @@ fn draw(NodeView { node, actions }: &NodeView) -> Page {
         .row("Address", &node.address)
         .row("Version", &node.version)
         .row("Started", format::time(node.started_ms))
-        .row("Platform", html! { @for (name, value) in &node.platform { div.mono { (name) "=" (value) } } });
-    let idle = if node.slots == 0 { "This node has no worker slots." } else { "The worker is idle." };
+        .row(
+            "Platform",
+            html! { @for (name, value) in &node.platform { div.mono { (name) "=" (value) } } },
+        );
+    let idle =
+        if node.slots == 0 { "This node has no worker slots." } else { "The worker is idle." };
     Page::new(Nav::Cluster, &node.name)
         .crumb("Nodes", &Url::new("/nodes"))
         .meta(status(tone, label))

@@ -51,8 +51,11 @@ struct Totals {
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let site = &visit.site;
-    let (state, actions, history) =
-        tokio::join!(State::read(site), live::list(site, MAX_ROWS), timeout(MAX_WAIT, history(site)));
+    let (state, actions, history) = tokio::join!(
+        State::read(site),
+        live::list(site, MAX_ROWS),
+        timeout(MAX_WAIT, history(site))
+    );
     let overview = Overview {
         attention: attention::of_cluster(&state),
         notices: site.notices(),
@@ -115,15 +118,21 @@ fn figures(view: &Overview) -> Figures {
         _ if state.scheduler_answers => "no wait".to_owned(),
         _ => "not known".to_owned(),
     };
-    let figures = Figures::new()
-        .figure("Running actions", busy, format!("on {slots}"))
-        .figure("Queued actions", format::count(state.queued), wait);
+    let figures = Figures::new().figure("Running actions", busy, format!("on {slots}")).figure(
+        "Queued actions",
+        format::count(state.queued),
+        wait,
+    );
     let Some(History { last_hour: hour, .. }) = &view.history else { return figures };
     let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
     let lookups = hour.cache_hits + hour.cache_misses;
     figures
         .figure("Builds, last hour", builds, format!("{} failed", format::count(hour.failed)))
-        .figure("Cache hits, last hour", format::percent(hour.cache_hits, lookups), format!("of {}", format::plural(lookups, "action")))
+        .figure(
+            "Cache hits, last hour",
+            format::percent(hour.cache_hits, lookups),
+            format!("of {}", format::plural(lookups, "action")),
+        )
 }
 
 fn latest(view: &Overview) -> Markup {

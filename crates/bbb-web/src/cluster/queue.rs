@@ -20,13 +20,15 @@ struct Queue {
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let (state, actions) = tokio::join!(State::read(&visit.site), live::list(&visit.site, MAX_ROWS));
+    let (state, actions) =
+        tokio::join!(State::read(&visit.site), live::list(&visit.site, MAX_ROWS));
     visit.answer(&Queue { state, actions }, draw)
 }
 
 fn draw(Queue { state, actions }: &Queue) -> Page {
     let total = state.running + state.queued;
-    let shown = html! { @if actions.len() == MAX_ROWS { (MAX_ROWS) " of " (format::count(total)) } };
+    let shown =
+        html! { @if actions.len() == MAX_ROWS { (MAX_ROWS) " of " (format::count(total)) } };
     state.page("/queue").body(html! {
         div.stack { @for notice in attention::of_queue(state) { (notice) } }
         @if total > 0 {

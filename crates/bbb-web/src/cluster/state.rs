@@ -44,14 +44,21 @@ impl State {
             return Self { nodes, ..Self::default() };
         };
         // The scheduler's numbers are newer than those that the nodes reported.
-        let busy: HashMap<_, _> = snapshot.workers.iter().map(|worker| (&worker.offer.name, worker.busy)).collect();
+        let busy: HashMap<_, _> =
+            snapshot.workers.iter().map(|worker| (&worker.offer.name, worker.busy)).collect();
         for node in &mut nodes {
             node.busy_slots = busy.get(&node.name).map_or(0, |&busy| busy.min(node.slots));
         }
         let mut pools: Vec<_> = snapshot.pools.iter().map(Pool::from).collect();
         pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
         pools.truncate(MAX_POOLS);
-        Self { nodes, scheduler_answers: true, running: snapshot.executing as u64, queued: snapshot.queued as u64, pools }
+        Self {
+            nodes,
+            scheduler_answers: true,
+            running: snapshot.executing as u64,
+            queued: snapshot.queued as u64,
+            pools,
+        }
     }
 
     pub(super) fn total(&self, value: fn(&Node) -> u64) -> u64 {
@@ -81,7 +88,8 @@ impl Pool {
 impl From<&PoolState> for Pool {
     fn from(pool: &PoolState) -> Self {
         let properties = pool.requirement.redacted();
-        let mut asks_for: Vec<_> = properties.map(|(name, value)| format!("{name}={value}")).collect();
+        let mut asks_for: Vec<_> =
+            properties.map(|(name, value)| format!("{name}={value}")).collect();
         if pool.demand.millicpus > 0 {
             asks_for.push(format!("cpus={}", pool.demand.millicpus as f64 / 1000.0));
         }

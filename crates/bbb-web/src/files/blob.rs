@@ -77,7 +77,8 @@ fn draw(url: &Url, file: &File<'_>) -> Page {
         Some(text) => {
             let end = file.next.unwrap_or(file.size_bytes);
             let range = format!("Bytes {} to {}", format::count(file.offset), format::count(end));
-            let previous = (file.offset > 0).then(|| url.with("offset", file.offset.saturating_sub(PAGE_BYTES)));
+            let previous = (file.offset > 0)
+                .then(|| url.with("offset", file.offset.saturating_sub(PAGE_BYTES)));
             let next = file.next.map(|offset| url.with("offset", offset));
             page.body(ansi::block(text.as_bytes())).body(paging(&range, previous, next))
         }

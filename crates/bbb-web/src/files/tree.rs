@@ -108,8 +108,10 @@ impl Listing {
             return empty("No files", "");
         }
         let end = self.next.unwrap_or(self.total);
-        let [first, last, total] = [self.offset + 1, end, self.total].map(|number| format::count(number as u64));
-        let previous = (self.offset > 0).then(|| url.with("offset", self.offset.saturating_sub(MAX_ENTRIES)));
+        let [first, last, total] =
+            [self.offset + 1, end, self.total].map(|number| format::count(number as u64));
+        let previous =
+            (self.offset > 0).then(|| url.with("offset", self.offset.saturating_sub(MAX_ENTRIES)));
         let next = self.next.map(|next| url.with("offset", next));
         html! {
             div.tree { (self.draw_entries(0..end - self.offset)) }
@@ -163,7 +165,8 @@ impl<'a> Source<'a> {
         let Some((packed, tree)) = &self.packed else {
             return bbb_explain::list_directory(&*self.stored.stores.cas, digest).await;
         };
-        let directory = if *packed == digest { Some(&tree.root) } else { tree.children.get(&digest) };
+        let directory =
+            if *packed == digest { Some(&tree.root) } else { tree.children.get(&digest) };
         directory.map(bbb_explain::entries).ok_or(bbb_explain::Error::Missing(digest))
     }
 

@@ -20,7 +20,8 @@ pub(super) enum Query {
 
 impl Query {
     pub(super) fn parse(typed: &str) -> Self {
-        let text = typed.trim_matches(|char: char| char.is_whitespace() || "\"'`<>,".contains(char));
+        let text =
+            typed.trim_matches(|char: char| char.is_whitespace() || "\"'`<>,".contains(char));
         let after_scheme = text.split_once("://").map(|(_, rest)| rest);
         let path = after_scheme.and_then(|rest| Some(&rest[rest.find('/')?..])).unwrap_or(text);
         if !text.starts_with("bytestream:") && OWN_PATHS.iter().any(|own| path.starts_with(own)) {
@@ -48,7 +49,8 @@ fn is_uuid(text: &str) -> bool {
 fn digest(text: &str) -> Option<Digest> {
     let text = text.to_ascii_lowercase();
     let words = text.split(|char: char| !char.is_ascii_alphanumeric());
-    let words: Vec<_> = words.filter(|word| !["", "size", "bytes", "sizebytes"].contains(word)).collect();
+    let words: Vec<_> =
+        words.filter(|word| !["", "size", "bytes", "sizebytes"].contains(word)).collect();
     let named = words.iter().rev().find_map(|word| Function::from_name(word));
     words.windows(2).find_map(|pair| {
         let function = named.or(Function::inferred_from_hex_len(pair[0].len()))?;

@@ -28,7 +28,8 @@ pub enum PagesMode {
     Off,
 }
 
-const MODES: [(&str, PagesMode); 3] = [("auto", PagesMode::Auto), ("open", PagesMode::Open), ("off", PagesMode::Off)];
+const MODES: [(&str, PagesMode); 3] =
+    [("auto", PagesMode::Auto), ("open", PagesMode::Open), ("off", PagesMode::Off)];
 
 impl PagesFlags {
     /// `host` is that of `--listen`.
@@ -54,7 +55,8 @@ fn address(text: &str, host: IpAddr) -> Result<SocketAddr, Refusal> {
 fn origin(text: &str) -> Result<String, Refusal> {
     let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let origin = url.and_then(|url| {
-        Some(url.origin().ascii_serialization()).filter(|origin| format!("{origin}/") == url.as_str())
+        Some(url.origin().ascii_serialization())
+            .filter(|origin| format!("{origin}/") == url.as_str())
     });
     let right = "use http:// or https:// and a host, without a path: https://builds.example.com";
     origin.ok_or_else(|| Refusal::value("public_url", text, right))
