@@ -34,6 +34,11 @@ impl Screen {
         self.line_ends.is_empty()
     }
 
+    /// The memory that the lines take.
+    pub fn memory_bytes(&self) -> usize {
+        self.text.len() + size_of_val(&*self.line_ends) + size_of_val(&*self.changes)
+    }
+
     /// All lines without styles, each followed by a line feed.
     pub fn text(&self) -> &str {
         &self.text

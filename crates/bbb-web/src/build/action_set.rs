@@ -1,0 +1,161 @@
+//! The actions of one build, in a form small enough to keep hundreds of thousands in memory.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bbb_digest::{Digest, Function};
+use bbb_facts::{ActionRow, MissReason, Outcome, QueueCause};
+use serde::{Serialize, Serializer};
+
+/// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Action {
+    #[serde(serialize_with = "hash_and_size")]
+    pub(super) digest: Digest,
+    pub(super) digest_function: &'static str,
+    pub(super) instance: Arc<str>,
+    pub(super) target: Arc<str>,
+    pub(super) mnemonic: Arc<str>,
+    pub(super) output: Box<str>,
+    pub(super) outcome: Outcome,
+    pub(super) miss_reason: MissReason,
+    pub(super) failed: bool,
+    pub(super) status: u64,
+    pub(super) exit_code: Option<i64>,
+    pub(super) worker: Arc<str>,
+    pub(super) queue_cause: QueueCause,
+    /// When the request began, since the Unix epoch.
+    pub(super) start_us: i64,
+    /// When the command began.
+    pub(super) exec_start_us: i64,
+    pub(super) queue_us: u64,
+    pub(super) fetch_us: u64,
+    pub(super) exec_us: u64,
+    pub(super) upload_us: u64,
+    pub(super) total_us: u64,
+    pub(super) saved_us: u64,
+    pub(super) max_rss_bytes: u64,
+    #[serde(skip)]
+    pub(super) shape: u64,
+    /// The standard output and error of a failed action, unless they are empty.
+    #[serde(skip)]
+    pub(super) logs: Box<[(&'static str, Digest)]>,
+}
+
+impl Action {
+    /// The target, or else the first output, or else the start of the hash.
+    pub(super) fn name(&self) -> String {
+        let known = [&*self.target, &*self.output].into_iter().find(|name| !name.is_empty());
+        known.map_or_else(|| self.short_hash(), str::to_owned)
+    }
+
+    /// The last segment of the first output's path.
+    pub(super) fn output_name(&self) -> &str {
+        self.output.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Enough of the hash to tell the actions of one build apart.
+    pub(super) fn short_hash(&self) -> String {
+        self.digest.hex().as_str()[..12].to_owned()
+    }
+
+    pub(super) fn end_us(&self) -> i64 {
+        self.start_us.saturating_add_unsigned(self.total_us)
+    }
+
+    /// Whether the client cancelled the action, as Bazel does when another one fails.
+    pub(super) fn cancelled(&self) -> bool {
+        self.status == CANCELLED
+    }
+}
+
+/// The gRPC status code of a cancelled execution.
+const CANCELLED: u64 = 1;
+
+/// Converts rows, and stores each repeated name once.
+#[derive(Default)]
+pub(super) struct Converter {
+    names: HashSet<Arc<str>>,
+}
+
+impl Converter {
+    /// `None` for a digest function that this release does not know.
+    pub(super) fn convert(&mut self, row: ActionRow) -> Option<Action> {
+        let function = Function::from_name(&row.digest_function)?;
+        let digest = |text: &str| bbb_explain::parse_digest(function.name(), text);
+        let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();
+        let logs = logs.filter_map(|(name, text)| Some((name, digest(text)?)));
+        // The request for an uploaded result follows the run, which the client also waited for.
+        let uploaded = row.outcome == Outcome::Uploaded;
+        let total_us = if uploaded { row.total_us.max(row.exec_us) } else { row.total_us };
+        let exec_start_us = if uploaded || row.exec_started.0 == 0 {
+            row.ts.0.saturating_sub_unsigned(row.upload_us.saturating_add(row.exec_us))
+        } else {
+            row.exec_started.0
+        };
+        Some(Action {
+            digest: digest(&row.action)?,
+            digest_function: function.name(),
+            instance: self.intern(&row.instance),
+            target: self.intern(&row.target),
+            mnemonic: self.intern(&row.mnemonic),
+            outcome: row.outcome,
+            miss_reason: row.miss_reason,
+            failed: row.failed() && row.status != CANCELLED,
+            status: row.status,
+            exit_code: row.exit_code,
+            worker: self.intern(&row.worker),
+            queue_cause: row.queue_cause,
+            start_us: row.ts.0.saturating_sub_unsigned(total_us),
+            exec_start_us,
+            queue_us: row.queue_us,
+            fetch_us: row.fetch_us,
+            exec_us: row.exec_us,
+            upload_us: row.upload_us,
+            total_us,
+            saved_us: row.saved_us,
+            max_rss_bytes: row.max_rss_bytes,
+            shape: row.shape,
+            logs: logs.filter(|(_, digest)| row.failed() && !digest.is_empty()).collect(),
+            output: row.output.into(),
+        })
+    }
+
+    fn intern(&mut self, name: &str) -> Arc<str> {
+        self.names.get(name).cloned().unwrap_or_else(|| {
+            let name = Arc::from(name);
+            self.names.insert(Arc::clone(&name));
+            name
+        })
+    }
+}
+
+/// The actions of a build, ordered by their end.
+#[derive(Debug, Default)]
+pub(super) struct ActionSet {
+    pub(super) all: Vec<Action>,
+    /// The number of rows that the set was made from. It only grows while a build runs.
+    pub(super) rows: u64,
+}
+
+impl ActionSet {
+    /// Drops each failed lookup whose action ran afterwards, so that an action is listed once.
+    pub(super) fn new(mut all: Vec<Action>) -> Self {
+        let rows = all.len() as u64;
+        let ran = all.iter().filter(|action| action.outcome.ran());
+        let ran: HashSet<_> = ran.map(|action| action.digest).collect();
+        all.retain(|action| action.outcome != Outcome::Miss || !ran.contains(&action.digest));
+        all.sort_by_cached_key(Action::end_us);
+        all.shrink_to_fit();
+        Self { all, rows }
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let text = |action: &Action| action.output.len() + action.target.len();
+        size_of_val(&*self.all) + self.all.iter().map(text).sum::<usize>()
+    }
+}
+
+fn hash_and_size<S: Serializer>(digest: &Digest, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{}/{}", digest.hex(), digest.size_bytes()))
+}

@@ -1,0 +1,194 @@
+//! Two builds side by side: figures, settings, results, lost cache hits and slowdowns.
+
+use bbb_html::{Column, Nav, Page, Table, format, section, section_with};
+use maud::{Markup, Render, html};
+use serde::Serialize;
+
+use super::action_set::Action;
+use super::differences::{self, Change, Pair};
+use super::invocation::Invocation;
+use super::labels::{self, Label, or_dash};
+use super::list::{Paged, Window};
+use super::memo::blocking;
+use super::{cache, details, frame};
+use crate::error::Result;
+use crate::stored::digest_text;
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+const PAGE_ROWS: usize = 15;
+
+#[derive(Serialize)]
+struct View<'a> {
+    before: &'a Invocation,
+    after: &'a Invocation,
+    settings: Paged<Change<String>>,
+    results: Paged<Change<Label>>,
+    lost_hits: Paged<Pair<'a>>,
+    ran_again: Paged<Pair<'a>>,
+    added: Paged<&'a Action>,
+    slower_actions: Paged<Pair<'a>>,
+    slower_tests: Paged<Change<u64>>,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let (before, after) = tokio::try_join!(load(&visit, "id"), load(&visit, "other"))?;
+    let before_actions = before.actions(&visit.site).await?;
+    let after_actions = after.actions(&visit.site).await?;
+    blocking(move || {
+        let window = |name| Window::named(&visit, name, PAGE_ROWS);
+        let actions = differences::actions(&before_actions, &after_actions);
+        let view = View {
+            before: &before,
+            after: &after,
+            settings: window("settings")?.cut(differences::settings(&before, &after)),
+            results: window("results")?.cut(differences::results(&before, &after)),
+            lost_hits: window("lost_hits")?.cut(actions.lost_hits),
+            ran_again: window("ran_again")?.cut(actions.ran_again),
+            added: window("added")?.cut(actions.added),
+            slower_actions: window("slower_actions")?.cut(actions.slower),
+            slower_tests: window("slower_tests")?
+                .cut(differences::slower_tests(&before.events, &after.events)),
+        };
+        visit.answer(&view, |view| draw(&visit, view))
+    })
+    .await?
+}
+
+async fn load(visit: &Visit, placeholder: &str) -> Result<Invocation> {
+    let id = visit.param(placeholder);
+    Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))
+}
+
+fn draw(visit: &Visit, view: &View<'_>) -> Page {
+    let View { before, after, .. } = view;
+    let misses = |pairs: &[Pair<'_>]| miss_table(visit, after.id(), pairs);
+    let remark = if !before.has_events() || !after.has_events() {
+        Some(
+            "Options, environment and results are not compared, because that needs the events of both builds.",
+        )
+    } else {
+        (view.settings.total == 0).then_some("Both builds have the same commit, options and environment, as far as these are stored.")
+    };
+    Page::new(Nav::Builds, "Compare builds")
+        .crumb("Builds", &urls::history())
+        .action(html! { a.button href=(urls::compare(after.id(), before.id())) { "Swap" } })
+        .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
+        .body(html! { div.comparison {
+            (figures(before, after))
+            (list(visit, "Results that differ", &view.results, |rows| change_table("Target", rows, Label::render)))
+            @if let Some(remark) = remark { (section("Settings", html! { p.muted { (remark) } })) }
+            (list(visit, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
+            (list(visit, "Cached before, not cached now", &view.lost_hits, misses))
+            (list(visit, "Slower actions", &view.slower_actions, |pairs| slower_table(visit, after.id(), pairs)))
+            (list(visit, "Slower tests", &view.slower_tests, |rows| change_table("Test", rows, |&ms| format::millis(ms).render())))
+            (list(visit, "Not cached in either build", &view.ran_again, misses))
+            (list(visit, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(visit, after.id(), rows)))
+        } })
+        .asset(frame::CSS)
+        .live(before.is_running() || after.is_running())
+}
+
+fn card(role: &str, build: &Invocation) -> Markup {
+    let summary = &build.summary;
+    html! { div.card { div {
+        span.sub { (role) }
+        h2 { a.quiet href=(urls::build(build.id())) { (summary.title()) } }
+        ul.meta {
+            li { (labels::build(summary.status)) }
+            li { (format::time(summary.start_ms)) }
+            li { (labels::joined(&[&summary.origin.user, &summary.origin.branch])) }
+        }
+        @for warning in &build.warnings { p.toned.warn { (warning) } }
+    } } }
+}
+
+/// A section with one page of a list, unless the list is empty.
+fn list<T>(visit: &Visit, title: &str, rows: &Paged<T>, table: impl Fn(&[T]) -> Table) -> Markup {
+    html! { @if rows.total > 0 {
+        (section_with(title, format::count(rows.total as u64), html! { (table(&rows.items)) (rows.links(&visit.url)) }))
+    } }
+}
+
+fn figures(before: &Invocation, after: &Invocation) -> Table {
+    let mut table = number_table("Figure");
+    let mut row = |name: &str, show: fn(u64) -> String, value: fn(&Invocation) -> u64| {
+        let [before, after] = [before, after].map(value);
+        if before > 0 || after > 0 {
+            table.row(&[&name, &show(before), &show(after), &difference(before, after, show)]);
+        }
+    };
+    row("Duration", format::millis, |build| build.summary.duration_ms);
+    row("Action cache hits", format::count, |build| build.summary.actions.hits);
+    row("Action cache misses", format::count, |build| build.summary.actions.misses());
+    row("Queue time of actions", format::micros, |build| build.summary.actions.queue_us);
+    row("Fetch time of actions", format::micros, |build| build.summary.actions.fetch_us);
+    row("Run time of actions", format::micros, |build| build.summary.actions.exec_us);
+    row("Upload time of actions", format::micros, |build| build.summary.actions.upload_us);
+    table
+}
+
+fn number_table(subject: &str) -> Table {
+    let change = Column::number("Change").wide_only();
+    Table::new(
+        subject,
+        [Column::main(subject), Column::number("Before"), Column::number("After"), change],
+    )
+}
+
+fn difference(before: u64, after: u64, show: fn(u64) -> String) -> Markup {
+    html! {
+        @if after > before { "+" } @else if after < before { "−" }
+        (or_dash(after.abs_diff(before), show))
+    }
+}
+
+fn change_table<T>(subject: &str, changes: &[Change<T>], show: fn(&T) -> Markup) -> Table {
+    let mut table = Table::new(
+        subject,
+        [Column::main(subject), Column::prose("Before"), Column::prose("After")],
+    );
+    let cell = |value: &Option<T>| value.as_ref().map_or(html! { span.muted { "absent" } }, show);
+    for change in changes {
+        let is_variable = matches!(change.kind, "environment" | "metadata" | "workspace_status");
+        table.row(&[
+            &html! { (change.name) @if is_variable { span.muted { " · " (change.kind.replace('_', " ")) } } },
+            &cell(&change.before),
+            &cell(&change.after),
+        ]);
+    }
+    table
+}
+
+fn miss_table(visit: &Visit, build: &str, pairs: &[Pair<'_>]) -> Table {
+    let columns =
+        [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
+    let mut table = Table::new("Misses", columns);
+    for Pair { before, after } in pairs {
+        // The recorded reason refers to the latest similar action, which can be a third build's.
+        let against = labels::why_url(build, after).with("against", digest_text(&before.digest));
+        let differs = after.outcome.ran() && before.digest != after.digest;
+        table.row(&[
+            &labels::action_cell(visit, build, after),
+            &html! {
+                (labels::why_cell(visit, build, after))
+                @if differs { span.sub { a href=(against) { "Compare both actions" } } }
+            },
+            &or_dash(after.exec_us, format::micros),
+        ]);
+    }
+    table
+}
+
+fn slower_table(visit: &Visit, build: &str, pairs: &[Pair<'_>]) -> Table {
+    let mut table = number_table("Action");
+    for Pair { before, after } in pairs {
+        table.row(&[
+            &labels::action_cell(visit, build, after),
+            &format::micros(before.exec_us),
+            &format::micros(after.exec_us),
+            &difference(before.exec_us, after.exec_us, format::micros),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,157 @@
+//! The heading and the tabs that all pages of a build share.
+
+use bbb_html::{Asset, Nav, Page, Tabs, Tone, asset, banner, empty, format, status};
+use http::StatusCode;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::invocation::{Invocation, Source};
+use super::labels;
+use crate::error::Error;
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+pub(super) const CSS: Asset = asset!("build.css");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tab {
+    Overview,
+    Log,
+    Targets,
+    Tests,
+    Actions,
+    Timing,
+    Cache,
+    Files,
+    Details,
+}
+
+#[derive(Serialize)]
+struct Framed<'a, V> {
+    build: &'a Invocation,
+    #[serde(flatten)]
+    view: &'a V,
+}
+
+/// Answers with `view` as JSON, or with what `draw` adds to the frame.
+pub(super) fn answer(
+    visit: &Visit,
+    build: &Invocation,
+    tab: Tab,
+    view: &impl Serialize,
+    draw: impl FnOnce(Page) -> Page,
+) -> Answer {
+    visit.answer(&Framed { build, view }, |_| draw(heading(visit, build, tab)))
+}
+
+/// The page of a build that is not known. Bazel prints the link before it sends the first event.
+pub(super) fn waiting(visit: &Visit) -> Answer {
+    if visit.wants_json {
+        return Err(unknown(visit.param("id")));
+    }
+    let explanation = html! {
+        p { "A build that has just started appears here within seconds. This page refreshes by itself." }
+        p {
+            "If it stays empty, check that " code { "--bes_backend" } " names this cluster. "
+            "The build may also have expired or been deleted."
+        }
+    };
+    let page = Page::new(Nav::Builds, "Waiting for this build")
+        .crumb("Builds", &urls::history())
+        .meta(status(Tone::Waiting, "No events yet"))
+        .meta(html! { code { (format::clip(visit.param("id"), 80)) } })
+        .body(empty("Nothing has arrived under this id", explanation))
+        .body(html! { noscript data-static { meta http-equiv="refresh" content="5"; } })
+        .asset(CSS)
+        .live(true);
+    let mut response = visit.html(&page, false);
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    Ok(response)
+}
+
+pub(super) fn unknown(id: &str) -> Error {
+    let detail = format!("The build {id} has not started yet, has expired, or was deleted.");
+    Error::not_found("No such build", detail)
+}
+
+/// Explains an empty list of `things` that come from build events.
+pub(super) fn no_rows(visit: &Visit, build: &Invocation, things: &str, hint: &str) -> Markup {
+    let hint = match build.source {
+        _ if is_filtered(visit) => return no_match(things),
+        Source::Requests => "This needs build events, and the client sent none.",
+        Source::Tables => "This needs the build's events, which are not available.",
+        Source::Events if build.is_running() => {
+            "The build is running. This page refreshes by itself."
+        }
+        Source::Events => hint,
+    };
+    empty(&format!("No {things}"), hint)
+}
+
+/// Explains an empty list of actions.
+pub(super) fn no_actions(visit: &Visit, build: &Invocation) -> Markup {
+    let is_set = |name| build.events.option(name).is_some_and(|value| !value.is_empty());
+    let hint = if is_set("remote_executor") || is_set("remote_cache") {
+        "The client asked this cluster for no action: all were up to date or local, or the build ended first."
+    } else {
+        "The build did not use this cluster's cache or workers. Add --remote_executor or --remote_cache."
+    };
+    no_rows(visit, build, "actions", hint)
+}
+
+pub(super) fn no_match(things: &str) -> Markup {
+    empty(&format!("No matching {things}"), "Change or clear the filters.")
+}
+
+fn is_filtered(visit: &Visit) -> bool {
+    let filters = ["q", "status", "outcome", "reason", "mnemonic", "target", "worker", "offset"];
+    filters.iter().any(|name| visit.url.get(name).is_some())
+}
+
+fn heading(visit: &Visit, build: &Invocation, tab: Tab) -> Page {
+    let summary = &build.summary;
+    let origin = &summary.origin;
+    let filter = |name, value: &str, shown: &str| {
+        html! { @if !value.is_empty() {
+            span.origin title=(name) { (visit.link(&urls::history().with(name, value), format::clip(shown, 48))) }
+        } }
+    };
+    Page::new(Nav::Builds, summary.title())
+        .crumb("Builds", &urls::history())
+        .meta(labels::build(summary.status))
+        .meta(format::millis(summary.duration_ms))
+        .meta(format::time(summary.start_ms))
+        .meta(filter("user", &origin.user, &origin.user))
+        .meta(filter("branch", &origin.branch, &origin.branch))
+        .meta(filter("commit", &origin.commit, format::short(&origin.commit)))
+        .action(html! { @if !visit.is_guest() { a.button href=(build.url("vs")) { "Compare" } } })
+        .action(visit.share_button(build.id()))
+        .tabs(tabs(build, tab))
+        .body(html! { div.stack { @if !build.warnings.is_empty() {
+            (banner(Tone::Warn, "This page is incomplete", build.warnings.join(" ")))
+        } } })
+        .asset(CSS)
+        .live(build.live)
+}
+
+fn tabs(build: &Invocation, current: Tab) -> Tabs {
+    let events = build.has_events();
+    let tests = build.events.tests.len() as u64;
+    let all = [
+        (Tab::Log, "Log", 0, events),
+        (Tab::Targets, "Targets", build.events.targets.len() as u64, events),
+        (Tab::Tests, "Tests", tests, tests > 0 || build.events.command == "test"),
+        (Tab::Actions, "Actions", build.summary.action_count(), true),
+        (Tab::Timing, "Timing", 0, true),
+        (Tab::Cache, "Cache", 0, true),
+        (Tab::Files, "Files", 0, events),
+        (Tab::Details, "Details", 0, events),
+    ];
+    let mut tabs = Tabs::new().tab("Overview", &urls::build(build.id()), current == Tab::Overview);
+    for (tab, label, count, applies) in all {
+        if applies || tab == current {
+            tabs = tabs.counted(label, count, &build.url(&label.to_lowercase()), tab == current);
+        }
+    }
+    tabs
+}

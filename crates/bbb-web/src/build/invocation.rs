@@ -1,0 +1,141 @@
+//! Joins a build's events with the rows that the cluster recorded for it.
+
+use std::sync::Arc;
+
+use bbb_events::{Build, Outcome};
+use bbb_facts::{BuildStatus, Timestamp};
+use bbb_html::Url;
+use serde::Serialize;
+
+use super::action_set::{ActionSet, Converter};
+use super::memo::{Version, blocking};
+use super::summary::Summary;
+use crate::error::{Error, Result};
+use crate::site::Site;
+use crate::urls;
+
+/// Pages refresh for this long after the last event, because action rows can arrive later.
+const SETTLE_MS: u64 = 15_000;
+/// A client without build events may still be building this long after its last action.
+const QUIET_MS: u64 = 120_000;
+
+/// One build.
+#[derive(Clone, Serialize)]
+pub(super) struct Invocation {
+    #[serde(flatten)]
+    pub(super) summary: Summary,
+    /// Empty unless the `source` is `Events`.
+    #[serde(skip)]
+    pub(super) events: Arc<Build>,
+    pub(super) source: Source,
+    /// Whether the content may still change.
+    pub(super) live: bool,
+    /// What the pages lack, in sentences.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Where the description of a build comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Source {
+    Events,
+    /// The build's row in the tables, which outlives its events.
+    Tables,
+    /// The metadata of the client's requests.
+    Requests,
+}
+
+impl Invocation {
+    /// Finds a build by its id as typed, or else in lower case.
+    pub(super) async fn load(site: &Site, id: &str) -> Result<Option<Self>> {
+        let normalized = id.trim().to_ascii_lowercase();
+        match Self::load_exact(site, id).await? {
+            None if normalized != id => Self::load_exact(site, &normalized).await,
+            found => Ok(found),
+        }
+    }
+
+    /// A fault of one source is only a warning if the other source has the build.
+    async fn load_exact(site: &Site, id: &str) -> Result<Option<Self>> {
+        match tokio::join!(site.builds.get(id), site.index.build(id)) {
+            (Ok(Some(events)), indexed) => {
+                let fault = indexed.as_ref().err().map(|error| format!("Actions: {error}."));
+                let mut build = Self::of_events(events, indexed.ok().flatten());
+                build.warnings.extend(fault);
+                Ok(Some(build))
+            }
+            (events, Ok(Some(indexed))) => {
+                let mut build = Self::of_index(indexed);
+                build.warnings.extend(events.err().map(|error| format!("Build events: {error}.")));
+                Ok(Some(build))
+            }
+            (Err(error), _) => Err(Error::unavailable(error)),
+            (_, Err(error)) => Err(Error::unavailable(error)),
+            (Ok(None), Ok(None)) => Ok(None),
+        }
+    }
+
+    pub(super) fn of_events(events: Arc<Build>, indexed: Option<bbb_index::Build>) -> Self {
+        let totals = indexed.map(|build| build.totals).unwrap_or_default();
+        let mut summary = Summary::of_events(&events, totals);
+        let now_ms = Timestamp::now().0 / 1000;
+        let ended = events.complete || events.outcome == Outcome::Abandoned;
+        let live = !ended || now_ms.abs_diff(summary.end_ms()) < SETTLE_MS;
+        if events.outcome == Outcome::Running && summary.start_ms > 0 {
+            // A long action sends no events.
+            summary.duration_ms = now_ms.max(summary.end_ms()).abs_diff(summary.start_ms);
+        }
+        let omitted = [
+            (events.omitted.missing_events, "Events that have not reached the bucket yet"),
+            (events.omitted.malformed_events, "Events that could not be parsed"),
+            (events.omitted.oversize_events, "Events shortened or left out for their size"),
+        ];
+        let omitted = omitted.iter().filter(|(count, _)| *count > 0);
+        let warnings = omitted.map(|(count, what)| format!("{what}: {count}.")).collect();
+        Self { summary, events, source: Source::Events, live, warnings }
+    }
+
+    fn of_index(indexed: bbb_index::Build) -> Self {
+        let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
+        let summary = Summary::of_index(indexed);
+        let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
+        Self { summary, events: Arc::default(), source, live, warnings: Vec::new() }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.summary.id
+    }
+
+    /// The address of one of the build's pages.
+    pub(super) fn url(&self, page: &str) -> Url {
+        urls::build(self.id()).join(page)
+    }
+
+    pub(super) fn has_events(&self) -> bool {
+        self.source == Source::Events
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.summary.status == BuildStatus::Running
+    }
+
+    pub(super) fn version(&self, number: u64) -> Version {
+        Version { number, growing: self.is_running() }
+    }
+
+    pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {
+        let totals = &self.summary.actions;
+        let rows =
+            totals.hits + totals.miss_rows + totals.executed + totals.merged + totals.uploaded;
+        if rows == 0 {
+            return Ok(Arc::default());
+        }
+        let read = async {
+            let mut converter = Converter::default();
+            let actions = site.index.map_actions_of(self.id(), move |row| converter.convert(row));
+            let actions = actions.await.map_err(Error::unavailable)?;
+            blocking(|| ActionSet::new(actions)).await
+        };
+        site.build_memos.actions.get(self.id(), self.version(rows), read).await
+    }
+}

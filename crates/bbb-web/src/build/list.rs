@@ -1,0 +1,136 @@
+//! Filtering and paging of lists that are held in memory.
+
+use bbb_html::{Url, format, paging};
+use maud::Markup;
+use regex::bytes::{Regex, RegexBuilder};
+use serde::Serialize;
+
+use crate::error::{Error, Result};
+use crate::visit::Visit;
+
+/// The rows of a table on one page, unless `limit` says otherwise.
+const PAGE_ROWS: usize = 50;
+/// The largest `limit`.
+const MAX_PAGE_ROWS: usize = 1000;
+/// The longest search text.
+const MAX_QUERY_BYTES: usize = 1000;
+
+/// The part of a list that a request asks for.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Window {
+    /// The query parameter that holds the offset.
+    #[serde(skip)]
+    parameter: &'static str,
+    pub(super) offset: usize,
+    pub(super) limit: usize,
+}
+
+impl Window {
+    /// The window of a page that has one list.
+    pub(super) fn of(visit: &Visit) -> Result<Self> {
+        Self::named(visit, "offset", PAGE_ROWS)
+    }
+
+    pub(super) fn named(visit: &Visit, parameter: &'static str, rows: usize) -> Result<Self> {
+        let limit = visit.parsed("limit")?.unwrap_or(rows);
+        if !(1..=MAX_PAGE_ROWS).contains(&limit) {
+            return Err(Error::bad_request(format!("limit must be from 1 to {MAX_PAGE_ROWS}.")));
+        }
+        Ok(Self { parameter, offset: visit.parsed(parameter)?.unwrap_or(0), limit })
+    }
+
+    /// Counts all `items` and keeps those within the window.
+    pub(super) fn cut<T>(self, items: impl IntoIterator<Item = T>) -> Paged<T> {
+        let mut page = Paged { window: self, total: 0, items: Vec::new() };
+        for item in items {
+            if page.total >= self.offset && page.items.len() < self.limit {
+                page.items.push(item);
+            }
+            page.total += 1;
+        }
+        page
+    }
+}
+
+/// One page of a list.
+#[derive(Debug, Serialize)]
+pub(super) struct Paged<T> {
+    #[serde(flatten)]
+    window: Window,
+    pub(super) total: usize,
+    pub(super) items: Vec<T>,
+}
+
+impl<T> Paged<T> {
+    pub(super) fn map<U>(self, convert: impl FnMut(T) -> U) -> Paged<U> {
+        let items = self.items.into_iter().map(convert).collect();
+        Paged { window: self.window, total: self.total, items }
+    }
+
+    /// The links to the previous and the next page, if there are any.
+    pub(super) fn links(&self, url: &Url) -> Markup {
+        let Window { parameter, offset, limit } = self.window;
+        let start = offset.min(self.total);
+        let end = start + self.items.len();
+        let [first, last, total] = [start + 1, end, self.total].map(|n| format::count(n as u64));
+        let shown = if start < end { format!("{first}–{last}") } else { "None".to_owned() };
+        paging(
+            &format!("{shown} of {total}"),
+            (start > 0).then(|| url.with(parameter, start.saturating_sub(limit))),
+            (end < self.total).then(|| url.with(parameter, end)),
+        )
+    }
+}
+
+/// The text of the parameter `q`, which matches anywhere and ignores the case of ASCII letters.
+pub(super) struct Search(Option<Regex>);
+
+impl Search {
+    pub(super) fn of(visit: &Visit) -> Result<Self> {
+        let Some(text) = visit.url.get("q") else { return Ok(Self(None)) };
+        if text.len() > MAX_QUERY_BYTES {
+            return Err(Error::bad_request(format!("Search for at most {MAX_QUERY_BYTES} bytes.")));
+        }
+        let pattern: String = text.bytes().map(|byte| format!(r"\x{byte:02x}")).collect();
+        let regex = RegexBuilder::new(&pattern).unicode(false).case_insensitive(true).build();
+        Ok(Self(Some(regex.map_err(Error::unavailable)?)))
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether one of `fields` matches. Without a search text everything does.
+    pub(super) fn matches(&self, fields: &[&str]) -> bool {
+        let Some(regex) = &self.0 else { return true };
+        fields.iter().any(|field| regex.is_match(field.as_bytes()))
+    }
+
+    /// `text` with the matches highlighted.
+    pub(super) fn highlight(&self, text: &str) -> Markup {
+        let mut end = 0;
+        maud::html! {
+            @for found in self.0.iter().flat_map(|regex| regex.find_iter(text.as_bytes())) {
+                (text[std::mem::replace(&mut end, found.end())..found.start()])
+                mark { (text[found.range()]) }
+            }
+            (text[end..])
+        }
+    }
+}
+
+/// The value of a parameter that must be one of the `(value, label)` pairs. The first is the default.
+pub(super) fn choice(
+    visit: &Visit,
+    name: &str,
+    options: &[(&'static str, &str)],
+) -> Result<&'static str> {
+    let values = || options.iter().map(|option| option.0);
+    let given = visit.url.get(name);
+    values().find(|value| given.is_none_or(|given| value.eq_ignore_ascii_case(given))).ok_or_else(
+        || {
+            let known: Vec<_> = values().filter(|value| !value.is_empty()).collect();
+            Error::bad_request(format!("{name} must be one of: {}.", known.join(", ")))
+        },
+    )
+}

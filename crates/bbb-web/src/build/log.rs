@@ -1,0 +1,182 @@
+//! The viewer for a build's console output and for its text files: paging, search and line links.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bbb_html::ansi::{self, Line, Screen};
+use bbb_html::{Filters, Url, format};
+use futures::TryStreamExt;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::attachment::{self, Unreadable};
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::list::{Paged, Search, Window};
+use super::memo::blocking;
+use crate::error::{Error, Result};
+use crate::raw;
+use crate::site::Site;
+use crate::visit::{Answer, Visit};
+
+const PAGE_LINES: usize = 500;
+/// The most output that the viewer holds. The download has all of it.
+const MAX_VIEWED_BYTES: u64 = 16 << 20;
+
+/// The output that the viewer shows.
+#[derive(Serialize)]
+struct Output {
+    name: String,
+    size_bytes: u64,
+    /// Whether a part is only in the download.
+    truncated: bool,
+    download: Url,
+}
+
+#[derive(Serialize)]
+struct View<'a> {
+    #[serde(flatten)]
+    output: Output,
+    lines: Paged<NumberedLine<'a>>,
+}
+
+#[derive(Serialize)]
+struct NumberedLine<'a> {
+    number: usize,
+    text: &'a str,
+    #[serde(skip)]
+    styled: Line<'a>,
+}
+
+pub(super) async fn console(visit: Visit, build: Invocation) -> Answer {
+    let screen = console_screen(&visit.site, &build).await?;
+    let log = &build.events.log;
+    let output = Output {
+        name: "build.log".to_owned(),
+        size_bytes: log.total_bytes(),
+        truncated: log.omitted_bytes > 0 && !reads_stored_log(&build),
+        download: build.url("log").join("raw"),
+    };
+    blocking(move || show(&visit, &build, Tab::Log, output, &screen)).await?
+}
+
+pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
+    let chunks = visit.site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
+    Ok(raw::file("build.log", Body::from_stream(chunks)))
+}
+
+pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
+    let file = attachment::requested(&visit, &build).await?;
+    let parse = async {
+        match attachment::read_end(&visit.site, &file, MAX_VIEWED_BYTES).await {
+            Ok(bytes) => blocking(move || ansi::parse(&bytes)).await,
+            Err(Unreadable::Fault(fault)) => Err(fault.into()),
+            Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
+        }
+    };
+    let screen = visit.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
+    let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
+    let output = Output {
+        size_bytes,
+        truncated: size_bytes > MAX_VIEWED_BYTES,
+        download: unfiltered(&visit.url).join("raw"),
+        name: file.name,
+    };
+    blocking(move || show(&visit, &build, Tab::Files, output, &screen)).await?
+}
+
+/// The console output as a terminal would show it.
+pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Arc<Screen>> {
+    let stored = reads_stored_log(build);
+    let parse = async {
+        if stored {
+            let chunks = site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
+            let chunks: Vec<_> = chunks.try_collect().await.map_err(Error::unavailable)?;
+            return blocking(move || ansi::parse(&chunks.concat())).await;
+        }
+        let events = Arc::clone(&build.events);
+        blocking(move || {
+            let log = &events.log;
+            let gap = match log.omitted_bytes {
+                0 => String::new(),
+                bytes => format!("\x1b[m\n[{} left out]\n", format::bytes(bytes)),
+            };
+            ansi::parse([log.head.as_str(), &gap, &log.tail].concat().as_bytes())
+        })
+        .await
+    };
+    let version = build.version(build.events.log.total_bytes() + u64::from(stored));
+    site.build_memos.logs.get(&format!("console {}", build.id()), version, parse).await
+}
+
+/// Whether to fetch the middle of a long log, which the model of a build leaves out.
+fn reads_stored_log(build: &Invocation) -> bool {
+    let log = &build.events.log;
+    log.omitted_bytes > 0 && log.total_bytes() <= MAX_VIEWED_BYTES && !build.is_running()
+}
+
+fn unfiltered(url: &Url) -> Url {
+    Url::new(url.path()).with("name", url.get("name").unwrap_or_default())
+}
+
+fn show(visit: &Visit, build: &Invocation, tab: Tab, output: Output, screen: &Screen) -> Answer {
+    let search = Search::of(visit)?;
+    let mut window = Window::named(visit, "offset", PAGE_LINES)?;
+    if !search.is_active() && visit.url.get("offset").is_none() {
+        let line = visit.parsed("line")?.unwrap_or(usize::MAX);
+        let last_page = screen.len().saturating_sub(window.limit);
+        window.offset = line.saturating_sub(window.limit / 2 + 1).min(last_page);
+    }
+    let lines = screen.lines().zip(1..).filter(|(line, _)| search.matches(&[line.text()]));
+    let lines = lines.map(|(styled, number)| NumberedLine { number, text: styled.text(), styled });
+    let view = View { output, lines: window.cut(lines) };
+    frame::answer(visit, build, tab, &view, |page| {
+        page.body(html! { section {
+            @if tab == Tab::Files { h2 { (view.output.name) } }
+            (toolbar(&visit.url, &view, &search))
+            @if view.lines.items.is_empty() {
+                (frame::no_rows(visit, build, "lines", "The output is empty."))
+            } @else {
+                (draw_lines(&visit.url, &view, &search))
+            }
+            (view.lines.links(&visit.url.without("line")))
+        } })
+    })
+}
+
+fn toolbar(url: &Url, view: &View<'_>, search: &Search) -> Markup {
+    let noun = if search.is_active() { "matching line" } else { "line" };
+    html! {
+        div.toolbar {
+            (Filters::new(url).text("q", "Search").keep("name"))
+            div.row {
+                span.muted { (format::plural(view.lines.total as u64, noun)) }
+                @if view.lines.total > view.lines.items.len() && !search.is_active() {
+                    a.button href=(unfiltered(url).with("offset", 0)) { "Start" }
+                    a.button href=(unfiltered(url)) { "End" }
+                }
+                a.button href=(view.output.download) download { "Download" }
+            }
+        }
+        @if view.output.truncated {
+            p.muted {
+                "Only a part of these " (format::bytes(view.output.size_bytes))
+                " is shown and searched. The download has everything."
+            }
+        }
+    }
+}
+
+fn draw_lines(url: &Url, view: &View<'_>, search: &Search) -> Markup {
+    let follow = ["q", "line", "offset"].iter().all(|name| url.get(name).is_none());
+    html! {
+        div.log tabindex="0" role="group" aria-label="Output" data-follow[follow] {
+            @for NumberedLine { number, text, styled } in &view.lines.items {
+                div id={ "L" (number) } {
+                    a href={ "?line=" (number) "#L" (number) } tabindex=[(!search.is_active()).then_some(-1)] { (number) }
+                    span { @if search.is_active() { (search.highlight(text)) } @else { (styled) } }
+                }
+            }
+        }
+    }
+}

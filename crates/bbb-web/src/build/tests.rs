@@ -1,0 +1,105 @@
+//! Tests of what is derived from action rows. The suite `tests/e2e/builds` tests the pages.
+
+use bbb_digest::{Digest, Function};
+use bbb_events::{Profile, Span};
+use bbb_facts::{ActionRow, Outcome, Timestamp};
+
+use super::action_set::{ActionSet, Converter};
+use super::differences::{self, Pair};
+use super::summary::Summary;
+use super::timeline::Timeline;
+use crate::stored::digest_text;
+
+const SECOND: i64 = 1_000_000;
+
+/// An execution for the target `//:NAME` between two times in seconds. Its digest depends on `end`.
+fn ran(name: char, start: i64, end: i64) -> ActionRow {
+    let duration_us = (end * SECOND).abs_diff(start * SECOND);
+    ActionRow {
+        ts: Timestamp(end * SECOND),
+        target: format!("//:{name}"),
+        output: format!("out/{name}.pic.o"),
+        shape: name.into(),
+        digest_function: "sha256".into(),
+        action: digest_text(&Digest::of(Function::Sha256, format!("{name}{end}").as_bytes())),
+        outcome: Outcome::Executed,
+        exec_us: duration_us,
+        total_us: duration_us,
+        ..ActionRow::default()
+    }
+}
+
+fn hit(name: char) -> ActionRow {
+    ActionRow { outcome: Outcome::Hit, ..ran(name, 0, 0) }
+}
+
+fn miss(row: ActionRow) -> ActionRow {
+    ActionRow { outcome: Outcome::Miss, shape: 0, output: String::new(), exec_us: 0, ..row }
+}
+
+fn set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
+    let mut converter = Converter::default();
+    ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into())
+}
+
+fn path(timeline: &Timeline) -> Vec<&str> {
+    let actions = timeline.critical_path.iter().map(|step| step.action.as_ref());
+    actions.map(|action| action.map_or("", |action| &action.target)).collect()
+}
+
+#[test]
+fn lists_a_lookup_only_if_nothing_ran_for_it() {
+    let actions = set([miss(ran('a', 0, 1)), ran('a', 0, 1), miss(ran('b', 0, 2))]);
+    let listed: Vec<_> =
+        actions.all.iter().map(|action| (&*action.target, action.outcome)).collect();
+    assert_eq!(listed, [("//:a", Outcome::Executed), ("//:b", Outcome::Miss)]);
+}
+
+#[test]
+fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
+    let actions = set([ran('a', 100, 103), ran('x', 100, 103), ran('b', 103, 105)]);
+    let steps =
+        [("Compiling src/a.cc", 0, 3), ("Writing a manifest", 3, 0), ("Testing //:b", 3, 2)];
+    let steps = steps.map(|(name, start, seconds): (_, i64, u64)| Span {
+        name: name.into(),
+        start_us: start * SECOND,
+        duration_us: seconds * 1_000_000,
+        ..Span::default()
+    });
+    let profile = Profile { critical_path: steps.into(), ..Profile::default() };
+    for (start_ms, notes) in [(100_000, 0), (160_000, 1), (40_000, 1)] {
+        let build = Summary { start_ms, duration_ms: 5000, ..Summary::default() };
+        let timeline = Timeline::new(&build, &actions, &profile).unwrap();
+        assert_eq!(path(&timeline), ["//:a", "", "//:b"], "start at {start_ms}");
+        assert_eq!(timeline.notes.len(), notes);
+        assert_eq!(timeline.workers[0].slots, 2);
+    }
+}
+
+#[test]
+fn estimates_the_critical_path_without_a_profile() {
+    let actions = set([ran('a', 0, 2), ran('b', 0, 4), ran('c', 2, 5), ran('d', 4, 9)]);
+    let timeline = Timeline::new(&Summary::default(), &actions, &Profile::default()).unwrap();
+    assert!(timeline.critical_path_estimated);
+    assert_eq!(path(&timeline), ["//:b", "//:d"]);
+}
+
+#[test]
+fn pairs_each_miss_with_its_counterpart_in_the_other_build() {
+    let before = set([hit('a'), hit('b'), hit('c'), ran('d', 0, 2), ran('e', 0, 50)]);
+    let after = set([
+        hit('a'),
+        ran('b', 0, 1),
+        miss(ran('c', 0, 1)),
+        ran('d', 0, 3),
+        ran('e', 0, 52),
+        ran('f', 0, 1),
+    ]);
+    let changes = differences::actions(&before, &after);
+    let names =
+        |pairs: &[Pair<'_>]| pairs.iter().map(|pair| pair.before.name()).collect::<Vec<_>>();
+    assert_eq!(names(&changes.lost_hits), ["//:b", "//:c"]);
+    assert_eq!(names(&changes.ran_again), ["//:e", "//:d"]);
+    assert_eq!(names(&changes.slower), ["//:d"]);
+    assert_eq!(changes.added.iter().map(|action| action.name()).collect::<Vec<_>>(), ["//:f"]);
+}
