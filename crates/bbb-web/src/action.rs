@@ -5,6 +5,7 @@ mod overview;
 mod runs;
 mod subject;
 mod why;
+mod why_text;
 
 use self::subject::Subject;
 use crate::files::Listing;
@@ -16,6 +17,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/a/{function}/{hash}/{size}/inputs", inputs);
     routes.get("/a/{function}/{hash}/{size}/why", why::page);
     routes.get("/a/{function}/{hash}/{size}/runs", runs::page);
+    routes.get("/why", why_text::answer);
 }
 
 async fn inputs(visit: Visit) -> Answer {

@@ -77,7 +77,9 @@ impl Routes {
     pub(crate) fn entry_paths(&self) -> Vec<&'static str> {
         let pages = self.routes.iter().filter(|route| route.method == Method::GET);
         let paths = pages.map(|route| route.pattern).filter(|path| path.rfind('/') == Some(0));
-        paths.filter(|path| !["/index", "/login", "/t", "/invocation"].contains(path)).collect()
+        paths
+            .filter(|path| !["/index", "/login", "/t", "/invocation", "/why"].contains(path))
+            .collect()
     }
 
     pub(crate) fn find(&self, method: &Method, path: &str) -> Option<(&Route, Params)> {

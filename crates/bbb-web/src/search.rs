@@ -1,6 +1,6 @@
 //! The one search box. A single match opens at once.
 
-mod query;
+pub(crate) mod query;
 
 use std::collections::BTreeSet;
 

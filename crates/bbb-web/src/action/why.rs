@@ -35,7 +35,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
 }
 
 /// Earlier requests for the same action or for one of the same shape.
-async fn history(visit: &Visit, run: &ActionRow) -> Result<Vec<ActionRow>> {
+pub(super) async fn history(visit: &Visit, run: &ActionRow) -> Result<Vec<ActionRow>> {
     let index = &visit.site.index;
     let mut rows = index.runs(&run.action, Some(run.ts), MAX_RUNS).await?;
     if run.shape != 0 {

@@ -7,7 +7,7 @@ use bbb_html::Url;
 const OWN_PATHS: [&str; 6] = ["/i/", "/invocation/", "/a/", "/tree/", "/blob/", "/t?"];
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Query {
+pub(crate) enum Query {
     /// A link to these pages, maybe on a node that is gone.
     Page(Url),
     /// `hash/size`, or a resource name or `bytestream://` URI, which also has the instance.
@@ -19,7 +19,7 @@ pub(super) enum Query {
 }
 
 impl Query {
-    pub(super) fn parse(typed: &str) -> Self {
+    pub(crate) fn parse(typed: &str) -> Self {
         let text =
             typed.trim_matches(|char: char| char.is_whitespace() || "\"'`<>,".contains(char));
         let after_scheme = text.split_once("://").map(|(_, rest)| rest);
@@ -37,7 +37,7 @@ impl Query {
     }
 }
 
-pub(super) fn is_hex(text: &str) -> bool {
+pub(crate) fn is_hex(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

@@ -15,6 +15,7 @@ mod histories;
 mod lifecycle;
 mod limits;
 mod properties;
+mod recording;
 mod released_stores;
 mod rig;
 mod summary;

@@ -109,6 +109,13 @@ impl Node {
         Self { child, summary, channel, folder }
     }
 
+    /// Stops the node gracefully and waits for its exit.
+    pub(crate) fn terminate(&mut self) {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        assert!(self.child.wait().unwrap().success(), "{}", self.log());
+    }
+
     /// Kills the node and starts another on the same store.
     pub(crate) async fn restart(mut self, flags: &[&str]) -> Self {
         let folder = std::mem::replace(&mut self.folder, tempfile::tempdir().unwrap());
@@ -250,14 +257,14 @@ impl Drop for Node {
 
 type Blobs = Vec<(Digest, Vec<u8>)>;
 
-fn blob(blobs: &mut Blobs, content: Vec<u8>) -> reapi::Digest {
+pub(crate) fn blob(blobs: &mut Blobs, content: Vec<u8>) -> reapi::Digest {
     let digest = Digest::of(Function::Sha256, &content);
     blobs.push((digest, content));
     digest.to_proto()
 }
 
 /// The directory at a path, which ends with a slash unless it is the root's.
-fn directory(blobs: &mut Blobs, files: &Files, path: &str) -> reapi::Digest {
+pub(crate) fn directory(blobs: &mut Blobs, files: &Files, path: &str) -> reapi::Digest {
     let mut made = Directory::default();
     let inside = || files.iter().filter_map(|(at, file)| Some((at.strip_prefix(path)?, file)));
     for (name, (content, is_executable)) in inside().filter(|(name, _)| !name.contains('/')) {

@@ -1,12 +1,19 @@
 //! A client that sends request metadata, and ways to read back what was recorded.
 
-use std::{process::{Command, Output}, time::{Duration, Instant}};
+use std::{
+    process::{Command, Output},
+    time::{Duration, Instant},
+};
 
 use bbb_reapi::{
     REQUEST_METADATA_HEADER,
     proto::{
         longrunning::Operation,
-        reapi::{self, action_cache_client::ActionCacheClient, content_addressable_storage_client::ContentAddressableStorageClient, execution_client::ExecutionClient},
+        reapi::{
+            self, action_cache_client::ActionCacheClient,
+            content_addressable_storage_client::ContentAddressableStorageClient,
+            execution_client::ExecutionClient,
+        },
     },
 };
 use prost::Message as _;
@@ -46,7 +53,8 @@ impl Step {
     }
 
     pub(super) fn env(&mut self, name: &str, value: &str) {
-        let variable = reapi::command::EnvironmentVariable { name: name.into(), value: value.into() };
+        let variable =
+            reapi::command::EnvironmentVariable { name: name.into(), value: value.into() };
         self.command.environment_variables.push(variable);
     }
 
@@ -78,10 +86,17 @@ impl Step {
         assert!(self.skip_cache_lookup || !self.is_cached(node).await);
         self.upload_inputs(node).await;
         let digest = Some(self.upload(node, output.into()).await);
-        let file = reapi::OutputFile { path: self.command.output_paths[0].clone(), digest, ..Default::default() };
+        let file = reapi::OutputFile {
+            path: self.command.output_paths[0].clone(),
+            digest,
+            ..Default::default()
+        };
         let request = self.request(reapi::UpdateActionResultRequest {
             action_digest: Some(self.encode(&mut Vec::new())),
-            action_result: Some(reapi::ActionResult { output_files: vec![file], ..Default::default() }),
+            action_result: Some(reapi::ActionResult {
+                output_files: vec![file],
+                ..Default::default()
+            }),
             ..Default::default()
         });
         ActionCacheClient::new(node.channel()).update_action_result(request).await.unwrap();
@@ -89,14 +104,19 @@ impl Step {
 
     pub(super) async fn is_cached(&self, node: &Node) -> bool {
         let action_digest = Some(self.encode(&mut Vec::new()));
-        let request = self.request(reapi::GetActionResultRequest { action_digest, ..Default::default() });
+        let request =
+            self.request(reapi::GetActionResultRequest { action_digest, ..Default::default() });
         ActionCacheClient::new(node.channel()).get_action_result(request).await.is_ok()
     }
 
     pub(super) async fn start(&self, node: &Node) -> Streaming<Operation> {
         self.upload_inputs(node).await;
         let action_digest = Some(self.encode(&mut Vec::new()));
-        let request = self.request(reapi::ExecuteRequest { action_digest, skip_cache_lookup: self.skip_cache_lookup, ..Default::default() });
+        let request = self.request(reapi::ExecuteRequest {
+            action_digest,
+            skip_cache_lookup: self.skip_cache_lookup,
+            ..Default::default()
+        });
         ExecutionClient::new(node.channel()).execute(request).await.unwrap().into_inner()
     }
 
@@ -108,16 +128,24 @@ impl Step {
 
     pub(super) async fn upload(&self, node: &Node, data: Vec<u8>) -> reapi::Digest {
         let digest = blob(&mut Vec::new(), data.clone());
-        let requests = vec![reapi::batch_update_blobs_request::Request { digest: Some(digest.clone()), data, ..Default::default() }];
-        let request = self.request(reapi::BatchUpdateBlobsRequest { requests, ..Default::default() });
-        let reply = ContentAddressableStorageClient::new(node.channel()).batch_update_blobs(request).await;
+        let requests = vec![reapi::batch_update_blobs_request::Request {
+            digest: Some(digest.clone()),
+            data,
+            ..Default::default()
+        }];
+        let request =
+            self.request(reapi::BatchUpdateBlobsRequest { requests, ..Default::default() });
+        let reply =
+            ContentAddressableStorageClient::new(node.channel()).batch_update_blobs(request).await;
         assert_eq!(reply.unwrap().into_inner().responses[0].status, Some(Default::default()));
         digest
     }
 
     pub(super) async fn download(&self, node: &Node, digest: reapi::Digest) -> Vec<u8> {
-        let request = self.request(reapi::BatchReadBlobsRequest { digests: vec![digest], ..Default::default() });
-        let reply = ContentAddressableStorageClient::new(node.channel()).batch_read_blobs(request).await;
+        let request = self
+            .request(reapi::BatchReadBlobsRequest { digests: vec![digest], ..Default::default() });
+        let reply =
+            ContentAddressableStorageClient::new(node.channel()).batch_read_blobs(request).await;
         reply.unwrap().into_inner().responses.remove(0).data
     }
 
@@ -130,7 +158,10 @@ impl Step {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert_bin(REQUEST_METADATA_HEADER, MetadataValue::from_bytes(&self.metadata.encode_to_vec()));
+        request.metadata_mut().insert_bin(
+            REQUEST_METADATA_HEADER,
+            MetadataValue::from_bytes(&self.metadata.encode_to_vec()),
+        );
         request
     }
 }
@@ -146,10 +177,19 @@ pub(super) fn command(node: &Node, arguments: &[&str]) -> Output {
 }
 
 /// Reads a JSON page until it meets a condition.
-pub(super) async fn page_when(node: &Node, path: &str, q: &str, is_ready: impl Fn(&Value) -> bool) -> Value {
+pub(super) async fn page_when(
+    node: &Node,
+    path: &str,
+    q: &str,
+    is_ready: impl Fn(&Value) -> bool,
+) -> Value {
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
-    let url = format!("http://{}{path}.json?{}", node.address(), serde_urlencoded::to_string([("q", q)]).unwrap());
+    let url = format!(
+        "http://{}{path}.json?{}",
+        node.address(),
+        serde_urlencoded::to_string([("q", q)]).unwrap()
+    );
     let started = Instant::now();
     loop {
         let text = client.get(&url).send().await.unwrap().text().await.unwrap();
@@ -165,6 +205,8 @@ pub(super) async fn page_when(node: &Node, path: &str, q: &str, is_ready: impl F
 /// Waits until a query gives as many rows as `expected`, and compares them.
 pub(super) async fn assert_rows(node: &Node, sql: &str, expected: Value) {
     let count = |rows: &Value| rows.as_array().map(Vec::len);
-    let page = page_when(node, "/data", sql, |page| count(&page["answer"]["rows"]) >= count(&expected)).await;
+    let page =
+        page_when(node, "/data", sql, |page| count(&page["answer"]["rows"]) >= count(&expected))
+            .await;
     assert_eq!(page["answer"]["rows"], expected, "{sql}");
 }

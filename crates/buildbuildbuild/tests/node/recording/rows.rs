@@ -55,7 +55,8 @@ async fn records_merged_and_resumed_executions_once_in_a_cluster() {
     let bucket = format!("--bucket=file://{}", folder.path().display());
     let flags = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
     let worker = Node::start(&[&flags[..], &["--node_name=node-a"]].concat()).await;
-    let other = Node::start(&[&flags[..], &["--node_name=node-b", "--worker_slots=0"]].concat()).await;
+    let other =
+        Node::start(&[&flags[..], &["--node_name=node-b", "--worker_slots=0"]].concat()).await;
     for (node, peer) in [(&worker, "node-b"), (&other, "node-a")] {
         page_when(node, "/nodes", "", |page| page.to_string().contains(peer)).await;
     }
@@ -75,11 +76,24 @@ async fn merge_leave_and_resume(one: &Node, other: &Node) {
     page_when(other, "/queue", "", |page| page.to_string().contains("//:shared")).await;
     let mut joined = step.in_build("second").start(other).await;
     joined.message().await.unwrap();
-    let resumed = ExecutionClient::new(other.channel()).wait_execution(WaitExecutionRequest { name }).await;
-    OperationsClient::new(other.channel()).cancel_operation(CancelOperationRequest { name: blocker }).await.unwrap();
+    let resumed =
+        ExecutionClient::new(other.channel()).wait_execution(WaitExecutionRequest { name }).await;
+    OperationsClient::new(other.channel())
+        .cancel_operation(CancelOperationRequest { name: blocker })
+        .await
+        .unwrap();
     for operations in [blocking, joined, resumed.unwrap().into_inner()] {
         finish(operations).await;
     }
-    let expected = json!([["blocking", "executed", 1, null], ["first", "executed", 0, 0], ["second", "merged", 0, 0]]);
-    assert_rows(one, "select invocation, outcome, status, exit_code from actions order by 1", expected).await;
+    let expected = json!([
+        ["blocking", "executed", 1, null],
+        ["first", "executed", 0, 0],
+        ["second", "merged", 0, 0]
+    ]);
+    assert_rows(
+        one,
+        "select invocation, outcome, status, exit_code from actions order by 1",
+        expected,
+    )
+    .await;
 }

@@ -12,21 +12,63 @@ type Edit = fn(&mut Step);
 
 /// The target, an edit before the first build, one before the second, the reason, and a part of the answer.
 const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
-    ("header", |_| (), |step| step.file("a/b/c/d/deep.h", "one\n2\n"), "input", "a/b/c/d/deep.h changed\n  @ line 1\n    one\n  - two\n  + 2\n"),
+    (
+        "header",
+        |_| (),
+        |step| step.file("a/b/c/d/deep.h", "one\n2\n"),
+        "input",
+        "a/b/c/d/deep.h changed\n  @ line 1\n    one\n  - two\n  + 2\n",
+    ),
     ("added", |_| (), |step| step.file("x/y/new.h", ""), "input", "The input x/y/new.h was added."),
-    ("removed", |_| (), |step| drop(step.files.remove("main.c")), "input", "The input main.c was removed."),
-    ("mode", |_| (), |step| step.files.get_mut("main.c").unwrap().1 = true, "input", "main.c became executable"),
+    (
+        "removed",
+        |_| (),
+        |step| drop(step.files.remove("main.c")),
+        "input",
+        "The input main.c was removed.",
+    ),
+    (
+        "mode",
+        |_| (),
+        |step| step.files.get_mut("main.c").unwrap().1 = true,
+        "input",
+        "main.c became executable",
+    ),
     ("flag", |_| (), |step| step.command.arguments.push("-O2".into()), "command", "  + -O2\n"),
-    ("timeout", |_| (), |step| step.action.timeout = Some(protobuf::Duration { seconds: 600, nanos: 0 }), "command", "+ timeout=600s"),
+    (
+        "timeout",
+        |_| (),
+        |step| step.action.timeout = Some(protobuf::Duration { seconds: 600, nanos: 0 }),
+        "command",
+        "+ timeout=600s",
+    ),
     ("salt", |_| (), |step| step.action.salt = vec![1], "command", "Only the salt"),
     ("secret", |_| (), |step| step.env("TOKEN", "planted-secret"), "env", "+ TOKEN=<redacted>"),
     ("platform", |_| (), require_linux, "platform", "The platform property OSFamily was added."),
-    ("config", |step| configure(step, "dbg"), |step| configure(step, "opt"), "config", "wrote bazel-out/dbg/bin/out."),
+    (
+        "config",
+        |step| configure(step, "dbg"),
+        |step| configure(step, "opt"),
+        "config",
+        "wrote bazel-out/dbg/bin/out.",
+    ),
     ("new", |_| (), |step| *step = Step::new("other"), "new", "never built before"),
     ("failed", |step| step.script("exit 1"), |_| (), "failed_before", "Earlier build:  first"),
-    ("uncacheable", |step| step.action.do_not_cache = true, |_| (), "not_cacheable", "do_not_cache"),
+    (
+        "uncacheable",
+        |step| step.action.do_not_cache = true,
+        |_| (),
+        "not_cacheable",
+        "do_not_cache",
+    ),
     ("skipped", |_| (), |step| step.skip_cache_lookup = true, "skipped", "asked to skip"),
-    ("buck2", |step| step.metadata = Default::default(), |step| step.file("main.c", "\x1b[2J"), "input", "+ \\u{1b}[2J"),
+    (
+        "buck2",
+        |step| step.metadata = Default::default(),
+        |step| step.file("main.c", "\x1b[2J"),
+        "input",
+        "+ \\u{1b}[2J",
+    ),
 ];
 
 fn require_linux(step: &mut Step) {
@@ -43,11 +85,16 @@ fn configure(step: &mut Step, configuration: &str) {
 /// Checks the recorded reason and the command's answer for the one run of the step's build.
 async fn assert_why(node: &Node, step: &Step, recorded: &str, reason: &str, proof: &str) {
     let build = &step.metadata.tool_invocation_id;
-    let report = page_when(node, "/why", build, |report| report["explained"][0]["run"]["shape"].is_number()).await;
+    let report =
+        page_when(node, "/why", build, |report| report["explained"][0]["run"]["shape"].is_number())
+            .await;
     assert_eq!(report["explained"][0]["run"]["miss_reason"], recorded, "{report}");
     assert!(!report.to_string().contains("planted-secret"));
     let answer = String::from_utf8(command(node, &["why", &step.id()]).stdout).unwrap();
-    assert!(answer.contains(&format!("({reason}: 1)")) && answer.contains(proof), "{build}: {answer}");
+    assert!(
+        answer.contains(&format!("({reason}: 1)")) && answer.contains(proof),
+        "{build}: {answer}"
+    );
 }
 
 #[tokio::test]
@@ -68,12 +115,23 @@ async fn names_each_change_between_two_builds() {
     }
     let against = format!("--against={}", Step::new("header").id());
     let digest = steps[0].id().to_uppercase();
-    for asked in [&["//:header"][..], &["build-header"], &["http://node/i/build-header/actions"], &[&digest], &[&digest, &against]] {
+    for asked in [
+        &["//:header"][..],
+        &["build-header"],
+        &["http://node/i/build-header/actions"],
+        &[&digest],
+        &[&digest, &against],
+    ] {
         let answer = command(&node, &[&["why"], asked].concat());
-        assert!(String::from_utf8_lossy(&answer.stdout).contains("deep.h changed."), "{asked:?}: {answer:?}");
+        assert!(
+            String::from_utf8_lossy(&answer.stdout).contains("deep.h changed."),
+            "{asked:?}: {answer:?}"
+        );
     }
     let unknown = command(&node, &["why", "//:unknown"]);
-    assert!(String::from_utf8_lossy(&unknown.stderr).contains("No actions are recorded for //:unknown"));
+    assert!(
+        String::from_utf8_lossy(&unknown.stderr).contains("No actions are recorded for //:unknown")
+    );
 }
 
 #[tokio::test]
@@ -107,7 +165,11 @@ async fn names_a_lost_output_and_an_evicted_result() {
     step.build_locally(&node, &output).await;
     let lost = step.upload(&node, output.clone()).await;
     let name = format!("*{}*", &lost.hash[8..]);
-    Command::new("find").arg(node.actions().parent().unwrap()).args(["-name", &name, "-delete"]).status().unwrap();
+    Command::new("find")
+        .arg(node.actions().parent().unwrap())
+        .args(["-name", &name, "-delete"])
+        .status()
+        .unwrap();
     assert!(step.download(&node, lost).await.is_empty());
     let step = step.in_build("second");
     step.build_locally(&node, &output).await;
@@ -125,6 +187,9 @@ async fn names_a_lost_output_and_an_evicted_result() {
 
     node.terminate();
     let node = node.restart(&[]).await;
-    let sql = format!("select digest, never_read from evictions where digest != '' and bytes = {} order by 2", 3 * MIB);
+    let sql = format!(
+        "select digest, never_read from evictions where digest != '' and bytes = {} order by 2",
+        3 * MIB
+    );
     assert_rows(&node, &sql, json!([[read.hash, 0], [unread.hash, 1]])).await;
 }

@@ -1,0 +1,142 @@
+//! `/why?q=`: the cache misses of a build, a target or an action as plain text, for `buildbuildbuild why`.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+use std::fmt::{self, Display};
+
+use axum::response::IntoResponse as _;
+use bbb_explain::{Explanation, Printable, action_digest, explain};
+use bbb_facts::{ActionRow, MissReason, Outcome};
+use bbb_index::Index;
+use serde::Serialize;
+
+use super::why::history;
+use crate::error::{Error, Result};
+use crate::search::query::{Query, is_hex};
+use crate::target::full_label;
+use crate::visit::{Answer, Visit};
+
+/// How many misses are explained. The first ones of a build usually cause the others.
+const MAX_EXPLAINED: usize = 5;
+/// How many recent rows of a target or an action are searched.
+const MAX_ROWS: usize = 2000;
+
+#[derive(Serialize)]
+struct Report {
+    invocation: String,
+    hits: usize,
+    misses: usize,
+    /// The number of misses for each reason.
+    reasons: BTreeMap<&'static str, usize>,
+    explained: Vec<Explained>,
+}
+
+#[derive(Serialize)]
+struct Explained {
+    run: ActionRow,
+    #[serde(flatten)]
+    explanation: Explanation,
+}
+
+pub(super) async fn answer(visit: Visit) -> Answer {
+    const USAGE: &str =
+        "Give a target's label, the id or URL of a build, or the digest of an action";
+    let typed = visit.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
+    let mut rows = find(&visit.site.index, typed).await?;
+    rows.retain(|row| visit.url.get("instance").is_none_or(|instance| row.instance == instance));
+    let last = rows.iter().max_by_key(|row| (row.outcome != Outcome::Hit, row.ts));
+    let last = last.ok_or_else(|| {
+        Error::not_found(
+            format!("No actions are recorded for {}", Printable(typed)),
+            format!("{USAGE}. New ones can take ten seconds to appear."),
+        )
+    })?;
+    let invocation = last.invocation.clone();
+    rows.retain(|row| row.invocation == invocation);
+    let hits = rows.iter().filter(|row| row.outcome == Outcome::Hit).count();
+    let misses = misses(rows);
+    let mut report = Report {
+        invocation,
+        hits,
+        misses: misses.len(),
+        reasons: BTreeMap::new(),
+        explained: Vec::new(),
+    };
+    for run in misses {
+        let mut reason = run.miss_reason;
+        if report.explained.len() < MAX_EXPLAINED {
+            let cas = visit.stores(&run.instance)?.cas;
+            let explanation = explain(&*cas, &run, &history(&visit, &run).await?).await?;
+            reason = explanation.reason;
+            report.explained.push(Explained { run, explanation });
+        }
+        let word = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
+        *report.reasons.entry(word).or_default() += 1;
+    }
+    Ok(if visit.wants_json {
+        axum::Json(report).into_response()
+    } else {
+        report.to_string().into_response()
+    })
+}
+
+async fn find(index: &Index, typed: &str) -> Result<Vec<ActionRow>> {
+    let text = match Query::parse(typed) {
+        Query::Digest(digest, _) => digest.hex().to_string(),
+        Query::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
+            [_, "a", _, id, ..] | [_, _, id, ..] => id.to_owned(),
+            _ => url.get("label").unwrap_or_default().to_owned(),
+        },
+        Query::Operation(text) | Query::Text(text) => text,
+    };
+    let lower = text.to_ascii_lowercase();
+    let mut rows = index.actions_of(&text).await?;
+    if rows.is_empty() && lower != text {
+        rows = index.actions_of(&lower).await?;
+    }
+    if rows.is_empty() && is_hex(&text) {
+        rows = index.runs(&lower, None, MAX_ROWS).await?;
+    }
+    for label in [full_label(&text), full_label(&format!("//{text}")), text] {
+        if rows.is_empty() {
+            rows = index.target_actions(&label, None, MAX_ROWS).await?;
+        }
+    }
+    Ok(rows)
+}
+
+/// One row for each action that missed, oldest first: its last run, or the lookup if it never ran.
+fn misses(mut rows: Vec<ActionRow>) -> Vec<ActionRow> {
+    rows.sort_by_cached_key(|row| Reverse((row.outcome.ran(), row.ts)));
+    let mut seen = HashSet::new();
+    rows.retain(|row| row.outcome != Outcome::Hit && seen.insert(row.action.clone()));
+    rows.sort_by_cached_key(|row| (!row.outcome.ran(), row.started()));
+    rows
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.invocation.is_empty() {
+            write!(f, "Build {}: ", Printable(&self.invocation))?;
+        }
+        write!(f, "{} cached, {} not cached", self.hits, self.misses)?;
+        if self.misses > 0 {
+            let reasons: Vec<_> =
+                self.reasons.iter().map(|(reason, count)| format!("{reason}: {count}")).collect();
+            write!(f, " ({})", reasons.join(", "))?;
+        }
+        writeln!(f)?;
+        for Explained { run, explanation } in &self.explained {
+            let names = [&*run.mnemonic, &run.target, &run.output].join(" ");
+            let digest = action_digest(run).map(|digest| digest.to_string()).unwrap_or_default();
+            write!(f, "\n== {}\n   {digest}\n{explanation}", Printable(names.trim()))?;
+        }
+        if self.misses > MAX_EXPLAINED {
+            writeln!(
+                f,
+                "\nThese are the first {MAX_EXPLAINED}. Ask for a label or a digest to see others."
+            )?;
+        }
+        Ok(())
+    }
+}
