@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use bbb_index::rollup::{HOUR_US, Histogram, Merge, POOLS, PoolHour, PoolLoad, SLICE_MS};
+use bbb_index::rollup::{HOUR_US, Histogram, Merge, POOLS, PoolHour, SLICE_MS};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
@@ -148,23 +148,22 @@ pub(crate) fn pools(db: &Connection, period: Period, wait: Wait) -> Result<Vec<P
     Ok(top.into_vec())
 }
 
-/// Visits each pool with the slot time that lay above the peak demand of each hour.
-pub(crate) fn idle_slot_time(
-    db: &Connection,
-    period: Period,
-    mut visit: impl FnMut(&str, u64),
-) -> Result<()> {
-    let add = |hours: &mut BTreeMap<u64, [u64; 2]>, _, pool: PoolLoad| {
-        for (number, hour) in pool.hours {
-            let [supply_us, peak] = hours.entry(number).or_default();
-            supply_us.merge(&hour.supply_us);
-            peak.merge(&peak_slots(&hour));
-        }
-    };
-    POOLS.fold(db, period.range(), add, |name, hours| {
-        let idle = hours.values().map(|[supply_us, peak]| supply_us.saturating_sub(peak * HOUR_US));
-        visit(&name, idle.sum());
-    })
+/// The slot time of the cluster that lay above the sum of the pools' peak demands in each hour.
+pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> {
+    let mut hours: BTreeMap<u64, [u64; 2]> = BTreeMap::new();
+    for day in period.range() {
+        POOLS.on_day(db, day, |name, pool| {
+            for (number, hour) in pool.hours {
+                let [supply_us, peak] = hours.entry(number).or_default();
+                peak.merge(&peak_slots(&hour));
+                // Every worker belongs to the default pool.
+                if name.is_empty() {
+                    supply_us.merge(&hour.supply_us);
+                }
+            }
+        })?;
+    }
+    Ok(hours.values().map(|[supply_us, peak]| supply_us.saturating_sub(peak * HOUR_US)).sum())
 }
 
 fn load(hours: Vec<(&u64, &PoolHour)>, wait: Wait) -> Load {

@@ -92,8 +92,6 @@ pub enum Subject {
     Target(String),
     /// A worker.
     Node(String),
-    /// A pool; the name of the default pool is empty.
-    Pool(String),
 }
 
 /// The largest savings: in money if there are `prices`, else in slot time.
@@ -178,15 +176,15 @@ impl Ranking<'_> {
                 ("Repair or replace the slow worker", Subject::Node(worker.name.clone()), method)
             });
         }
-        capacity::idle_slot_time(db, period, |pool, idle_us| {
-            if idle_us >= HOUR_US {
-                self.offer("idle_slots", pool, slot_time(idle_us), || {
-                    let method = "For each hour, the slots above that hour's peak demand. \
-                                  Idle slots are not part of the usage.";
-                    ("Scale down in quiet hours", Subject::Pool(pool.into()), method.into())
-                });
-            }
-        })
+        let idle_us = capacity::idle_slot_time_us(db, period)?;
+        if idle_us >= HOUR_US {
+            self.offer("idle_slots", "", slot_time(idle_us), || {
+                let method = "For each hour, the slots above that hour's peak demand. \
+                              Idle slots are not part of the usage.";
+                ("Run fewer workers in quiet hours", Subject::Cluster, method.into())
+            });
+        }
+        Ok(())
     }
 
     /// `describe` returns the change, its subject and the method.

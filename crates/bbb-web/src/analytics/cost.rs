@@ -105,10 +105,6 @@ pub(super) fn subject_of(subject: &Subject) -> Option<(String, Url)> {
         Subject::Cluster => None,
         Subject::Target(name) => Some((name.clone(), Url::new("/cost").with("target", name))),
         Subject::Node(name) => Some((name.clone(), urls::node(name))),
-        Subject::Pool(name) => {
-            let name = layout::pool_name(name);
-            Some((format!("{name} pool"), Url::new("/capacity").with("pool", name)))
-        }
     }
 }
 
