@@ -46,6 +46,9 @@ pub struct Prices {
     pub thousand_writes: f64,
 }
 
+// The parser accepts no NaN.
+impl Eq for Prices {}
+
 impl Prices {
     /// The cost of slots, downloads, outputs and requests.
     pub fn parts(&self, used: &Resources) -> [f64; 4] {

@@ -5,6 +5,7 @@
 
 mod access;
 mod action;
+mod analytics;
 mod cluster;
 mod connect;
 mod diff;

@@ -65,6 +65,7 @@ fn all_routes() -> Routes {
     crate::search::routes(&mut routes);
     crate::action::routes(&mut routes);
     crate::files::routes(&mut routes);
+    crate::analytics::routes(&mut routes);
     routes
 }
 

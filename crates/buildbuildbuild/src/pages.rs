@@ -78,7 +78,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
         logs: Arc::clone(&node.logs.all),
         index: insight.index.clone(),
         builds: node.build_events.builds.clone(),
-        prices: None,
+        prices: settings.pages.prices.clone(),
         data_location: crate::insight::location(settings),
     }
 }

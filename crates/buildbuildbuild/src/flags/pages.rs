@@ -1,7 +1,8 @@
-//! `--pages`, `--pages_listen` and `--public_url`.
+//! `--pages`, `--pages_listen`, `--public_url` and `--price`.
 
 use std::net::{IpAddr, SocketAddr};
 
+use bbb_trends::Prices;
 use reqwest::Url;
 
 use super::{raw::Flags, refusal::Refusal, values::parse_choice};
@@ -15,6 +16,8 @@ pub struct PagesFlags {
     pub listen: Option<SocketAddr>,
     /// The scheme, host and port that people use, as a browser writes them in `Origin`.
     pub public_url: Option<String>,
+    /// What resources cost.
+    pub prices: Option<Prices>,
 }
 
 /// `--pages`
@@ -40,7 +43,12 @@ impl PagesFlags {
             let what = "--pages=off serves no pages: leave out --pages_listen";
             return Err(Refusal::Contradiction(what.to_owned()));
         }
-        Ok(Self { mode, listen, public_url: flags.public_url.as_deref().map(origin).transpose()? })
+        Ok(Self {
+            mode,
+            listen,
+            public_url: flags.public_url.as_deref().map(origin).transpose()?,
+            prices: flags.price.as_deref().map(prices).transpose()?,
+        })
     }
 }
 
@@ -50,6 +58,10 @@ fn address(text: &str, host: IpAddr) -> Result<SocketAddr, Refusal> {
     let address = port_alone.or_else(|_| typed.parse()).ok().filter(|address| address.port() > 0);
     let right = "use a port from 1 to 65535, alone or with an IP address: 8080 or 127.0.0.1:8080";
     address.ok_or_else(|| Refusal::value("pages_listen", text, right))
+}
+
+fn prices(text: &str) -> Result<Prices, Refusal> {
+    text.parse::<Prices>().map_err(|error| Refusal::value("price", text, error.to_string()))
 }
 
 fn origin(text: &str) -> Result<String, Refusal> {

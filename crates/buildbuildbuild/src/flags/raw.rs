@@ -69,6 +69,9 @@ pub struct Flags {
     /// How long recorded rows are kept; 0 records none [default: 400d]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub insight_keep: Option<String>,
+    /// Prices for the cost pages, such as slot_hour=0.04,gib_out=0.09 [default: none]
+    #[arg(long, value_name = "PRICES", help_heading = NODE)]
+    pub price: Option<String>,
 
     /// Storage that the cluster shares: NAME, s3://NAME/PREFIX or /FOLDER [default: none, an
     /// embedded store]
