@@ -20,7 +20,7 @@ mod invocation;
 mod labels;
 mod list;
 mod log;
-mod memo;
+pub(crate) mod memo;
 mod overview;
 mod repeat;
 mod summary;
@@ -33,7 +33,6 @@ mod timeline;
 mod timing;
 
 use self::invocation::Invocation;
-pub use self::memo::BuildMemos;
 use crate::routes::{Handler, Routes};
 use crate::visit::{Answer, Visit};
 

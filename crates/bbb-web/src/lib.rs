@@ -6,6 +6,7 @@
 mod access;
 mod action;
 mod analytics;
+mod build;
 mod cluster;
 mod connect;
 mod diff;
@@ -26,5 +27,6 @@ mod urls;
 mod visit;
 
 pub use access::{Access, Secret};
+pub use build::memo::BuildMemos;
 pub use router::router;
 pub use site::{Cluster, Endpoint, Node, Site};

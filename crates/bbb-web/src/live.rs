@@ -14,7 +14,7 @@ use crate::urls;
 
 /// How many unfinished actions are searched for one. Running actions come first.
 pub(crate) const MAX_SEARCHED: usize = 5000;
-const MAX_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Running actions, then queued ones; nothing if the scheduler does not answer.
 pub(crate) async fn list(site: &Site, limit: usize) -> Vec<LiveAction> {

@@ -61,6 +61,7 @@ fn all_routes() -> Routes {
     session::routes(&mut routes);
     crate::cluster::routes(&mut routes);
     crate::history::routes(&mut routes);
+    crate::build::routes(&mut routes);
     crate::target::routes(&mut routes);
     crate::search::routes(&mut routes);
     crate::action::routes(&mut routes);

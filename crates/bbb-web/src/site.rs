@@ -15,6 +15,7 @@ use maud::{Markup, Render};
 use serde::Serialize;
 
 use crate::access::Access;
+use crate::build::memo::BuildMemos;
 
 /// The state that all pages share.
 pub struct Site {
@@ -38,6 +39,8 @@ pub struct Site {
     pub index: Index,
     /// The build events.
     pub builds: Builds,
+    /// What the pages have derived from recent builds.
+    pub build_memos: BuildMemos,
     /// What slots, bytes and requests cost.
     pub prices: Option<bbb_trends::Prices>,
     /// The root of the recorded data, as other tools name it.

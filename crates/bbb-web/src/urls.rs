@@ -13,6 +13,10 @@ pub(crate) fn build(id: &str) -> Url {
     history().join(id)
 }
 
+pub(crate) fn compare(before: &str, after: &str) -> Url {
+    build(before).join("vs").join(after)
+}
+
 pub(crate) fn target(label: &str) -> Url {
     Url::new("/t").with("label", label)
 }
