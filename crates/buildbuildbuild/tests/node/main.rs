@@ -14,6 +14,7 @@ mod flags;
 mod histories;
 mod lifecycle;
 mod limits;
+mod metrics;
 mod properties;
 mod recording;
 mod released_stores;
