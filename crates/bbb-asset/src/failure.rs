@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use bbb_cas::Error;
 use bbb_reapi::Invalid;
 
-use crate::flight::{MAX_RUNNING, MAX_UNDER_WAY, NoOutcome};
+use crate::flight::{MAX_IN_FLIGHT, MAX_RUNNING, NoOutcome};
 
 /// The maximum length of the combined error message for all URIs.
 const MAX_ERROR_BYTES: usize = 4 << 10;
@@ -94,7 +94,7 @@ pub enum FetchError {
     #[error(transparent)]
     Storage(Arc<Error>),
     /// Too many fetches are under way.
-    #[error("too many fetches: a node runs {MAX_RUNNING} at a time and accepts {MAX_UNDER_WAY}")]
+    #[error("too many fetches: a node runs {MAX_RUNNING} at a time and accepts {MAX_IN_FLIGHT}")]
     Busy,
     /// The node is shutting down.
     #[error("the node is stopping")]

@@ -45,7 +45,7 @@ impl FetchPolicy {
     ///
     /// # Errors
     /// If the policy forbids the connection.
-    pub fn judge(&self, host: &str, port: u16, address: IpAddr) -> Result<(), Refused> {
+    pub fn check_address(&self, host: &str, port: u16, address: IpAddr) -> Result<(), Refused> {
         let address = canonical(address);
         if self.is_settled_by_lists(host, port, Some(address))? {
             return Ok(());
@@ -87,9 +87,9 @@ impl FetchPolicy {
     ///
     /// # Errors
     /// If the policy forbids the host.
-    pub fn judge_name(&self, host: &str, port: u16) -> Result<(), Refused> {
+    pub fn check_host(&self, host: &str, port: u16) -> Result<(), Refused> {
         if let Ok(address) = bare(host).parse() {
-            return self.judge(host, port, address);
+            return self.check_address(host, port, address);
         }
         if self.is_settled_by_lists(host, port, None)? {
             return Ok(());
@@ -178,8 +178,13 @@ mod tests {
         FetchPolicy::new(places(allow), places(only), Arc::new(move |address| address == own))
     }
 
-    fn judge(reach: &FetchPolicy, host: &str, port: u16, address: &str) -> Result<(), Refused> {
-        reach.judge(host, port, address.parse().unwrap())
+    fn check_address(
+        reach: &FetchPolicy,
+        host: &str,
+        port: u16,
+        address: &str,
+    ) -> Result<(), Refused> {
+        reach.check_address(host, port, address.parse().unwrap())
     }
 
     #[test]
@@ -188,7 +193,7 @@ mod tests {
         for address in
             ["8.8.8.8", "1.1.1.1", "2606:4700::1111", "64:ff9b::808:808", "2002:808:808::1"]
         {
-            assert_eq!(judge(&reach, "a.com", 443, address), Ok(()), "{address}");
+            assert_eq!(check_address(&reach, "a.com", 443, address), Ok(()), "{address}");
         }
         for address in [
             "0.0.0.0",
@@ -221,11 +226,11 @@ mod tests {
             "100::1",
             "3fff::1",
         ] {
-            let refused = judge(&reach, "a.com", 443, address);
+            let refused = check_address(&reach, "a.com", 443, address);
             assert_eq!(refused, Err(Refused::NotPublic("a.com:443".into())), "{address}");
         }
         assert_eq!(
-            judge(&reach, "a.com", 443, "8.8.4.4"),
+            check_address(&reach, "a.com", 443, "8.8.4.4"),
             Err(Refused::Cluster("a.com:443".into()))
         );
     }
@@ -243,40 +248,47 @@ mod tests {
             ("x", 1, "fd12::1"),
             ("x", 1, "8.8.4.4"),
         ] {
-            assert_eq!(judge(&reach, host, port, address), Ok(()), "{host} {port} {address}");
+            assert_eq!(
+                check_address(&reach, host, port, address),
+                Ok(()),
+                "{host} {port} {address}"
+            );
         }
         for (host, port, address) in [
             ("localhost", 8081, "127.0.0.1"),
             ("x", 8080, "127.0.0.2"),
             ("not.files.corp", 1, "192.168.0.1"),
         ] {
-            assert!(judge(&reach, host, port, address).is_err(), "{host} {port} {address}");
+            assert!(check_address(&reach, host, port, address).is_err(), "{host} {port} {address}");
         }
     }
 
     #[test]
     fn only_list_rejects_unlisted_hosts() {
         let reach = reach(&["10.0.0.1"], &["github.com", "1.0.0.0/8", "127.0.0.0/8"]);
-        assert_eq!(judge(&reach, "github.com", 443, "8.8.8.8"), Ok(()));
-        assert_eq!(judge(&reach, "one", 443, "1.1.1.1"), Ok(()));
-        assert_eq!(judge(&reach, "ten", 443, "10.0.0.1"), Ok(()));
-        let refused = judge(&reach, "other.com", 443, "8.8.8.8");
+        assert_eq!(check_address(&reach, "github.com", 443, "8.8.8.8"), Ok(()));
+        assert_eq!(check_address(&reach, "one", 443, "1.1.1.1"), Ok(()));
+        assert_eq!(check_address(&reach, "ten", 443, "10.0.0.1"), Ok(()));
+        let refused = check_address(&reach, "other.com", 443, "8.8.8.8");
         assert_eq!(refused, Err(Refused::NotListed("other.com:443".into())));
         // `--fetch_only` does not permit non-public addresses.
-        assert!(matches!(judge(&reach, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
-        assert!(matches!(judge(&reach, "github.com", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
+        assert!(matches!(check_address(&reach, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
+        assert!(matches!(
+            check_address(&reach, "github.com", 1, "127.0.0.1"),
+            Err(Refused::NotPublic(_))
+        ));
     }
 
     #[test]
     fn checks_host_names_behind_a_proxy() {
         let open = reach(&[], &[]);
-        assert_eq!(open.judge_name("a.com", 443), Ok(()));
+        assert_eq!(open.check_host("a.com", 443), Ok(()));
         for host in ["localhost", "x.LOCALHOST.", "127.0.0.1", "[::1]", "10.0.0.1"] {
-            assert!(open.judge_name(host, 443).is_err(), "{host}");
+            assert!(open.check_host(host, 443).is_err(), "{host}");
         }
         let closed = reach(&[], &["a.com:443"]);
-        assert_eq!(closed.judge_name("a.com", 443), Ok(()));
-        assert!(closed.judge_name("a.com", 80).is_err());
-        assert!(closed.judge_name("b.com", 443).is_err());
+        assert_eq!(closed.check_host("a.com", 443), Ok(()));
+        assert!(closed.check_host("a.com", 80).is_err());
+        assert!(closed.check_host("b.com", 443).is_err());
     }
 }

@@ -17,13 +17,13 @@ use tokio::{
 
 /// The limits on running fetches, and on running and queued fetches together.
 pub(crate) const MAX_RUNNING: usize = 32;
-pub(crate) const MAX_UNDER_WAY: usize = 1024;
+pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 
 /// A request with a future `oldest_content_accepted` joins only fetches that started this recently.
 const JOINED_WITHIN: Duration = Duration::from_secs(10);
 
 /// How many unanswered requests are remembered for their retries.
-const MAX_UNANSWERED: usize = 4 * MAX_UNDER_WAY;
+const MAX_UNANSWERED: usize = 4 * MAX_IN_FLIGHT;
 
 /// This node's in-flight fetches.
 pub(crate) struct InFlightFetches<T> {
@@ -90,7 +90,7 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
                     running.get(&key).filter(|flight| is_recent_enough(flight.since, now, oldest));
                 match earlier.as_ref().or(joined) {
                     Some(flight) => flight.clone(),
-                    None if self.tasks.len() >= MAX_UNDER_WAY => return Err(NoOutcome::Busy),
+                    None if self.tasks.len() >= MAX_IN_FLIGHT => return Err(NoOutcome::Busy),
                     None => {
                         let (sender, outcome) = watch::channel(None);
                         let own = InFlightFetch { since: now, deadline, outcome };

@@ -63,7 +63,7 @@ impl AssetUri {
     }
 
     /// The original text, including any credentials.
-    pub fn given(&self) -> &str {
+    pub fn original(&self) -> &str {
         &self.given
     }
 

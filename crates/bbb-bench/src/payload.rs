@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_noticed() {
+    fn detects_wrong_bytes() {
         let blob = source().template(Compressibility::Random, 100).blob();
         let bytes = blob.to_vec();
         for start in 0..=100 {

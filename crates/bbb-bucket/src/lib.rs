@@ -280,8 +280,8 @@ impl Bucket {
 
     /// The minimum time for which an object stays readable after it was found or written. `None` if
     /// objects never expire.
-    pub fn promise(&self) -> Option<Duration> {
-        self.settings.expire_after.map(|_| self.registry.policy().promise())
+    pub fn guaranteed_lifetime(&self) -> Option<Duration> {
+        self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime())
     }
 
     /// Whether a create-if-absent write fails when the object exists. Some servers ignore the

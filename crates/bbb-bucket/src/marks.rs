@@ -67,7 +67,7 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if it cannot be written.
-    pub async fn leave_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
+    pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
         let mark = Mark(Uuid::new_v4());
         self.write_mark(mark).await?;
         group.spawn("mark", Arc::clone(self).keep_mark(mark, group.stop()));
@@ -160,7 +160,7 @@ mod tests {
         let other = Arc::new(InMemory::new());
         let nodes = TaskGroup::new("node");
         let others = TaskGroup::new("others");
-        let mark = bucket(&store, "p", &nodes).leave_mark(&nodes).await.unwrap();
+        let mark = bucket(&store, "p", &nodes).publish_mark(&nodes).await.unwrap();
         assert!(bucket(&store, "p", &others).has_mark(mark).await.unwrap());
         assert!(!bucket(&store, "q", &others).has_mark(mark).await.unwrap());
         assert!(!bucket(&other, "p", &others).has_mark(mark).await.unwrap());

@@ -76,8 +76,8 @@ async fn conforms(bucket: Arc<Bucket>) {
     conformance::cas(bucket.cas(&instance("one"))).await;
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
     let side = |name| (bucket.cas(&instance(name)), bucket.action_cache(&instance(name)));
-    conformance::walls(side("one"), side("other")).await;
-    conformance::walls(side(""), side("one")).await;
+    conformance::isolation(side("one"), side("other")).await;
+    conformance::isolation(side(""), side("one")).await;
 }
 
 #[tokio::test]

@@ -147,7 +147,7 @@ impl Feed {
             if self.came.is_empty() {
                 let Some(piece) = self.pieces.next().await else { break };
                 let digest = self.place.digest;
-                self.came = piece.map_err(|source| Error::BrokenOff { digest, source })?;
+                self.came = piece.map_err(|source| Error::Interrupted { digest, source })?;
             }
             // One piece may be the whole of a big blob.
             let most = self.rest.min((STEP_BYTES - gathered) as u64) as usize;

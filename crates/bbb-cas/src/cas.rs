@@ -28,7 +28,7 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// A store that already has the blob may return before it has read all of `source`.
     ///
     /// # Errors
-    /// [`Error::Mismatch`], [`Error::Unreadable`] or [`Error::BrokenOff`] if the source is bad,
+    /// [`Error::Mismatch`], [`Error::Unreadable`] or [`Error::Interrupted`] if the source is bad,
     /// [`Error::Full`] if there is no space, [`Error::Unavailable`] on any other fault. A failed
     /// write leaves no partial or unverified blob.
     async fn put(&self, digest: Digest, source: Source) -> Result<()>;

@@ -74,7 +74,7 @@ pub async fn action_cache(cache: Arc<dyn ActionCache>) {
 }
 
 /// Checks that nothing written to `one` is visible in `other`.
-pub async fn walls(
+pub async fn isolation(
     one: (Arc<dyn Cas>, Arc<dyn ActionCache>),
     other: (Arc<dyn Cas>, Arc<dyn ActionCache>),
 ) {
@@ -187,7 +187,7 @@ async fn bad_sources_keep_nothing(cas: &dyn Cas) {
         let bytes = data(len);
         let digest = Digest::of(Function::Sha256, &bytes);
         let put = cas.put(digest, broken_stream(&bytes)).await;
-        assert!(matches!(put, Err(Error::BrokenOff { .. })), "{put:?}");
+        assert!(matches!(put, Err(Error::Interrupted { .. })), "{put:?}");
         let whole = zstd::encode_bytes(&bytes).unwrap();
         for unreadable in [Bytes::copy_from_slice(&bytes), whole.slice(..whole.len() - 1)] {
             for content in [

@@ -31,7 +31,7 @@ pub enum Error {
     },
     /// The upload was interrupted, and its data was discarded.
     #[error("upload of {digest} was interrupted")]
-    BrokenOff {
+    Interrupted {
         /// The blob in question.
         digest: Digest,
         /// The source stream's error.
@@ -77,8 +77,8 @@ impl Error {
             Self::Unreadable { digest, what } => {
                 Self::Unreadable { digest: *digest, what: what.clone() }
             }
-            Self::BrokenOff { digest, source } => {
-                Self::BrokenOff { digest: *digest, source: copy(source) }
+            Self::Interrupted { digest, source } => {
+                Self::Interrupted { digest: *digest, source: copy(source) }
             }
             Self::Full { size_bytes, what } => {
                 Self::Full { size_bytes: *size_bytes, what: what.clone() }

@@ -44,7 +44,7 @@ pub trait LocalFile: Send + Sync + fmt::Debug + 'static {
     }
 
     /// Whether the blob had to be fetched to this machine for the pin.
-    fn was_brought(&self) -> bool {
+    fn was_fetched(&self) -> bool {
         false
     }
 }

@@ -155,7 +155,7 @@ async fn conforms() {
     let sides = names.map(|name| (store.disk.cas(&name), store.disk.action_cache(&name)));
     for (at, one) in sides.iter().enumerate() {
         for other in sides.iter().skip(at + 1) {
-            conformance::walls(one.clone(), other.clone()).await;
+            conformance::isolation(one.clone(), other.clone()).await;
         }
     }
     assert_eq!(temporary_files(&store), 0);

@@ -44,7 +44,7 @@ enum InputError {
 impl InputError {
     fn into_error(self, digest: Digest) -> Error {
         match self {
-            Self::Broken(source) => Error::BrokenOff { digest, source },
+            Self::Broken(source) => Error::Interrupted { digest, source },
             Self::Bad(error) => Error::Unreadable { digest, what: error.to_string() },
         }
     }

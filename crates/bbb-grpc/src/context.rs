@@ -23,7 +23,7 @@ pub(crate) fn undecodable(error: impl fmt::Display) -> Status {
 
 /// Refuses a message that would take many times its own memory once it is decoded.
 pub(crate) fn check_parts(shape: &parts::Shape, message: &[u8]) -> Result<(), Status> {
-    parts::check_called(shape, message).map_err(|invalid| invalid.into_status())
+    parts::check_request(shape, message).map_err(|invalid| invalid.into_status())
 }
 
 /// The dependencies of a cache service: request reader, reply budget and stores.

@@ -63,7 +63,7 @@ impl IntoStatus for Error {
             Self::Incomplete(missing) => missing_inputs(&missing),
             Self::Mismatch { .. } => Invalid::new("data", message).into_status(),
             Self::Unreadable { .. } => Invalid::new("data", message).into_status(),
-            Self::BrokenOff { source, .. } => match source.downcast::<Status>() {
+            Self::Interrupted { source, .. } => match source.downcast::<Status>() {
                 // Preserve the status with which the source stream failed.
                 Ok(status) => status,
                 Err(error) => aborted(format!("{message}: {error}")),
@@ -309,10 +309,10 @@ mod tests {
     #[test]
     fn preserves_the_status_of_a_failed_source_stream() {
         let source = io::Error::other(Status::invalid_argument("offset is wrong"));
-        let status = Error::BrokenOff { digest: digest(1), source }.into_status();
+        let status = Error::Interrupted { digest: digest(1), source }.into_status();
         assert_eq!(status.message(), "offset is wrong");
         let source = io::Error::other("connection reset");
-        let status = Error::BrokenOff { digest: digest(1), source }.into_status();
+        let status = Error::Interrupted { digest: digest(1), source }.into_status();
         assert_eq!(status.code(), Code::Aborted);
     }
 

@@ -153,7 +153,7 @@ impl LocalLogs {
     ///
     /// # Errors
     /// As [`Logs::read`].
-    pub async fn read_left(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
+    pub async fn read_stored(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
         let known = self.table().ended.get(log).copied();
         let found = match known {
             Some(digest) => Some(digest),
@@ -305,7 +305,7 @@ impl Logs for LocalLogs {
                 _ => {}
             }
         }
-        self.read_left(log, offset).await
+        self.read_stored(log, offset).await
     }
 
     async fn create(&self, instance: &InstanceName) -> Result<LogWriteResource, LogError> {

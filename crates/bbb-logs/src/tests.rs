@@ -215,14 +215,14 @@ fn cancelled_calls_release_their_quota() {
         let rig = Rig::start();
         let logs = rig.logs();
         let instance = InstanceName::default();
-        let held = one_thread::hold_up();
+        let held = one_thread::occupy_thread();
         let mut creating = logs.create(&instance);
         assert!(futures::poll!(&mut creating).is_pending());
         drop((creating, held));
         until(|| logs.written.taken() == (0, 0) && files(&logs.folder) == 0).await;
 
         let log = logs.create(&InstanceName::default()).await.unwrap();
-        let held = one_thread::hold_up();
+        let held = one_thread::occupy_thread();
         let mut appending = logs.append(&log, piece(5, "not here", false));
         assert!(futures::poll!(&mut appending).is_pending());
         drop((appending, held));

@@ -17,7 +17,7 @@ pub struct Bounds {
     /// For the first bytes of a blob from its owner, which may have to read the bucket.
     pub owner_first_byte: Duration,
     /// For the first bytes of a blob from a peer's disk.
-    pub near_first_byte: Duration,
+    pub holder_first_byte: Duration,
     /// Between two chunks of a blob.
     pub idle: Duration,
     /// For an existence check at an owner, which may have to look up every blob in the bucket.
@@ -42,7 +42,7 @@ impl Default for Bounds {
             ping_after: Duration::from_secs(1),
             ping: Duration::from_secs(2),
             owner_first_byte: Duration::from_secs(5),
-            near_first_byte: Duration::from_secs(1),
+            holder_first_byte: Duration::from_secs(1),
             idle: Duration::from_secs(5),
             existence: Duration::from_secs(10),
             result: Duration::from_secs(5),
@@ -64,7 +64,7 @@ impl Bounds {
             ping_after: self.ping_after * factor,
             ping: self.ping * factor,
             owner_first_byte: self.owner_first_byte * factor,
-            near_first_byte: self.near_first_byte * factor,
+            holder_first_byte: self.holder_first_byte * factor,
             idle: self.idle * factor,
             existence: self.existence * factor,
             result: self.result * factor,

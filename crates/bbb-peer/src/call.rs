@@ -21,7 +21,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 pub enum CallError {
     /// The node was skipped because its circuit breaker is open. Try another node.
     #[error("peer skipped: its circuit breaker is open after a recent failure")]
-    SteppedOver,
+    Skipped,
     /// The connection failed; the request may have been executed. Try another node.
     #[error("the connection to the peer failed")]
     Lost(#[source] Box<Status>),
@@ -71,10 +71,10 @@ impl Peer {
             WaitsFor::Node | WaitsFor::Bucket => self.node.enter(now),
             WaitsFor::Outside => self.node.enter_long_running(now),
         };
-        let node = node.ok_or(CallError::SteppedOver)?;
+        let node = node.ok_or(CallError::Skipped)?;
         let bucket = match waits_for {
             WaitsFor::Node | WaitsFor::Outside => None,
-            WaitsFor::Bucket => Some(self.bucket.enter(now).ok_or(CallError::SteppedOver)?),
+            WaitsFor::Bucket => Some(self.bucket.enter(now).ok_or(CallError::Skipped)?),
         };
         Ok(Permits { node, bucket, waits_for })
     }

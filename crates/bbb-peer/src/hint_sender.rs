@@ -192,6 +192,6 @@ impl Drop for QueueGuard<'_> {
 
 impl fmt::Debug for HintSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Teller").field("busy", &self.waiting().len()).finish_non_exhaustive()
+        f.debug_struct("HintSender").field("busy", &self.waiting().len()).finish_non_exhaustive()
     }
 }

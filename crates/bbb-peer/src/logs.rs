@@ -193,7 +193,7 @@ impl StoredLog {
     /// An incomplete log ends with "unavailable" instead of `Cut` while its host is a member,
     /// because it may still grow.
     async fn read(&self, offset: u64) -> Result<LogBytes, LogError> {
-        let stored = self.local.read_left(&self.log, offset).await?;
+        let stored = self.local.read_stored(&self.log, offset).await?;
         let view = self.view.clone();
         let host = self.log.id.host;
         let cut = move |error| match error {

@@ -25,19 +25,19 @@ const MAX_HOLDER_BYTES: usize = 128;
 
 /// Implements `bbb.peer.v1.Node`.
 pub struct NodeService {
-    near: Arc<Disk>,
+    disk: Arc<Disk>,
     tier: Arc<PeerTier>,
     introductions: Arc<Introductions>,
 }
 
 impl NodeService {
-    /// Creates the server. `near` is this node's local cache.
+    /// Creates the server. `disk` is this node's local cache.
     pub fn new(
-        near: Arc<Disk>,
+        disk: Arc<Disk>,
         tier: Arc<PeerTier>,
         introductions: Arc<Introductions>,
     ) -> NodeServer<Self> {
-        NodeServer::new(Self { near, tier, introductions })
+        NodeServer::new(Self { disk, tier, introductions })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
@@ -67,7 +67,7 @@ impl Node for NodeService {
         let digest =
             digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
         let mut holders = Vec::new();
-        let absent = self.near.cas(&instance).find_missing(&[digest]).await;
+        let absent = self.disk.cas(&instance).find_missing(&[digest]).await;
         if absent.is_ok_and(|absent| absent.is_empty()) {
             holders.push(self.tier.me().name.to_string());
         }

@@ -80,7 +80,7 @@ pub fn check_stored(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// If there are too many parts. The error names the field `message`.
-pub fn check_called(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
+pub fn check_request(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
     check(shape, message, MAX_CALLED)
 }
 
@@ -161,7 +161,7 @@ mod tests {
         assert!(check_stored(DIRECTORY, &properties).is_err());
         assert!(check_stored(TREE, &nested(2, properties)).is_err());
         let files = nested(3, empty_parts(2, 1 << 20));
-        assert!(check_called(UPDATE_ACTION_RESULT, &files).is_err());
+        assert!(check_request(UPDATE_ACTION_RESULT, &files).is_err());
     }
 
     #[test]
@@ -181,7 +181,7 @@ mod tests {
             vec![reapi::OutputFile { path: "p".into(), digest, ..Default::default() }; 50_000];
         let action_result = Some(ActionResult { output_files, ..Default::default() });
         let request = UpdateActionResultRequest { action_result, ..Default::default() };
-        assert_eq!(check_called(UPDATE_ACTION_RESULT, &request.encode_to_vec()), Ok(()));
+        assert_eq!(check_request(UPDATE_ACTION_RESULT, &request.encode_to_vec()), Ok(()));
     }
 
     #[test]

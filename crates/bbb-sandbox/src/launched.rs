@@ -104,7 +104,7 @@ impl Launched {
                 mode: if namespaces { Mode::Namespaces } else { Mode::None },
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
-                keeper: Err("actions run as the owner of the files".into()),
+                input_owner: Err("actions run as the owner of the files".into()),
                 actor: actor(&facts, namespaces),
                 limits: enforcement(&facts, namespaces),
                 groups: facts.groups,
@@ -113,12 +113,12 @@ impl Launched {
             next: AtomicU64::new(1),
             link: tokio::sync::Mutex::new(Arc::new(link)),
         };
-        launched.probe_staging(facts.keeper).await?;
+        launched.probe_staging(facts.input_owner).await?;
         Ok(launched)
     }
 
     /// Tests the staging methods with trial commands, cheapest first, and records the results.
-    async fn probe_staging(&mut self, keeper: Option<u32>) -> Result<(), StartError> {
+    async fn probe_staging(&mut self, input_owner: Option<u32>) -> Result<(), StartError> {
         if self.probe.mode == Mode::Namespaces {
             let refused = if self.config.overlays {
                 self.trial(Trial::Overlay).await.err()
@@ -128,12 +128,12 @@ impl Launched {
             if refused.is_none() {
                 self.probe.staging = Staging::Overlay;
                 self.probe.overlay_refused = None;
-                self.probe.keeper = Err("not needed with overlays".into());
+                self.probe.input_owner = Err("not needed with overlays".into());
                 return Ok(());
             }
             self.probe.overlay_refused = refused;
-            if let Some(user) = keeper {
-                self.probe.keeper = self.trial(Trial::HardLink(user)).await.map(|()| user);
+            if let Some(user) = input_owner {
+                self.probe.input_owner = self.trial(Trial::HardLink(user)).await.map(|()| user);
             }
         }
         self.trial(Trial::Plain).await.map_err(StartError::Trial)
@@ -225,9 +225,9 @@ impl Sandbox for Launched {
 }
 
 fn actor(facts: &Facts, namespaces: bool) -> Actor {
-    match (namespaces, facts.keeper, facts.user) {
-        (true, Some(_), user) => Actor::Stranger(user),
-        (true, None, 0) => Actor::PowerlessRoot,
+    match (namespaces, facts.input_owner, facts.user) {
+        (true, Some(_), user) => Actor::Unprivileged(user),
+        (true, None, 0) => Actor::RootWithoutCapabilities,
         (_, _, user) => Actor::Node(user),
     }
 }

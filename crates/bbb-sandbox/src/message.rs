@@ -215,10 +215,10 @@ pub(crate) struct Facts {
     /// The host uid of actions.
     pub(crate) user: u32,
     /// The host uid of files that actions may read but do not own, if the folders are id-mapped.
-    pub(crate) keeper: Option<u32>,
+    pub(crate) input_owner: Option<u32>,
 }
 
-fields!(Facts { notes, memory, processes, cpu, groups, user, keeper });
+fields!(Facts { notes, memory, processes, cpu, groups, user, input_owner });
 
 /// A message from the launcher or an init to the node. Must fit one atomic write to the shared
 /// pipe.

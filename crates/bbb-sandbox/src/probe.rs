@@ -25,7 +25,7 @@ pub struct Probe {
     pub overlay_refused: Option<String>,
     /// A host uid whose files in a plain exec root an action can read, rename and remove, but not
     /// write or chmod. Probed only without overlays. The error says why there is no such uid.
-    pub keeper: Result<u32, String>,
+    pub input_owner: Result<u32, String>,
     /// The host identity of actions.
     pub actor: Actor,
     /// How each limit of a request is enforced.
@@ -42,9 +42,9 @@ pub enum Actor {
     /// The node's own uid.
     Node(u32),
     /// A uid that owns no host files. Id-mapped mounts make it the owner of the node's files.
-    Stranger(u32),
+    Unprivileged(u32),
     /// root, without any of its capabilities.
-    PowerlessRoot,
+    RootWithoutCapabilities,
 }
 
 /// How each limit is enforced.
@@ -74,8 +74,8 @@ impl fmt::Display for Actor {
         match self {
             Actor::Node(0) => f.write_str("root"),
             Actor::Node(user) => write!(f, "the node's own user ({user})"),
-            Actor::Stranger(user) => write!(f, "an unprivileged user ({user})"),
-            Actor::PowerlessRoot => f.write_str("root without capabilities"),
+            Actor::Unprivileged(user) => write!(f, "an unprivileged user ({user})"),
+            Actor::RootWithoutCapabilities => f.write_str("root without capabilities"),
         }
     }
 }

@@ -129,7 +129,7 @@ pub fn clear(top: &OwnedFd, budget: &mut Budget) -> Result<(), Incomplete> {
 /// Clears the immutable and append-only flags (`chattr`) of `path` and its parent, so that it can
 /// be moved. Only actions of a root node without namespaces can set them. Does nothing unless root.
 /// Blocks.
-pub fn let_go(path: &Path) {
+pub fn clear_immutable_flags(path: &Path) {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return };
     if !rustix::process::geteuid().is_root() {
         return;

@@ -75,16 +75,16 @@ fn run(workers: u64, actions: u64, builds: u64) {
     let start = cpu_time();
     while let Some((worker, lease)) = held.pop_front() {
         let one = Instant::now();
-        core.hear(now(), worker, FromWorker::Progress(lease, Progress::Running));
+        core.on_report(now(), worker, FromWorker::Progress(lease, Progress::Running));
         let staged = Staged { needed_bytes: 1 << 20, fetched_bytes: 0 };
-        core.hear(now(), worker, FromWorker::Staged(lease, staged));
+        core.on_report(now(), worker, FromWorker::Staged(lease, staged));
         let outcome = Outcome::Decided(Bytes::from_static(b"done"));
-        core.hear(now(), worker, FromWorker::Done(lease, outcome));
+        core.on_report(now(), worker, FromWorker::Done(lease, outcome));
         take(&mut core, &mut held);
         spans.push(one.elapsed());
         if spans.len() % 100_000 == 0 {
             for worker in 0..workers {
-                core.hear(now(), WorkerId(worker), FromWorker::Alive);
+                core.on_report(now(), WorkerId(worker), FromWorker::Alive);
             }
             core.tick(now());
             take(&mut core, &mut held);
@@ -117,11 +117,11 @@ fn placed(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
             && let Some((worker, lease)) = held.pop_front()
         {
             let outcome = Outcome::Decided(Bytes::from_static(b"done"));
-            core.hear(now(), worker, FromWorker::Done(lease, outcome));
+            core.on_report(now(), worker, FromWorker::Done(lease, outcome));
         }
         if action % 50_000 == 0 {
             for worker in 0..workers {
-                core.hear(now(), WorkerId(worker), FromWorker::Alive);
+                core.on_report(now(), WorkerId(worker), FromWorker::Alive);
             }
         }
     }
@@ -132,7 +132,7 @@ fn placed(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
 /// Consumes the core's effects and records the leases that it granted.
 fn take(core: &mut Core, held: &mut VecDeque<(WorkerId, Lease)>) {
     for effect in core.take_effects() {
-        if let Effect::Tell(worker, ToWorker::Run(lease, _)) = effect {
+        if let Effect::Send(worker, ToWorker::Run(lease, _)) = effect {
             held.push_back((worker, lease));
         }
     }

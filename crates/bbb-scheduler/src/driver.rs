@@ -164,7 +164,7 @@ impl Driver {
                 biased;
                 () = stop.requested() => return,
                 Some((id, report)) = self.reports.next(), if !self.reports.is_empty() => {
-                    self.hear(id, report);
+                    self.on_report(id, report);
                 }
                 request = requests.recv() => match request {
                     Some(request) => self.serve(request),
@@ -228,9 +228,9 @@ impl Driver {
         Now { since_start: self.began.elapsed(), wall: self.ids.wall() }
     }
 
-    fn hear(&mut self, id: WorkerId, report: Option<FromWorker>) {
+    fn on_report(&mut self, id: WorkerId, report: Option<FromWorker>) {
         match report {
-            Some(report) => self.core.hear(self.now(), id, report),
+            Some(report) => self.core.on_report(self.now(), id, report),
             None => {
                 self.orders.remove(&id);
                 self.core.leave_worker(self.now(), id);
@@ -328,7 +328,7 @@ impl Driver {
             let mut disconnected = Vec::new();
             for effect in self.core.take_effects() {
                 match effect {
-                    Effect::Tell(id, what) => {
+                    Effect::Send(id, what) => {
                         let orders = self.orders.get(&id);
                         if orders.is_none_or(|orders| orders.try_send(what).is_err()) {
                             disconnected.push(id);

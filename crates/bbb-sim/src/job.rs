@@ -119,7 +119,7 @@ impl SimulatedExecutor {
             self.store.read(digest).await?;
         }
         report.staged(staged);
-        report.turn().await;
+        report.wait_for_slot().await;
         let running = self.judge.began(task, self.host, job.number);
         report.progress(Progress::Running);
         if self.world.one_in(self.executor_faults.hangs) {

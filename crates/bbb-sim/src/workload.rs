@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_scheduler::{Demand, InputPart, Platform, WorkerOffer};
-use bbb_worker::usual_prefetch;
+use bbb_worker::default_prefetch;
 
 use crate::{
     client::{ActionRequest, Behaviour, Clients},
@@ -50,7 +50,7 @@ impl Plan {
     pub(crate) fn cluster(&self, world: &World) -> Cluster {
         let machines = (0..self.nodes).map(|host| {
             let mut offer = WorkerOffer::of(format!("node-{host}"), 1 + world.below(3) as u32);
-            offer.prefetch = usual_prefetch(offer.slots);
+            offer.prefetch = default_prefetch(offer.slots);
             offer.capacity = CAPACITY;
             if host % 2 == 0 {
                 offer.platform = platform("pool", "even");

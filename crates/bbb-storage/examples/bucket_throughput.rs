@@ -132,11 +132,11 @@ async fn drain(
     mut pieces: stream::BoxStream<'_, anyhow::Result<usize>>,
     len: usize,
 ) -> anyhow::Result<()> {
-    let mut came = 0;
+    let mut arrived = 0;
     while let Some(piece) = pieces.try_next().await? {
-        came += piece;
+        arrived += piece;
     }
-    if came == len { Ok(()) } else { bail!("{came} bytes came of {len}") }
+    if arrived == len { Ok(()) } else { bail!("{arrived} bytes came of {len}") }
 }
 
 async fn measure<F: Future<Output = anyhow::Result<()>>>(

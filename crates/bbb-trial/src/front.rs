@@ -1,9 +1,8 @@
-//! One address for the clients of many nodes: what a load balancer gives a company.
+//! A TCP load balancer with health checks.
 //!
-//! It promises that each new connection goes to a node that answers, in turn, as long as there is one; that a connection ends soon
-//! after its node has gone silent, so that the client comes back and gets another; and that it says what it did. What passes over
-//! a connection it refuses to know: it carries bytes. A node whose `/healthz` is not 200 keeps its connections,
-//! and gets new ones only while no node is ready.
+//! New connections go round-robin to the nodes that answer. The connections of an unresponsive node
+//! are closed, so that their clients reconnect to another. A node whose `/healthz` is not 200 keeps
+//! its connections, and gets new ones only while no node is ready.
 
 mod event;
 mod node;
@@ -35,27 +34,27 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(300);
 /// Connections at once; further clients wait.
 const MAX_CONNECTIONS: usize = 1024;
 
-/// A front that runs.
+/// A running load balancer.
 #[derive(Debug)]
 pub struct Front {
-    /// Where it takes clients' connections.
+    /// The address that accepts client connections.
     pub address: SocketAddr,
 }
 
 impl Front {
-    /// Listens at `listen` in front of these nodes. One that does not answer for `dead_after` loses its connections. Its tasks are
-    /// those of `tasks`.
+    /// Starts the load balancer, owned by `tasks`. A node that does not answer for `dead_after`
+    /// loses its connections.
     ///
     /// # Errors
-    /// When there is no node, or the address cannot be had.
+    /// If there is no node, or the address cannot be bound.
     pub async fn start(
         listen: SocketAddr,
         backends: Vec<Backend>,
         dead_after: Duration,
-        tell: OnEvent,
+        on_event: OnEvent,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
-        anyhow::ensure!(!backends.is_empty(), "a front needs a node behind it");
+        anyhow::ensure!(!backends.is_empty(), "the load balancer needs at least one node");
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {listen}"))?;
         let address = listener.local_addr()?;
@@ -63,34 +62,34 @@ impl Front {
             backends.into_iter().map(|backend| Arc::new(Node::new(backend))).collect();
         for node in &*nodes {
             let node = Arc::clone(node);
-            let tell = Arc::clone(&tell);
-            tasks.spawn("watch of a node", node.watch(dead_after, tell, tasks.stop()));
+            let on_event = Arc::clone(&on_event);
+            tasks.spawn("health check", node.watch(dead_after, on_event, tasks.stop()));
         }
-        let acceptor = Acceptor { nodes, turn: AtomicUsize::new(0), tell };
-        tasks.spawn("door", Arc::new(acceptor).accept(listener, tasks.clone()));
+        let acceptor = Acceptor { nodes, turn: AtomicUsize::new(0), on_event };
+        tasks.spawn("accept", Arc::new(acceptor).accept(listener, tasks.clone()));
         Ok(Self { address })
     }
 }
 
-/// Where clients come in.
+/// Accepts client connections and assigns them to nodes.
 struct Acceptor {
     nodes: Arc<[Arc<Node>]>,
-    /// Whose turn it is.
+    /// The round-robin counter.
     turn: AtomicUsize,
-    tell: OnEvent,
+    on_event: OnEvent,
 }
 
 impl Acceptor {
     async fn accept(self: Arc<Self>, listener: TcpListener, tasks: TaskGroup) {
         let stop = tasks.stop();
-        let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = stop.requested() => return,
             };
-            // A connection that broke before it was taken is not ours to mourn.
+            // Ignore connections that broke before they were accepted.
             let Ok((client, from)) = accepted else { continue };
             let acceptor = Arc::clone(&self);
             let stop = tasks.stop();
@@ -99,22 +98,22 @@ impl Acceptor {
                     () = acceptor.carry(client, from) => {}
                     () = stop.requested() => {}
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
 
     async fn carry(&self, mut client: TcpStream, from: SocketAddr) {
         let Some((node, mut stream)) = self.connect().await else {
-            return (self.tell)(Event::NoNode { client: from });
+            return (self.on_event)(Event::NoNode { client: from });
         };
-        (self.tell)(Event::Carried { client: from, node: node.name() });
-        // Small messages must not wait for each other.
+        (self.on_event)(Event::Forwarded { client: from, node: node.name() });
+        // Nagle's algorithm would delay small messages.
         let _slower = (client.set_nodelay(true), stream.set_nodelay(true));
         tokio::select! {
             // However it ends, both ends are closed.
             _ended = io::copy_bidirectional(&mut client, &mut stream) => {}
-            () = node.lost() => (self.tell)(Event::Closed { client: from, node: node.name() }),
+            () = node.lost() => (self.on_event)(Event::Closed { client: from, node: node.name() }),
         }
     }
 
@@ -123,12 +122,12 @@ impl Acceptor {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let count = self.nodes.len();
         let in_turn = || (0..count).map(|step| &*self.nodes[(turn + step) % count]);
-        // Those that are known to be silent come last: they may have come back since.
+        // Try unresponsive nodes last: they may have recovered.
         let (up, down): (Vec<_>, Vec<_>) = in_turn().partition(|node| node.is_up());
         let mut not_ready = None;
         for node in up.into_iter().chain(down) {
             match node.check(ANSWER_WITHIN).await {
-                Health::Silent => (self.tell)(Event::SteppedOver { node: node.name() }),
+                Health::Silent => (self.on_event)(Event::Skipped { node: node.name() }),
                 Health::NotReady => not_ready = Some(node),
                 Health::Ready => {
                     if let Some(stream) = node.connect(ANSWER_WITHIN).await {

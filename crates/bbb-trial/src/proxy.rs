@@ -48,7 +48,7 @@ use state::State;
 
 type Answer = Response<Either<ProxiedBody, Full<Bytes>>>;
 
-/// A proxy that runs.
+/// A running proxy.
 #[derive(Debug)]
 pub struct Proxy {
     /// The S3 endpoint.

@@ -223,8 +223,8 @@ impl Bench {
         let local = Local::new(settings, instances, Arc::clone(&sandbox) as _, tasks)?;
         let links = Arc::clone(&disk);
         let local = local
-            .linking(move |instance| links.local_files(instance) as Arc<dyn LocalFiles>)
-            .keeping_trees(disk.external_entries(), tasks)?;
+            .with_linked_inputs(move |instance| links.local_files(instance) as Arc<dyn LocalFiles>)
+            .with_tree_cache(disk.external_entries(), tasks)?;
         Ok(Self { local, stores, sandbox })
     }
 

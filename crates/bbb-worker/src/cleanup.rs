@@ -96,7 +96,7 @@ pub(crate) struct Folder {
     kept: PathBuf,
     is_kept: AtomicBool,
     /// Prevents eviction of a kept folder until it has been moved to `kept`.
-    kept_room: OnceLock<ExternalPin>,
+    kept_space: OnceLock<ExternalPin>,
     may_be_renewed: AtomicBool,
     /// A slot in the cleanup queue, reserved at creation and used on drop.
     place: Option<mpsc::OwnedPermit<Used>>,
@@ -163,7 +163,7 @@ impl Cleaner {
             parts,
             kept,
             is_kept: AtomicBool::new(false),
-            kept_room: OnceLock::new(),
+            kept_space: OnceLock::new(),
             may_be_renewed: AtomicBool::new(true),
             place: Some(place),
             claim: Arc::default(),
@@ -248,7 +248,7 @@ impl Folder {
     pub(crate) fn keep(&self, room: Option<ExternalPin>) -> &Path {
         if let Some(room) = room {
             // An action ends once.
-            let _ = self.kept_room.set(room);
+            let _ = self.kept_space.set(room);
         }
         self.is_kept.store(true, Ordering::Relaxed);
         &self.kept

@@ -22,7 +22,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 /// [`Executor::execute`], such as killing processes, must hold a clone.
 #[derive(Clone)]
 pub struct Report {
-    tell: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
+    notify: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
     turn: Option<watch::Receiver<bool>>,
 }
 
@@ -38,38 +38,38 @@ pub enum TaskUpdate {
 }
 
 impl Report {
-    /// Reports progress to `tell`, which must not block. The task never waits for a slot.
-    pub fn to(tell: impl Fn(Progress) + Send + Sync + 'static) -> Self {
-        let tell = move |said| match said {
-            TaskUpdate::Progress(progress) => tell(progress),
+    /// Reports progress to `notify`, which must not block. The task never waits for a slot.
+    pub fn to(notify: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        let notify = move |said| match said {
+            TaskUpdate::Progress(progress) => notify(progress),
             TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
         };
-        Self { tell: Arc::new(tell), turn: None }
+        Self { notify: Arc::new(notify), turn: None }
     }
 
-    /// Reports to `tell`, which must not block. The task has a slot once `turn` becomes true.
-    pub fn in_turn(
-        tell: impl Fn(TaskUpdate) + Send + Sync + 'static,
+    /// Reports to `notify`, which must not block. The task has a slot once `turn` becomes true.
+    pub fn with_slot_signal(
+        notify: impl Fn(TaskUpdate) + Send + Sync + 'static,
         turn: watch::Receiver<bool>,
     ) -> Self {
-        Self { tell: Arc::new(tell), turn: Some(turn) }
+        Self { notify: Arc::new(notify), turn: Some(turn) }
     }
 
     /// Reports that the task reached a phase.
     pub fn progress(&self, progress: Progress) {
-        (self.tell)(TaskUpdate::Progress(progress));
+        (self.notify)(TaskUpdate::Progress(progress));
     }
 
     /// Reports that all inputs are staged.
     pub fn staged(&self, staged: Staged) {
-        (self.tell)(TaskUpdate::Staged(staged));
+        (self.notify)(TaskUpdate::Staged(staged));
     }
 
     /// Waits for a slot to run the command in. The slot is released when the executor reports
     /// [`Progress::Uploading`] or the task ends.
-    pub async fn turn(&self) {
+    pub async fn wait_for_slot(&self) {
         let Some(mut turn) = self.turn.clone() else { return };
-        (self.tell)(TaskUpdate::Ready);
+        (self.notify)(TaskUpdate::Ready);
         if turn.wait_for(|has_come| *has_come).await.is_err() {
             // The worker loop has exited, so this task is about to be cancelled.
             future::pending::<()>().await;

@@ -210,7 +210,7 @@ impl Filling<'_> {
                 (Inode::Stored, Some(links)) => pin(links, digest, is_executable).await?,
                 _ => None,
             };
-            fetched.was_downloaded |= link.as_ref().is_some_and(|file| file.was_brought());
+            fetched.was_downloaded |= link.as_ref().is_some_and(|file| file.was_fetched());
             if link.is_none() && fetched.content.is_none() {
                 let (content, was_downloaded) = self.content(index).await?;
                 fetched.content = Some(content);

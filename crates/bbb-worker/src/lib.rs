@@ -47,5 +47,5 @@ mod whole_root;
 
 pub use executor::{Executor, Report, TaskUpdate};
 pub use local::{Keep, Local, Settings};
-pub use slots::{Slots, usual_prefetch};
+pub use slots::{Slots, default_prefetch};
 pub use staging_method::{StagingChoice, StagingMethod};

@@ -189,7 +189,7 @@ impl Local {
     /// also caps the size of each file. A task in `tasks` registers the roots kept by an earlier
     /// process.
     #[must_use]
-    pub fn counting(
+    pub fn with_disk_accounting(
         mut self,
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
@@ -210,7 +210,7 @@ impl Local {
 
     /// Stages inputs as links to files of a store where no action can change these. The worker's folder has to be on the store's file system.
     #[must_use]
-    pub fn linking(
+    pub fn with_linked_inputs(
         mut self,
         links: impl Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync + 'static,
     ) -> Self {
@@ -219,11 +219,11 @@ impl Local {
     }
 
     /// Caches staged trees in the store's folder as shared overlay bases. Requires
-    /// [`Self::linking`]. Removal runs in `tasks`.
+    /// [`Self::with_linked_inputs`]. Removal runs in `tasks`.
     ///
     /// # Errors
     /// If their folder cannot be created or read.
-    pub fn keeping_trees(
+    pub fn with_tree_cache(
         mut self,
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
@@ -238,7 +238,7 @@ impl Local {
 
     /// Enables live streaming of stdout and stderr.
     #[must_use]
-    pub fn showing(mut self, logs: Arc<LocalLogs>) -> Self {
+    pub fn with_live_logs(mut self, logs: Arc<LocalLogs>) -> Self {
         self.logs = Some(logs);
         self
     }
@@ -290,7 +290,7 @@ impl Local {
         .await?;
         let fetched = clock.now();
         report.staged(prepared.staged);
-        report.turn().await;
+        report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // Register the logs before reporting Running, because clients may read them immediately.
         let shown = self.show(&prepared);

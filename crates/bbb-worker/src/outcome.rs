@@ -166,7 +166,7 @@ impl Ran {
             [Part::Stdout, Part::Stderr].map(|part| OutputFile::Made(hashing.folder.part(part)));
         let files = std::mem::take(&mut survey.files).into_iter().chain(streams);
         let begun = hashing.begin(files.inspect(|file| match file {
-            OutputFile::Made(path) if mode == Mode::None => removal::let_go(path),
+            OutputFile::Made(path) if mode == Mode::None => removal::clear_immutable_flags(path),
             _ => {}
         }))?;
         Ok((survey, begun, is_cut))
@@ -249,7 +249,7 @@ fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
     let mut is_cut = false;
     for part in [Part::Stdout, Part::Stderr] {
         if mode == Mode::None {
-            removal::let_go(&folder.part(part));
+            removal::clear_immutable_flags(&folder.part(part));
         }
         let cut = || {
             // Without a sandbox, the action may have replaced the file with a symlink or FIFO.

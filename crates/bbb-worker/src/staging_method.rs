@@ -60,8 +60,8 @@ impl StagingChoice {
     /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
     pub(crate) fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
         let mut probe = probe.clone();
-        if probe.keeper.is_ok() && !allows_hard_links {
-            probe.keeper =
+        if probe.input_owner.is_ok() && !allows_hard_links {
+            probe.input_owner =
                 Err("they make inputs read-only; --hard_link_inputs allows that".to_owned());
         }
         let reflinks = try_reflink(folder).map_err(|error| error.to_string());
@@ -74,11 +74,11 @@ impl StagingChoice {
             None => Ok(()),
             Some(reason) => Err(reason.clone()),
         };
-        let keeper = probe.keeper.clone();
+        let input_owner = probe.input_owner.clone();
         let tried = [
             (StagingMethod::Overlays, overlays),
             (StagingMethod::Reflinks, reflinks),
-            (StagingMethod::HardLinks, keeper.as_ref().map(drop).map_err(String::clone)),
+            (StagingMethod::HardLinks, input_owner.as_ref().map(drop).map_err(String::clone)),
         ];
         let mut refused = Vec::new();
         let mut best = StagingMethod::Copies;
@@ -91,10 +91,10 @@ impl StagingChoice {
                 Err(reason) => refused.push((method, reason)),
             }
         }
-        let owner = match (best, keeper, probe.actor) {
-            (StagingMethod::HardLinks, Ok(keeper), _) => Some(keeper),
+        let owner = match (best, input_owner, probe.actor) {
+            (StagingMethod::HardLinks, Ok(input_owner), _) => Some(input_owner),
             // An earlier run with hard links may have left files owned by the keeper UID.
-            (_, _, Actor::Stranger(_)) => Some(rustix::process::geteuid().as_raw()),
+            (_, _, Actor::Unprivileged(_)) => Some(rustix::process::geteuid().as_raw()),
             _ => None,
         };
         Self { best, refused, means: FileOptions { owner, shares_blocks } }
@@ -179,13 +179,13 @@ mod tests {
 
     use super::*;
 
-    fn probe(overlay: Result<(), &str>, keeper: Result<u32, &str>, actor: Actor) -> Probe {
+    fn probe(overlay: Result<(), &str>, input_owner: Result<u32, &str>, actor: Actor) -> Probe {
         let not = Enforced::Not;
         Probe {
             mode: Mode::Namespaces,
             staging: if overlay.is_ok() { Staging::Overlay } else { Staging::Plain },
             overlay_refused: overlay.err().map(str::to_owned),
-            keeper: keeper.map_err(str::to_owned),
+            input_owner: input_owner.map_err(str::to_owned),
             actor,
             limits: Enforcement { memory: not, processes: not, cpu: not },
             groups: None,
@@ -196,10 +196,10 @@ mod tests {
     fn staging_choice(
         overlay: Result<(), &str>,
         reflinks: bool,
-        keeper: Result<u32, &str>,
+        input_owner: Result<u32, &str>,
     ) -> StagingChoice {
         let reflinks = if reflinks { Ok(()) } else { Err("not this file system".to_owned()) };
-        StagingChoice::of(&probe(overlay, keeper, Actor::Stranger(7)), reflinks)
+        StagingChoice::of(&probe(overlay, input_owner, Actor::Unprivileged(7)), reflinks)
     }
 
     fn asks(value: Option<&str>) -> Options {
@@ -266,12 +266,12 @@ mod tests {
     fn without_overlays_all_trees_use_the_same_method() {
         let small = Totals { files: 1, bytes: 1, ..Totals::default() };
         let large = Totals { files: 1000, bytes: 1 << 30, ..Totals::default() };
-        for (reflinks, keeper, method) in [
+        for (reflinks, input_owner, method) in [
             (true, Ok(8), StagingMethod::Reflinks),
             (false, Ok(8), StagingMethod::HardLinks),
             (false, Err("no"), StagingMethod::Copies),
         ] {
-            let staging_choice = staging_choice(Err("no"), reflinks, keeper);
+            let staging_choice = staging_choice(Err("no"), reflinks, input_owner);
             for tree in [small, large] {
                 for value in [None, Some(PLAIN)] {
                     assert_eq!(staging_choice.choose(&asks(value), tree, 8), method);

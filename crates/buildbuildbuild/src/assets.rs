@@ -32,12 +32,12 @@ pub(crate) fn assets(
     limit_bytes: u64,
     tasks: &TaskGroup,
 ) -> Assets {
-    let near = Arc::clone(disk);
-    let far = bucket.cloned();
+    let local_cache = Arc::clone(disk);
+    let backing_bucket = bucket.cloned();
     let records: RecordsOf = Box::new(move |name: &InstanceName| -> Arc<dyn ActionCache> {
-        match &far {
+        match &backing_bucket {
             Some(bucket) => bucket.assets(name),
-            None => near.assets(name),
+            None => local_cache.assets(name),
         }
     });
     let is_own: IsOwn = Arc::new(move |address| {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_known() {
+    fn detects_this_machine() {
         assert!(is_of_this_machine("127.0.0.1".parse().unwrap()));
         assert!(!is_of_this_machine("192.0.2.1".parse().unwrap()));
         for (errno, expected) in [

@@ -35,12 +35,12 @@ impl NodeLogs {
             Some(bucket) => bucket.log_journals(),
             None => JournalFolder::start(folder.join("journal"), disk.external_entries(), tasks)?,
         };
-        let near = Arc::clone(disk);
-        let far = bucket.cloned();
+        let local_cache = Arc::clone(disk);
+        let backing_bucket = bucket.cloned();
         let pages = move |name: &_| -> Arc<dyn ActionCache> {
-            match &far {
+            match &backing_bucket {
                 Some(bucket) => bucket.log_pages(name),
-                None => near.log_pages(name),
+                None => local_cache.log_pages(name),
             }
         };
         let stores = LogStores {

@@ -105,7 +105,7 @@ impl Membership {
             Arc::new(move || about.properties())
         };
         let mark = bucket
-            .leave_mark(peers)
+            .publish_mark(peers)
             .await
             .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
@@ -207,8 +207,8 @@ impl Membership {
     }
 
     /// The service for peer calls other than blobs and results.
-    pub(crate) fn service(&self, near: &Arc<Disk>) -> NodeServer<NodeService> {
-        NodeService::new(Arc::clone(near), Arc::clone(&self.tier), Arc::clone(&self.introductions))
+    pub(crate) fn service(&self, disk: &Arc<Disk>) -> NodeServer<NodeService> {
+        NodeService::new(Arc::clone(disk), Arc::clone(&self.tier), Arc::clone(&self.introductions))
     }
 
     /// For connections that other nodes make.

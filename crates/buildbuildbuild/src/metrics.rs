@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_the_cluster_is_shown_by_the_scheduling_node_alone() {
+    fn only_the_scheduler_exports_cluster_metrics() {
         let own = OwnWork { busy_slots: 2, accepted: 3 };
         let elsewhere = page(4, own, None);
         assert!(elsewhere.contains("\nbuildbuildbuild_slots 4\n"), "{elsewhere}");

@@ -18,7 +18,7 @@ use bbb_storage::{
     Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
     WriteBackSettings,
 };
-use bbb_worker::{Keep, Local, Slots, usual_prefetch};
+use bbb_worker::{Keep, Local, Slots, default_prefetch};
 
 use crate::{
     assets::assets,
@@ -254,7 +254,7 @@ async fn tiers(
             let is_own = Arc::clone(&peers);
             let own = Arc::clone(&peers);
             let others = peers;
-            Tiered::new(&tiered, disk, move |name| own.own(name), tasks).with_others(
+            Tiered::new(&tiered, disk, move |name| own.own(name), tasks).with_remote_owned(
                 memory.peers_bytes,
                 move |digest| is_own.is_own(digest),
                 move |name, own| others.others(name, own),
@@ -408,15 +408,15 @@ async fn start_worker(
     };
     let local = Local::new(worker, Arc::clone(instances), Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
-        .counting(disk.external_entries(), &groups.cleaning)
-        .linking(move |instance| storage.local_files(instance))
-        .keeping_trees(disk.external_entries(), &groups.cleaning)
+        .with_disk_accounting(disk.external_entries(), &groups.cleaning)
+        .with_linked_inputs(move |instance| storage.local_files(instance))
+        .with_tree_cache(disk.external_entries(), &groups.cleaning)
         .context("cannot create a folder for staged trees (--cache_dir)")?
-        .showing(Arc::clone(&logs.local));
+        .with_live_logs(Arc::clone(&logs.local));
     let staging_choice = local.staging_choice().clone();
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     Slots::new(offer(settings)?, Arc::clone(dispatch), Arc::new(executor))
-        .draining_for(settings.drain_timeout)
+        .with_drain_timeout(settings.drain_timeout)
         .start(&groups.worker);
     Ok(WorkerCapabilities { probe, staging_choice, folder })
 }
@@ -426,7 +426,7 @@ fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
     let slots = u32::try_from(settings.worker_slots)?;
     Ok(WorkerOffer {
         platform: settings.platform.iter().cloned().collect(),
-        prefetch: usual_prefetch(slots),
+        prefetch: default_prefetch(slots),
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,
             memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),

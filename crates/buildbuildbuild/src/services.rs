@@ -143,9 +143,12 @@ impl Dependencies<'_> {
         };
         let tiered = Arc::clone(tiered);
         let shared = Instances::new(move |name| stores(tiered.for_peers(name), name));
-        let near = Arc::clone(disk);
-        let near = Instances::new(move |name| {
-            let backing = BackingStore { cas: near.cas(name), results: near.action_cache(name) };
+        let local_cache = Arc::clone(disk);
+        let local_cache = Instances::new(move |name| {
+            let backing = BackingStore {
+                cas: local_cache.cas(name),
+                results: local_cache.action_cache(name),
+            };
             stores(backing, name)
         });
         Services::for_nodes(
@@ -158,7 +161,7 @@ impl Dependencies<'_> {
         .with_service(membership.service(disk))
         .with_services_under(
             "/near",
-            Services::for_nodes_local(max_blob_bytes, budgets, Arc::new(near)),
+            Services::for_nodes_local(max_blob_bytes, budgets, Arc::new(local_cache)),
         )
     }
 

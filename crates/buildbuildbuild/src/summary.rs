@@ -148,7 +148,7 @@ fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
 /// Warns if any host can join the cluster.
 fn open_cluster(settings: &Settings, cluster: &ClusterFlags, gossip: SocketAddr) -> Option<String> {
     // Client authentication does not apply to peers.
-    let past_the_guards = if settings.required_header.is_some() || has_client_ca(settings) {
+    let auth_note = if settings.required_header.is_some() || has_client_ca(settings) {
         ", bypassing client authentication"
     } else {
         ""
@@ -157,7 +157,7 @@ fn open_cluster(settings: &Settings, cluster: &ClusterFlags, gossip: SocketAddr)
     open.then(|| {
         format!(
             "no --secret_key: anyone who can reach {} can join the cluster {} and read and write \
-             its data{past_the_guards}",
+             its data{auth_note}",
             cluster.advertised_gossip(gossip),
             cluster.name
         )
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_part_of_the_address_and_certificates_guard_as_headers_do() {
+    fn tls_sets_the_scheme_and_client_certificates_count_as_authentication() {
         let tls = |client_ca: Option<&str>| Flags {
             tls_cert: Some("c".to_owned()),
             tls_key: Some("k".to_owned()),
@@ -275,7 +275,7 @@ mod tests {
     const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 
     #[test]
-    fn a_cluster_is_named_with_where_it_reaches_the_node_and_whether_it_is_open() {
+    fn shows_cluster_name_addresses_and_key_state() {
         let cluster = |key: Option<&str>| Flags {
             bucket: Some("builds".to_owned()),
             advertise_host: Some("192.0.2.1".to_owned()),

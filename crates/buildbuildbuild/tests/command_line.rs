@@ -56,7 +56,7 @@ fn help_is_no_error() {
 }
 
 #[test]
-fn a_fresh_folder_does_not_cost_the_sandbox() {
+fn the_sandbox_works_in_a_fresh_folder() {
     let folder = tempfile::tempdir().unwrap();
     let mut node = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
         .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false", "--worker_slots=1"])

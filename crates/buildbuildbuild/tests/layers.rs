@@ -76,7 +76,7 @@ fn crates_depend_only_on_lower_layers() {
 }
 
 #[test]
-fn rooms_do_not_know_what_they_must_not() {
+fn crates_have_no_forbidden_dependencies() {
     let crates = dependencies();
     for (name, unknown, reason) in UNKNOWN_TO {
         for dependency in unknown {

@@ -168,14 +168,14 @@ impl Origins {
         let host = url.host_str().ok_or_else(|| unusable("the URL has no host"))?;
         let port = url.port_or_known_default().ok_or_else(|| unusable("the URL has no port"))?;
         if let Some(proxy) = self.proxies.of(url).transpose()? {
-            self.reach.judge_name(host, port)?;
+            self.reach.check_host(host, port)?;
             return Ok(Route::Proxy(proxy));
         }
         let addresses = self.look_up(host, port).await?;
         let mut permitted = Vec::new();
         let mut refused = None;
         for address in addresses {
-            match self.reach.judge(host, port, address.ip()) {
+            match self.reach.check_address(host, port, address.ip()) {
                 Ok(()) => permitted.push(address),
                 Err(error) => refused = Some(error),
             }

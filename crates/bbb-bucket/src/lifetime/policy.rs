@@ -131,7 +131,7 @@ impl Policy {
     }
 
     /// How long a promised object stays readable, counted from the answer.
-    pub(crate) fn promise(&self) -> Duration {
+    pub(crate) fn guaranteed_lifetime(&self) -> Duration {
         self.expire_after / 2
     }
 
@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(stages(Kind::Result)[..7], results);
         let blobs = [Fresh, Fresh, Aging, Aging, Aging, Aging, Aging, Aging, Dead, Dead, Deletable];
         assert_eq!(stages(Kind::Blob), blobs);
-        assert_eq!(policy.promise(), 84 * HOUR);
+        assert_eq!(policy.guaranteed_lifetime(), 84 * HOUR);
         assert_eq!(policy.existence_ttl(), HOUR);
         assert_eq!(policy.round(), 42 * HOUR);
     }
@@ -256,7 +256,7 @@ mod tests {
             // The oldest fresh blob, seen by a clock that is behind, answered from memory at the last moment.
             let seen = policy.aging() + CLOCK_ERROR;
             let answered = seen + policy.existence_ttl();
-            let at_end = answered + policy.promise();
+            let at_end = answered + policy.guaranteed_lifetime();
             // A reader whose clock is ahead still considers the blob alive.
             prop_assert!(at_end + CLOCK_ERROR <= policy.dead(Kind::Blob));
             // Stages only grow with age, and results are never behind blobs.

@@ -94,8 +94,9 @@ impl Registry {
         }
         let number = self.last_begun.fetch_add(1, SeqCst) + 1;
         let others = self.others().await?;
-        let counting =
-            others.iter().filter(|other| other.silent_for < HEARTBEAT_TTL + before.promise());
+        let counting = others
+            .iter()
+            .filter(|other| other.silent_for < HEARTBEAT_TTL + before.guaranteed_lifetime());
         let policy = before.among(counting.map(|other| other.expire_after));
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
         self.last_succeeded.store(number, SeqCst);

@@ -10,8 +10,8 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
 
 /// Occupies the blocking thread until the sender is dropped. Queued work then runs in FIFO order.
 #[must_use]
-pub fn hold_up() -> mpsc::Sender<()> {
-    let (let_go, held) = mpsc::channel();
+pub fn occupy_thread() -> mpsc::Sender<()> {
+    let (clear_immutable_flags, held) = mpsc::channel();
     tokio::task::spawn_blocking(move || held.recv());
-    let_go
+    clear_immutable_flags
 }

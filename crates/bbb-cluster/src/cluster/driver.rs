@@ -69,7 +69,7 @@ impl<E: Envelope> Driver<E> {
             let now = self.start.elapsed();
             if self.gossip.next_tick() <= now {
                 self.gossip.tick(now);
-                rivals.look(self.gossip.me(), self.gossip.rivals(), now);
+                rivals.report_conflicts(self.gossip.me(), self.gossip.rivals(), now);
             }
             self.flush();
             self.publish();

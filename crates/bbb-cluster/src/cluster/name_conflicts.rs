@@ -20,7 +20,7 @@ pub(super) struct Rivals {
 
 impl Rivals {
     /// Logs a lasting conflict with the live nodes in `rivals`.
-    pub(super) fn look<'a>(
+    pub(super) fn report_conflicts<'a>(
         &mut self,
         me: &MemberId,
         mut rivals: impl Iterator<Item = &'a MemberId>,

@@ -43,13 +43,13 @@ fn sealer(cluster: &str) -> Sealer {
 
 /// The connections between the nodes of a test.
 #[derive(Default)]
-struct Town {
+struct TestNetwork {
     clusters: Mutex<BTreeMap<Arc<str>, Cluster>>,
     refused: Mutex<BTreeSet<Arc<str>>>,
 }
 
 #[async_trait]
-impl Introduce for Town {
+impl Introduce for TestNetwork {
     async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError> {
         if self.refused.lock().unwrap().contains(&to.name) {
             return Err(IntroduceError::Refused("it has another bucket".to_owned()));
@@ -69,7 +69,7 @@ struct Real {
     counts: Arc<[AtomicU64; 2]>,
 }
 
-impl Town {
+impl TestNetwork {
     async fn start(self: &Arc<Self>, name: &str, generation: u64) -> Real {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let gossip = socket.local_addr().unwrap();
@@ -104,10 +104,10 @@ fn names(view: &ClusterView) -> Vec<&str> {
 
 #[tokio::test]
 async fn three_meet_and_one_leaves() {
-    let town = Arc::new(Town::default());
-    let a = town.start("a", 1).await;
-    let b = town.start("b", 1).await;
-    let c = town.start("c", 1).await;
+    let test_network = Arc::new(TestNetwork::default());
+    let a = test_network.start("a", 1).await;
+    let b = test_network.start("b", 1).await;
+    let c = test_network.start("c", 1).await;
     b.meets(&a).await;
     c.meets(&b).await;
     for node in [&a, &b, &c] {
@@ -135,11 +135,11 @@ async fn three_meet_and_one_leaves() {
 
 #[tokio::test]
 async fn who_is_refused_is_no_member() {
-    let town = Arc::new(Town::default());
-    town.refused.lock().unwrap().insert("foreign".into());
-    let a = town.start("a", 1).await;
-    let b = town.start("b", 1).await;
-    let foreign = town.start("foreign", 1).await;
+    let test_network = Arc::new(TestNetwork::default());
+    test_network.refused.lock().unwrap().insert("foreign".into());
+    let a = test_network.start("a", 1).await;
+    let b = test_network.start("b", 1).await;
+    let foreign = test_network.start("foreign", 1).await;
     foreign.meets(&a).await;
     b.meets(&foreign).await;
     for node in [&a, &b] {
@@ -153,12 +153,12 @@ async fn who_is_refused_is_no_member() {
 
 #[tokio::test]
 async fn who_starts_again_elsewhere_replaces_its_former_self_at_once() {
-    let town = Arc::new(Town::default());
-    let a = town.start("a", 1).await;
-    let old = town.start("b", 1).await;
+    let test_network = Arc::new(TestNetwork::default());
+    let a = test_network.start("a", 1).await;
+    let old = test_network.start("b", 1).await;
     a.meets(&old).await;
     a.sees(|view| names(view) == ["a", "b"]).await;
-    let new = town.start("b", 2).await;
+    let new = test_network.start("b", 2).await;
     new.meets(&a).await;
     a.sees(|view| view.members().iter().any(|member| member.id == new.id)).await;
     assert_eq!(names(&a.cluster.view().borrow()), ["a", "b"]);
@@ -166,12 +166,12 @@ async fn who_starts_again_elsewhere_replaces_its_former_self_at_once() {
 
 #[tokio::test]
 async fn older_node_of_one_name_is_alone_until_the_newer_leaves() {
-    let town = Arc::new(Town::default());
-    let a = town.start("a", 1).await;
-    let old = town.start("b", 1).await;
+    let test_network = Arc::new(TestNetwork::default());
+    let a = test_network.start("a", 1).await;
+    let old = test_network.start("b", 1).await;
     a.meets(&old).await;
     old.sees(|view| names(view) == ["a", "b"]).await;
-    let new = town.start("b", 1_000_000).await;
+    let new = test_network.start("b", 1_000_000).await;
     new.meets(&a).await;
     old.sees(|view| view.is_alone()).await;
     new.sees(|view| names(view) == ["a", "b"]).await;
@@ -181,9 +181,9 @@ async fn older_node_of_one_name_is_alone_until_the_newer_leaves() {
 
 #[tokio::test]
 async fn garbage_changes_nothing() {
-    let town = Arc::new(Town::default());
-    let a = town.start("a", 1).await;
-    let b = town.start("b", 1).await;
+    let test_network = Arc::new(TestNetwork::default());
+    let a = test_network.start("a", 1).await;
+    let b = test_network.start("b", 1).await;
     a.meets(&b).await;
     a.sees(|view| names(view) == ["a", "b"]).await;
     let before = a.cluster.view().borrow().clone();
@@ -201,7 +201,7 @@ async fn garbage_changes_nothing() {
             .await
             .unwrap();
     }
-    let c = town.start("c", 1).await;
+    let c = test_network.start("c", 1).await;
     c.meets(&a).await;
     a.sees(|view| names(view) == ["a", "b", "c"]).await;
     assert_eq!(before.members(), &a.cluster.view().borrow().members()[..2]);
@@ -213,19 +213,19 @@ async fn a_node_that_cannot_be_told_of_is_refused() {
     let gossip = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 7946));
     let id = MemberId { name: "a".into(), generation: 1, gossip, port: gossip };
     let tasks = TaskGroup::new("test");
-    let town = Arc::new(Town::default());
+    let test_network = Arc::new(TestNetwork::default());
     let own: OwnProperties = Arc::new(Properties::default);
     let envelope = Counted { sealer: sealer("test"), counts: Arc::default() };
-    assert!(Cluster::start(id, socket, envelope, town, own, &tasks).is_err());
+    assert!(Cluster::start(id, socket, envelope, test_network, own, &tasks).is_err());
     assert!(tasks.is_empty());
 }
 
 /// Joins `nodes` nodes through the first one and waits until all views are complete.
 async fn crowd(nodes: usize) -> Vec<Real> {
-    let town = Arc::new(Town::default());
+    let test_network = Arc::new(TestNetwork::default());
     let mut crowd = Vec::new();
     for number in 0..nodes {
-        crowd.push(town.start(&format!("node-{number}"), 1).await);
+        crowd.push(test_network.start(&format!("node-{number}"), 1).await);
     }
     for node in &crowd[1..] {
         node.meets(&crowd[0]).await;

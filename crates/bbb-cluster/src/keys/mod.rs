@@ -188,7 +188,7 @@ impl KeyRing {
         }))
     }
 
-    /// Whether the cluster has no key, so that it is open to whoever reaches it.
+    /// Whether the cluster has no key, so that any host that reaches it can join.
     pub fn is_open(&self) -> bool {
         self.0.is_open
     }

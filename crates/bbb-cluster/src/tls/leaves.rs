@@ -132,6 +132,6 @@ impl ResolvesClientCert for LeafResolver {
 
 impl fmt::Debug for LeafResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Leaves").finish_non_exhaustive()
+        f.debug_struct("LeafResolver").finish_non_exhaustive()
     }
 }

@@ -155,7 +155,7 @@ impl Index {
 impl fmt::Debug for ExternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bytes, stamp, keeps, is_gone, leave: _ } = self;
-        f.debug_struct("ExternalRecord")
+        f.debug_struct("ExternalEntry")
             .field("bytes", bytes)
             .field("stamp", stamp)
             .field("keeps", keeps)

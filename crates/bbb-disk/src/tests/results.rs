@@ -29,7 +29,7 @@ fn replace_while_read(spoil: fn(&Path)) -> [Option<u8>; 2] {
         let byte = |found: Result<Option<Arc<ActionResult>>>| {
             found.unwrap().map(|result| result.stdout_raw[0])
         };
-        let held = one_thread::hold_up();
+        let held = one_thread::occupy_thread();
         let mut reading = results.get(action);
         assert!(futures::poll!(&mut reading).is_pending());
         drop(held);

@@ -258,7 +258,7 @@ fn frame_status(error: FrameError) -> Status {
         // REAPI uses INVALID_ARGUMENT for oversized requests, whereas gRPC libraries use
         // RESOURCE_EXHAUSTED.
         FrameError::TooLong { .. } => Invalid::new("message", error).into_status(),
-        FrameError::Flag(_) | FrameError::BrokenOff => status::internal(error.to_string()),
+        FrameError::Flag(_) | FrameError::Interrupted => status::internal(error.to_string()),
     }
 }
 

@@ -38,7 +38,7 @@ pub enum FrameError {
     },
     /// The body ends within a message.
     #[error("request ends within a message")]
-    BrokenOff,
+    Interrupted,
 }
 
 impl Frames {
@@ -112,7 +112,7 @@ impl Frames {
         if self.awaited?.is_none() && self.rope.is_empty() {
             Ok(())
         } else {
-            Err(FrameError::BrokenOff)
+            Err(FrameError::Interrupted)
         }
     }
 }
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(cut(b"\x01\0\0\0\0", 2), Err(FrameError::Compressed));
         assert_eq!(cut(b"\x07\0\0\0\0", 2), Err(FrameError::Flag(7)));
         assert_eq!(cut(b"\0\0\0\0\x65", 2), Err(FrameError::TooLong { len: 101, max: 100 }));
-        assert_eq!(cut(b"\0\0\0\0\x03ab", 9), Err(FrameError::BrokenOff));
-        assert_eq!(cut(b"\0\0", 9), Err(FrameError::BrokenOff));
+        assert_eq!(cut(b"\0\0\0\0\x03ab", 9), Err(FrameError::Interrupted));
+        assert_eq!(cut(b"\0\0", 9), Err(FrameError::Interrupted));
     }
 }

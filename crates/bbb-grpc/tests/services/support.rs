@@ -105,7 +105,7 @@ impl Cas for Memory {
         let mut data = Vec::new();
         while let Some(piece) = stream.try_next().await.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => Error::Unreadable { digest, what: error.to_string() },
-            _ => Error::BrokenOff { digest, source: error },
+            _ => Error::Interrupted { digest, source: error },
         })? {
             hasher.update(&piece);
             data.extend_from_slice(&piece);

@@ -65,7 +65,7 @@ impl InstanceTier {
         match self.ask_missing(&owner, function, &digests).await {
             Ok(missing) => Ok(missing),
             Err(error) => {
-                if matches!(error, CallError::SteppedOver) {
+                if matches!(error, CallError::Skipped) {
                     add(&self.tier.counters.stepped_over, 1);
                 }
                 add(&self.tier.counters.fallbacks, 1);

@@ -88,7 +88,7 @@ impl InstanceTier {
                     Side::DiskOnly,
                     digest,
                     wanted,
-                    self.bounds().near_first_byte,
+                    self.bounds().holder_first_byte,
                 )
                 .await
             }

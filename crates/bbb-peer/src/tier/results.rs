@@ -72,7 +72,7 @@ impl Results {
 
     fn fall_back(&self, owner: &MemberId, action: Digest, error: &CallError) {
         let counters = &self.shared.tier.counters;
-        if matches!(error, CallError::SteppedOver) {
+        if matches!(error, CallError::Skipped) {
             add(&counters.stepped_over, 1);
         }
         add(&counters.fallbacks, 1);

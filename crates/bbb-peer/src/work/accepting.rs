@@ -280,12 +280,12 @@ impl Accepting {
     /// Passes this message and up to [`BURST`] further buffered ones to the table.
     fn receive(&mut self, message: FromScheduler) {
         let now = self.now();
-        self.table.heard(now, message);
+        self.table.on_message(now, message);
         let Connection::Up { stream, heard } = &mut self.connection else { return };
         *heard = Instant::now();
         for _ in 0..BURST {
             let Ok(message) = stream.from.try_recv() else { return };
-            self.table.heard(now, message);
+            self.table.on_message(now, message);
         }
     }
 
@@ -310,7 +310,7 @@ impl Accepting {
 
     fn find(&mut self, id: OperationId, reply: Waiter) {
         let now = self.now();
-        match self.table.look(now, id) {
+        match self.table.start_lookup(now, id) {
             Err(error) => drop(reply.send(Err(full(error)))),
             Ok(()) => match self.watch(id) {
                 Some(watch) => drop(reply.send(Ok(Some(watch)))),

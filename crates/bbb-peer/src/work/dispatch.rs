@@ -204,18 +204,18 @@ impl Dispatch for ClusterDispatch {
             () = moved => return Err(DispatchError::Stopped),
             opened = time::timeout(OPEN_WITHIN, opening) => opened,
         };
-        let far = match opened {
-            Ok(Ok(far)) => far,
+        let remote_end = match opened {
+            Ok(Ok(remote_end)) => remote_end,
             Ok(Err(WorkError::Full(what))) => return Err(DispatchError::Full(what)),
             Ok(Err(WorkError::NotScheduler | WorkError::Unreachable(_))) | Err(_) => {
                 return Err(DispatchError::Stopped);
             }
         };
-        let (link, near) = WorkerLink::pair(places);
+        let (link, local_end) = WorkerLink::pair(places);
         let moved = relay::until_moved(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
         let busy = relay::Busy::new(slots, Arc::clone(&self.busy_slots));
-        let carry = relay::carry(near, far, busy);
+        let carry = relay::carry(local_end, remote_end, busy);
         self.tasks.spawn("worker stream", relay::carry_until(carry, stop, moved));
         Ok(link)
     }

@@ -41,7 +41,7 @@ pub(super) struct TableEntry {
 #[derive(Debug)]
 pub(super) enum Knowledge {
     /// A lookup is in progress.
-    Sought {
+    LookingUp {
         /// When the lookup started.
         since: Duration,
     },

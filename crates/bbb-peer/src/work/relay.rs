@@ -29,7 +29,7 @@ impl Busy {
         Self { slots, leases: HashSet::new(), shown }
     }
 
-    fn told(&mut self, order: &ToWorker) {
+    fn record_order(&mut self, order: &ToWorker) {
         if let ToWorker::Run(lease, _) | ToWorker::Keep(lease, _) = order {
             self.leases.insert(*lease);
             self.show();
@@ -58,9 +58,13 @@ impl Drop for Busy {
 
 /// Relays messages until either side closes. The worker's channels are sized for all messages of
 /// its leases, so neither direction blocks the other.
-pub(super) async fn carry(near: SchedulerEnd, far: Ends<FromWorker, ToWorker>, mut busy: Busy) {
-    let SchedulerEnd { orders, mut reports } = near;
-    let Ends { to, mut from } = far;
+pub(super) async fn carry(
+    local_end: SchedulerEnd,
+    remote_end: Ends<FromWorker, ToWorker>,
+    mut busy: Busy,
+) {
+    let SchedulerEnd { orders, mut reports } = local_end;
+    let Ends { to, mut from } = remote_end;
     loop {
         tokio::select! {
             biased;
@@ -73,7 +77,7 @@ pub(super) async fn carry(near: SchedulerEnd, far: Ends<FromWorker, ToWorker>, m
             }
             order = from.recv() => {
                 let Some(order) = order else { return };
-                busy.told(&order);
+                busy.record_order(&order);
                 if orders.send(order).await.is_err() {
                     return;
                 }
@@ -116,13 +120,13 @@ mod tests {
     async fn final_reports_are_relayed_during_shutdown() {
         let group = TaskGroup::new("test");
         group.shut_down(Duration::ZERO).await;
-        let (link, near) = WorkerLink::pair(1);
-        let (far, mut scheduler) = Ends::pair(8, 8);
+        let (link, local_end) = WorkerLink::pair(1);
+        let (remote_end, mut scheduler) = Ends::pair(8, 8);
         for lease in 1..=2 {
             assert!(link.report(FromWorker::Returned(Lease(lease))));
         }
         drop(link);
-        let carry = carry(near, far, Busy::new(1, Arc::default()));
+        let carry = carry(local_end, remote_end, Busy::new(1, Arc::default()));
         carry_until(carry, group.stop(), future::pending()).await;
         for lease in 1..=2 {
             assert_eq!(scheduler.from.recv().await, Some(FromWorker::Returned(Lease(lease))));

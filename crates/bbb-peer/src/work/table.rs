@@ -51,7 +51,7 @@ pub struct TableLimits {
     /// Maximum number of unfinished operations. Further submissions are refused.
     pub unfinished: usize,
     /// Maximum number of concurrent lookups.
-    pub sought: usize,
+    pub lookups: usize,
     /// Maximum number of finished operations. Above it, the oldest are forgotten.
     pub ended: usize,
     /// Maximum total size of retained results. Above it, the oldest are forgotten.
@@ -60,7 +60,7 @@ pub struct TableLimits {
 
 impl Default for TableLimits {
     fn default() -> Self {
-        Self { unfinished: 200_000, sought: 1_024, ended: 10_000, ended_bytes: 64 << 20 }
+        Self { unfinished: 200_000, lookups: 1_024, ended: 10_000, ended_bytes: 64 << 20 }
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) struct Table {
     mergeable: HashMap<Arc<ActionKey>, Seq>,
     ended: BTreeSet<(Duration, Seq)>,
     ended_bytes: usize,
-    sought: usize,
+    lookups: usize,
     timers: BTreeSet<(Duration, Seq)>,
     /// Entries that may have a message for the scheduler, without duplicates.
     outbox: VecDeque<Seq>,
@@ -124,7 +124,7 @@ impl Table {
             mergeable: HashMap::new(),
             ended: BTreeSet::new(),
             ended_bytes: 0,
-            sought: 0,
+            lookups: 0,
             timers: BTreeSet::new(),
             outbox: VecDeque::new(),
             connected_at: None,
@@ -174,7 +174,7 @@ impl Table {
 
     /// Marks an operation as watched. An unknown one is looked up, and later published or
     /// forgotten.
-    pub(super) fn look(&mut self, now: Duration, id: OperationId) -> Result<(), Full> {
+    pub(super) fn start_lookup(&mut self, now: Duration, id: OperationId) -> Result<(), Full> {
         if let Some(&seq) = self.by_id.get(&id)
             && let Some(entry) = self.entries.get_mut(&seq)
         {
@@ -182,12 +182,12 @@ impl Table {
             self.touch(seq);
             return Ok(());
         }
-        if self.sought >= self.limits.sought {
-            return Err(Full(self.limits.sought, "concurrent operation lookups"));
+        if self.lookups >= self.limits.lookups {
+            return Err(Full(self.limits.lookups, "concurrent operation lookups"));
         }
         self.check_unfinished()?;
-        self.sought += 1;
-        self.insert(id, Knowledge::Sought { since: now });
+        self.lookups += 1;
+        self.insert(id, Knowledge::LookingUp { since: now });
         Ok(())
     }
 
@@ -275,7 +275,7 @@ impl Table {
     }
 
     /// Handles a message from the scheduler.
-    pub(super) fn heard(&mut self, now: Duration, what: FromScheduler) {
+    pub(super) fn on_message(&mut self, now: Duration, what: FromScheduler) {
         match what {
             FromScheduler::Alive => {}
             FromScheduler::State(id, state) => self.update_state(now, id, &state),
@@ -336,7 +336,7 @@ impl Table {
                 entry.retry_at = None;
                 self.touch(seq);
             } else {
-                if matches!(entry.knowledge, Knowledge::Sought { .. }) {
+                if matches!(entry.knowledge, Knowledge::LookingUp { .. }) {
                     self.effects.push(Effect::GiveUp(entry.id));
                 }
                 self.remove(seq);
@@ -364,7 +364,7 @@ impl Table {
     }
 
     fn unfinished(&self) -> usize {
-        self.entries.len() - self.ended.len() - self.sought
+        self.entries.len() - self.ended.len() - self.lookups
     }
 
     fn entry(&self, id: OperationId) -> Option<&TableEntry> {
@@ -403,13 +403,13 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         let due = match entry.knowledge {
             Knowledge::Ended { at, .. } => Some(at + ENDED_KEPT_FOR),
-            Knowledge::Sought { since } => {
+            Knowledge::LookingUp { since } => {
                 let given_up = since + LOOKUP_TIMEOUT;
                 Some(entry.retry_at.map_or(given_up, |at| at.min(given_up)))
             }
             Knowledge::Open { .. } => {
-                let let_go = entry.unwatched_at.map(|at| at + UNWATCHED_KEPT_FOR);
-                entry.retry_at.into_iter().chain(let_go).min()
+                let clear_immutable_flags = entry.unwatched_at.map(|at| at + UNWATCHED_KEPT_FOR);
+                entry.retry_at.into_iter().chain(clear_immutable_flags).min()
             }
         };
         let before = std::mem::replace(&mut entry.due, due);
@@ -428,8 +428,8 @@ impl Table {
         }
         let renamed = || Arc::new(OperationState { id, ..OperationState::clone(state) });
         let state = if state.id == id { Arc::clone(state) } else { renamed() };
-        if matches!(entry.knowledge, Knowledge::Sought { .. }) {
-            self.sought -= 1;
+        if matches!(entry.knowledge, Knowledge::LookingUp { .. }) {
+            self.lookups -= 1;
         }
         if let Some(bytes) = entry.learn(now, Arc::clone(&state)) {
             self.ended.insert((now, seq));
@@ -480,7 +480,7 @@ impl Table {
             self.timers.remove(&(due, seq));
         }
         match &entry.knowledge {
-            Knowledge::Sought { .. } => self.sought -= 1,
+            Knowledge::LookingUp { .. } => self.lookups -= 1,
             Knowledge::Open { state, .. } => self.unmerge(&Arc::clone(&state.key), seq),
             Knowledge::Ended { at, bytes, .. } => {
                 self.ended.remove(&(*at, seq));

@@ -48,11 +48,11 @@ impl Net {
 }
 
 #[derive(Debug)]
-struct Ways(Arc<Net>, TaskGroup);
+struct Routes(Arc<Net>, TaskGroup);
 
-impl Transport for Ways {
+impl Transport for Routes {
     fn to(&self, member: &MemberId) -> Arc<dyn Work> {
-        Arc::new(Way {
+        Arc::new(Route {
             net: Arc::clone(&self.0),
             to: member.name.to_string(),
             tasks: self.1.clone(),
@@ -61,13 +61,13 @@ impl Transport for Ways {
 }
 
 #[derive(Debug)]
-struct Way {
+struct Route {
     net: Arc<Net>,
     to: String,
     tasks: TaskGroup,
 }
 
-impl Way {
+impl Route {
     async fn reach(&self) -> Result<(Arc<ClusterDispatch>, watch::Receiver<Cable>), WorkError> {
         let (work, mut cable) =
             self.net.plug(&self.to).ok_or_else(|| WorkError::Unreachable("unknown".into()))?;
@@ -80,11 +80,11 @@ impl Way {
 
     fn carry<Out: Send + 'static, In: Send + 'static>(
         &self,
-        far: Ends<Out, In>,
+        remote_end: Ends<Out, In>,
         mut cable: watch::Receiver<Cable>,
     ) -> Ends<Out, In> {
-        let (near, Ends { to, mut from }) = Ends::<Out, In>::pair(8, 8);
-        let Ends { to: far_to, from: mut far_from } = far;
+        let (local_end, Ends { to, mut from }) = Ends::<Out, In>::pair(8, 8);
+        let Ends { to: remote_to, from: mut remote_from } = remote_end;
         self.tasks.spawn("cable", async move {
             loop {
                 if cable.wait_for(|cable| *cable != Cable::Stalled).await.is_err()
@@ -96,22 +96,22 @@ impl Way {
                     biased;
                     changed = cable.changed() => if changed.is_err() { return },
                     word = from.recv() => match word {
-                        Some(word) => if far_to.send(word).await.is_err() { return },
+                        Some(word) => if remote_to.send(word).await.is_err() { return },
                         None => return,
                     },
-                    word = far_from.recv() => match word {
+                    word = remote_from.recv() => match word {
                         Some(word) => if to.send(word).await.is_err() { return },
                         None => return,
                     },
                 }
             }
         });
-        near
+        local_end
     }
 }
 
 #[async_trait]
-impl Work for Way {
+impl Work for Route {
     async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
         let (work, cable) = self.reach().await?;
         Ok(self.carry(work.operations().await?, cable))
@@ -156,7 +156,7 @@ impl Rig {
             let member = Member { id, properties: Properties::default() };
             let tasks = TaskGroup::new("node");
             let (view, seen) = watch::channel(Arc::new(ClusterView::new(member.clone(), [])));
-            let reach = Arc::new(Ways(Arc::clone(&rig.net), tasks.clone()));
+            let reach = Arc::new(Routes(Arc::clone(&rig.net), tasks.clone()));
             let dispatch = ClusterDispatch::start(WorkSettings::default(), seen, reach, &tasks);
             let cable = watch::Sender::new(Cable::Whole);
             rig.net.0.lock().unwrap().insert((*name).into(), (Arc::clone(&dispatch), cable));
@@ -230,7 +230,7 @@ impl fmt::Display for Counting {
 #[async_trait]
 impl Executor for Counting {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
-        report.turn().await;
+        report.wait_for_slot().await;
         report.progress(Progress::Running);
         *self.runs.count.lock().unwrap().entry(task.submission.key.action).or_default() += 1;
         self.runs.ending.subscribe().wait_for(|may| *may).await.unwrap();

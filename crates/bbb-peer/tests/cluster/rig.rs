@@ -210,7 +210,7 @@ impl Node {
             &group,
         );
         let tiered = tiered(&near, &peers, &group);
-        let mark = bucket.leave_mark(&group).await.unwrap();
+        let mark = bucket.publish_mark(&group).await.unwrap();
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
         let own = Arc::new(Properties::default);
@@ -319,7 +319,7 @@ fn tiered(near: &Arc<Disk>, peers: &Arc<PeerTier>, group: &TaskGroup) -> Tiered 
     let others = Arc::clone(peers);
     let is_own = Arc::clone(peers);
     let settings = TieredSettings { buffer_bytes: 64 << 20, ..TieredSettings::default() };
-    Tiered::new(&settings, near, move |name| own.own(name), group).with_others(
+    Tiered::new(&settings, near, move |name| own.own(name), group).with_remote_owned(
         64 << 20,
         move |digest| is_own.is_own(digest),
         move |name, own| others.others(name, own),

@@ -16,5 +16,5 @@ async fn cluster_passes_the_storage_conformance_suites() {
     });
     conformance::cas(Arc::clone(&one.0)).await;
     conformance::action_cache(Arc::clone(&one.1)).await;
-    conformance::walls(one, other).await;
+    conformance::isolation(one, other).await;
 }

@@ -43,7 +43,7 @@ impl fmt::Display for Counting {
 #[async_trait]
 impl Executor for Counting {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
-        report.turn().await;
+        report.wait_for_slot().await;
         *self.0.count.lock().unwrap().entry(task.submission.key.action).or_default() += 1;
         report.progress(Progress::Running);
         self.0.may_end.subscribe().wait_for(|may| *may).await.unwrap();

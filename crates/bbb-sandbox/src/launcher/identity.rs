@@ -49,7 +49,7 @@ pub(crate) struct Assumed {
     /// The host uid of actions.
     pub(crate) host_user: u32,
     /// [`INPUT_OWNER_ID`], if the folders are id-mapped.
-    pub(crate) keeper: Option<u32>,
+    pub(crate) input_owner: Option<u32>,
 }
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
@@ -65,8 +65,8 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
         write_map("self", "gid_map", &format!("{ACTION_ID} {gid} 1"))?;
         sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
         let folders = folders.iter().cloned().map(Folder::Path).collect();
-        let keeper = None;
-        return Ok(Assumed { folders, is_host_root: false, notes, host_user: uid, keeper });
+        let input_owner = None;
+        return Ok(Assumed { folders, is_host_root: false, notes, host_user: uid, input_owner });
     }
     let mapped = map_folders(folders);
     let is_host_root = mapped.is_err();
@@ -86,8 +86,8 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
     let uid = rustix::process::Uid::from_raw(ACTION_ID);
     rustix::thread::set_thread_res_uid(uid, uid, uid).during(Step::ChangeIdentity)?;
     sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
-    let keeper = (!is_host_root).then_some(INPUT_OWNER_ID);
-    Ok(Assumed { folders, is_host_root, notes, host_user: outer, keeper })
+    let input_owner = (!is_host_root).then_some(INPUT_OWNER_ID);
+    Ok(Assumed { folders, is_host_root, notes, host_user: outer, input_owner })
 }
 
 /// Drops the supplementary groups, unless the user namespace denies `setgroups`. Root of such a

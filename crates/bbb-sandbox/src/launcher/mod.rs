@@ -133,11 +133,11 @@ impl SharedState {
     fn facts(&self, groups: Option<u32>) -> Facts {
         let Controllers { memory, processes, cpu } = self.controllers;
         let own = rustix::process::geteuid().as_raw();
-        let (notes, user, keeper) = match &self.template {
-            Some(template) => (template.notes.clone(), template.host_user, template.keeper),
+        let (notes, user, input_owner) = match &self.template {
+            Some(template) => (template.notes.clone(), template.host_user, template.input_owner),
             None => (Vec::new(), own, None),
         };
-        Facts { notes, memory, processes, cpu, groups, user, keeper }
+        Facts { notes, memory, processes, cpu, groups, user, input_owner }
     }
 
     /// Fails if the launcher died before this init set its parent-death signal.

@@ -66,7 +66,7 @@ pub(crate) struct Template {
     /// The host uid of actions.
     pub(crate) host_user: u32,
     /// The host uid of files that actions may read but do not own.
-    pub(crate) keeper: Option<u32>,
+    pub(crate) input_owner: Option<u32>,
 }
 
 impl Template {
@@ -106,7 +106,7 @@ impl Template {
             is_host_root: assumed.is_host_root,
             notes: assumed.notes,
             host_user: assumed.host_user,
-            keeper: assumed.keeper,
+            input_owner: assumed.input_owner,
         })
     }
 

@@ -25,7 +25,7 @@ async fn probe_reports_mode_staging_and_identity() {
     let probe = rig.sandbox.probe();
     assert_eq!((probe.staging, probe.actor), (Staging::Plain, Actor::Node(user)));
     assert!(probe.overlay_refused.as_ref().unwrap().contains("requires namespaces"), "{probe:?}");
-    assert!(probe.keeper.is_err());
+    assert!(probe.input_owner.is_err());
 }
 
 #[tokio::test]
@@ -35,8 +35,8 @@ async fn probes_protected_hard_links_without_overlays() {
     assert_eq!(probe.staging, Staging::Plain);
     assert!(probe.overlay_refused.as_ref().unwrap().contains("disabled"), "{probe:?}");
     // Only root can give a file to somebody else.
-    let is_mapped = matches!(probe.actor, Actor::Stranger(_));
-    assert_eq!(probe.keeper.is_ok(), is_mapped, "{probe:?}");
+    let is_mapped = matches!(probe.actor, Actor::Unprivileged(_));
+    assert_eq!(probe.input_owner.is_ok(), is_mapped, "{probe:?}");
     assert_eq!(rig.script("echo x >f; chmod 600 f; cat f").await.stdout, "x\n");
     let left: Vec<_> =
         fs::read_dir(rig.path()).unwrap().map(|entry| entry.unwrap().path()).collect();

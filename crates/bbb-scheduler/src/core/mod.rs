@@ -85,7 +85,7 @@ pub(crate) struct PoolId(pub(crate) u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Send a message to a worker.
-    Tell(WorkerId, ToWorker),
+    Send(WorkerId, ToWorker),
     /// Close the worker's connection. No further messages for it follow.
     Dismiss(WorkerId),
     /// Publish an operation's state to its watchers.

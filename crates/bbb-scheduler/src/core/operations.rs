@@ -272,7 +272,7 @@ impl Core {
     /// Orders a worker to stop a task, if it still holds the lease.
     fn revoke(&mut self, now: Now, leased: Leased) {
         if self.revoked(now, leased) {
-            self.effects.push(Effect::Tell(leased.worker, ToWorker::Revoke(leased.lease)));
+            self.effects.push(Effect::Send(leased.worker, ToWorker::Revoke(leased.lease)));
         }
     }
 

@@ -63,7 +63,7 @@ impl Core {
         {
             self.add_grant(now, id, lease, seq, Progress::Fetching);
             self.note_out_of_turn(id, lease, seq);
-            self.effects.push(Effect::Tell(id, ToWorker::Run(lease, Box::new(task))));
+            self.effects.push(Effect::Send(id, ToWorker::Run(lease, Box::new(task))));
             self.publish(seq);
         }
         self.index(id);
@@ -280,7 +280,7 @@ impl Core {
         grant.recalled_for = Some(receiver);
         let state = grant.state;
         self.workers.get_mut(&receiver)?.recalls += 1;
-        self.effects.push(Effect::Tell(holder, ToWorker::Recall(lease)));
+        self.effects.push(Effect::Send(holder, ToWorker::Recall(lease)));
         Some(state)
     }
 }

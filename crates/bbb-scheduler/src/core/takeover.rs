@@ -40,7 +40,7 @@ impl Core {
                 }
             };
             if !taken {
-                self.effects.push(Effect::Tell(id, ToWorker::Abandon(operation)));
+                self.effects.push(Effect::Send(id, ToWorker::Abandon(operation)));
             }
         }
         let first = (Arc::clone(&name), Seq(0));
@@ -154,7 +154,7 @@ impl Core {
             Phase::Leased(Leased { worker: id, lease, progress, since, attempt_id, deadline });
         self.attached(seq);
         self.add_grant(now, id, lease, seq, progress);
-        self.effects.push(Effect::Tell(id, ToWorker::Keep(lease, name)));
+        self.effects.push(Effect::Send(id, ToWorker::Keep(lease, name)));
         self.publish(seq);
         true
     }

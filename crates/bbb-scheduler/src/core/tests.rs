@@ -145,8 +145,8 @@ fn play_worker(world: &mut World, step: Step) {
             match step {
                 Step::Leave(_) => world.leave(id),
                 Step::Kill(_) => world.kill(id),
-                Step::Alive(_) => world.hear(id, FromWorker::Alive),
-                _ => world.hear(id, FromWorker::Draining),
+                Step::Alive(_) => world.on_report(id, FromWorker::Alive),
+                _ => world.on_report(id, FromWorker::Draining),
             }
         }
         Step::Progress(which, progress) => {
@@ -155,10 +155,10 @@ fn play_worker(world: &mut World, step: Step) {
                 return;
             }
             let staged = Staged { needed_bytes: 1000, fetched_bytes: u64::from(which) * 4 };
-            world.hear(worker, FromWorker::Staged(lease, staged));
+            world.on_report(worker, FromWorker::Staged(lease, staged));
             let carried = world.carried(worker, lease);
             carried.progress = carried.progress.max(progress);
-            world.hear(worker, FromWorker::Progress(lease, progress));
+            world.on_report(worker, FromWorker::Progress(lease, progress));
         }
         Step::Done(which, good) => {
             if let Some((worker, lease)) = world.nth_held(which) {
@@ -221,7 +221,7 @@ proptest! {
         let busy = world.join(0, 0);
         let mut waiting = BTreeMap::new();
         for (key, (priority, build, later)) in work.into_iter().enumerate() {
-            world.hear(busy, FromWorker::Alive);
+            world.on_report(busy, FromWorker::Alive);
             let id = world.submit(submission(key as u8, priority, build)).unwrap();
             waiting.insert(id, (priority, build, world.at));
             // Lets the operations age while their pool has no worker.
@@ -340,7 +340,7 @@ fn a_full_disk_does_not_fail_operations_while_another_worker_restarts() {
     let mut world = World::new(Limits::default());
     world.join(1, 0);
     let restarting = world.join(1, 0);
-    world.hear(restarting, FromWorker::Draining);
+    world.on_report(restarting, FromWorker::Draining);
     let id = world.submit(submission(1, 0, 0)).unwrap();
     let (worker, lease) = world.nth_held(0).unwrap();
     world.done(worker, lease, Outcome::disk_full("/cache"));
@@ -359,7 +359,7 @@ fn silent_worker_is_lost_but_a_scheduler_pause_loses_none() {
     assert_eq!(world.peers.len(), 2);
     for _ in 0..2 * LOST_AFTER.as_secs() {
         world.wait(Duration::from_secs(1));
-        world.hear(first, FromWorker::Alive);
+        world.on_report(first, FromWorker::Alive);
     }
     assert!(world.peers.contains_key(&first) && !world.peers.contains_key(&second));
 }
@@ -399,7 +399,7 @@ fn unwatched_work_ends_unless_its_watcher_comes_back() {
     }
     for second in 0..UNWATCHED_GRACE.as_secs() + 1 {
         world.wait(Duration::from_secs(1));
-        world.hear(worker, FromWorker::Alive);
+        world.on_report(worker, FromWorker::Alive);
         if second == 30 {
             world.core.watched(world.now(), back, true);
         }

@@ -83,7 +83,7 @@ impl Core {
     }
 
     /// Handles a report from a worker.
-    pub fn hear(&mut self, now: Now, id: WorkerId, what: FromWorker) {
+    pub fn on_report(&mut self, now: Now, id: WorkerId, what: FromWorker) {
         self.begin_event(now);
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.last_seen = now.since_start;

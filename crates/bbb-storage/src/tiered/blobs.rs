@@ -99,7 +99,7 @@ impl TieredCas {
         let reached = match &*subscription.progress.borrow() {
             Progress::Growing { readable_bytes, .. } => *readable_bytes,
             Progress::Here(_) => u64::MAX,
-            Progress::Asked | Progress::NoRoom | Progress::Failed(_) => 0,
+            Progress::Asked | Progress::NoSpace | Progress::Failed(_) => 0,
         };
         let start = wanted.within(digest.size_bytes()).start;
         let is_in_reach = start <= reached.saturating_add(WORTH_WAITING_BYTES);

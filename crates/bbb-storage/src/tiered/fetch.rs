@@ -52,7 +52,7 @@ pub(super) enum Progress {
     /// The blob is complete and verified.
     Here(CompletedFetch),
     /// The local cache cannot take the blob. Readers must use the backing store directly.
-    NoRoom,
+    NoSpace,
     /// The fetch failed, or the backing store lacks the blob.
     Failed(Arc<Error>),
 }
@@ -168,7 +168,7 @@ enum End {
     Memory(Checked, Option<Bytes>, Reservation),
     /// The blob's file in the local cache, and the file of its zstd frames, if any.
     File(PinnedFile, Option<PinnedFile>),
-    NoRoom,
+    NoSpace,
 }
 
 impl Fetch {
@@ -209,9 +209,9 @@ impl Fetch {
                 self.leave();
                 self.publish(Progress::Here(CompletedFetch::File { file, frames }));
             }
-            Ok(End::NoRoom) => {
+            Ok(End::NoSpace) => {
                 self.leave();
-                self.publish(Progress::NoRoom);
+                self.publish(Progress::NoSpace);
             }
             Err(error) => {
                 self.leave();
@@ -261,7 +261,7 @@ impl Fetch {
         let digest = *digest;
         let local = &self.fetches.local;
         if digest.size_bytes() > local.stats().limit_bytes {
-            return Ok(End::NoRoom);
+            return Ok(End::NoSpace);
         }
         let _buffer = self.fetches.buffers.reserve(LARGE_IN_MEMORY_BYTES).await;
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
@@ -288,10 +288,10 @@ impl Fetch {
             Progress::Growing { file, readable_bytes, frames }
         };
         self.publish(grown(0));
-        let mut came_bytes = 0;
+        let mut arrived_bytes = 0;
         while let Some(pieces) = next_pieces(&mut stream).await? {
-            came_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            if came_bytes > digest.size_bytes() {
+            arrived_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+            if arrived_bytes > digest.size_bytes() {
                 let found = format!("more than {} bytes", digest.size_bytes());
                 return Err(Error::Mismatch { expected: digest, found });
             }
@@ -299,7 +299,7 @@ impl Fetch {
                 Ok(growing) => growing,
                 Err(error) => return Ok(self.no_room(&error)),
             };
-            self.publish(grown(came_bytes.min(digest.size_bytes() - HELD_BACK_BYTES)));
+            self.publish(grown(arrived_bytes.min(digest.size_bytes() - HELD_BACK_BYTES)));
         }
         match growing.finish().await {
             Ok(file) => {
@@ -336,7 +336,7 @@ impl Fetch {
             }
             error => tracing::warn!(%digest, %error, "Failed to store a blob in the local cache"),
         }
-        End::NoRoom
+        End::NoSpace
     }
 
     fn publish(&self, progress: Progress) {

@@ -67,7 +67,7 @@ impl LocalFile for FetchedFile {
         self.0.link_as_stored(to)
     }
 
-    fn was_brought(&self) -> bool {
+    fn was_fetched(&self) -> bool {
         true
     }
 }

@@ -137,7 +137,7 @@ impl Tiered {
     /// a fetch on any node's own route, never the reverse, which rules out deadlock. It caches no
     /// results, because their owners do.
     #[must_use]
-    pub fn with_others(
+    pub fn with_remote_owned(
         mut self,
         buffer_bytes: u64,
         is_own: impl Fn(&Digest) -> bool + Send + Sync + 'static,

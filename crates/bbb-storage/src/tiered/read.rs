@@ -47,7 +47,9 @@ impl Reader {
             Progress::Growing { frames: Some(_), .. } if wants_frames => {
                 (Encoding::Zstd, Content::Stream(self.follow(Form::Frames)))
             }
-            Progress::NoRoom => return read_direct(&self.backing_store, self.digest, wanted).await,
+            Progress::NoSpace => {
+                return read_direct(&self.backing_store, self.digest, wanted).await;
+            }
             Progress::Failed(error) => return Err(error.again()),
             Progress::Asked | Progress::Growing { .. } => {
                 (Encoding::Identity, Content::Stream(self.follow(Form::Decoded(range))))
@@ -64,7 +66,7 @@ impl Reader {
         match last {
             Progress::Here(CompletedFetch::Memory { is_kept, .. }) => Ok(is_kept),
             Progress::Here(CompletedFetch::File { .. }) => Ok(true),
-            Progress::NoRoom => Ok(false),
+            Progress::NoSpace => Ok(false),
             Progress::Failed(error) => Err(error.again()),
             Progress::Asked | Progress::Growing { .. } => Err(self.interrupted()),
         }
@@ -131,7 +133,7 @@ impl FetchStream {
                 Progress::Asked => false,
                 Progress::Growing { .. } => readable(form, progress)
                     .is_none_or(|readable| readable.end > at || readable.is_end),
-                Progress::Here(_) | Progress::NoRoom | Progress::Failed(_) => true,
+                Progress::Here(_) | Progress::NoSpace | Progress::Failed(_) => true,
             };
             let progress = self.reader.until(has_more).await?;
             if let Some(Readable { file, end, is_end }) = readable(form, &progress) {
@@ -233,9 +235,9 @@ fn checked(
         };
         let hasher = hash(hasher, piece.clone()).await?;
         match hasher.size_bytes() {
-            came if came < digest.size_bytes() => Ok(Some((piece, Some((input, hasher))))),
-            came if came > digest.size_bytes() => {
-                Err(damaged(digest, format!("at least {came} bytes")))
+            arrived if arrived < digest.size_bytes() => Ok(Some((piece, Some((input, hasher))))),
+            arrived if arrived > digest.size_bytes() => {
+                Err(damaged(digest, format!("at least {arrived} bytes")))
             }
             _ => {
                 let found = hasher.finish();

@@ -370,7 +370,7 @@ fn lost(digest: Digest, local_error: Option<Error>) -> Error {
     match local_error {
         // These errors concern the client's input.
         Some(
-            error @ (Error::Mismatch { .. } | Error::Unreadable { .. } | Error::BrokenOff { .. }),
+            error @ (Error::Mismatch { .. } | Error::Unreadable { .. } | Error::Interrupted { .. }),
         ) => error,
         trouble => {
             let what =

@@ -1,4 +1,4 @@
-//! The front of `bbb_trial::front` as a program.
+//! Command line for `bbb_trial::front`.
 
 use std::{
     io::Write as _,
@@ -14,14 +14,13 @@ use clap::Parser;
 /// How long connections may take to end.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Gives the clients of many nodes one address: each connection goes to a node that answers. Prints what it does, with the
-/// seconds since its start.
+/// A TCP load balancer for nodes. Prints its events with the seconds since its start.
 #[derive(Parser, Debug)]
 struct Args {
     /// The nodes, as `one=127.0.0.1:1234`.
     #[arg(required = true)]
     nodes: Vec<Backend>,
-    /// Where to take connections; port 0 is any.
+    /// The address to listen on; port 0 picks a free one.
     #[arg(long, default_value_t = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))]
     listen: SocketAddr,
     /// A node that does not answer for so long loses its connections.
@@ -35,12 +34,13 @@ async fn main() -> anyhow::Result<()> {
     let tasks = TaskGroup::new("front");
     let mut signals = Signals::listen()?;
     let began = Instant::now();
-    let tell = move |event: Event| {
-        // There is nobody left to tell that nobody listens.
+    let on_event = move |event: Event| {
+        // A closed stdout must not stop the load balancer.
         let _told = writeln!(std::io::stdout(), "{:8.2} {event}", began.elapsed().as_secs_f64());
     };
     let dead_after = Duration::from_millis(args.dead_after_ms);
-    let front = Front::start(args.listen, args.nodes, dead_after, Arc::new(tell), &tasks).await?;
+    let front =
+        Front::start(args.listen, args.nodes, dead_after, Arc::new(on_event), &tasks).await?;
     writeln!(std::io::stdout(), "front listens on {}", front.address)?;
     let _signal = signals.next().await;
     let _left = tasks.shut_down(GRACE).await;

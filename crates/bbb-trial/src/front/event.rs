@@ -1,33 +1,33 @@
-//! What a front says.
+//! The events of the load balancer.
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-/// Hears what a front does.
+/// A callback for events.
 pub type OnEvent = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// Something that a front did, or saw.
+/// A routing decision or a change of a node's health.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A client's connection goes to a node.
-    Carried {
-        /// Where the client is.
+    Forwarded {
+        /// The client's address.
         client: SocketAddr,
         /// The node's name.
         node: Arc<str>,
     },
-    /// A node was not given a connection, for it did not answer at once.
-    SteppedOver {
+    /// A node was skipped because its health check timed out.
+    Skipped {
         /// The node's name.
         node: Arc<str>,
     },
     /// No node answers: a client's connection was closed.
     NoNode {
-        /// Where the client is.
+        /// The client's address.
         client: SocketAddr,
     },
-    /// A connection was closed, for its node is silent.
+    /// A connection was closed because its node is unresponsive.
     Closed {
-        /// Where the client is.
+        /// The client's address.
         client: SocketAddr,
         /// The node's name.
         node: Arc<str>,
@@ -36,7 +36,7 @@ pub enum Event {
     Down {
         /// The node's name.
         node: Arc<str>,
-        /// How long it has not.
+        /// The time since its last answer.
         silent: Duration,
     },
     /// A node answers again, or for the first time.
@@ -49,10 +49,10 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Carried { client, node } => write!(f, "{client} goes to {node}"),
-            Self::SteppedOver { node } => write!(f, "{node} is stepped over"),
-            Self::NoNode { client } => write!(f, "{client} is sent away: no node answers"),
-            Self::Closed { client, node } => write!(f, "{client} is cut from {node}"),
+            Self::Forwarded { client, node } => write!(f, "{client} goes to {node}"),
+            Self::Skipped { node } => write!(f, "{node} is skipped"),
+            Self::NoNode { client } => write!(f, "{client} is refused: no node answers"),
+            Self::Closed { client, node } => write!(f, "{client} is disconnected from {node}"),
             Self::Down { node, silent } => {
                 write!(f, "{node} is down, silent for {:.1} s", silent.as_secs_f64())
             }

@@ -1,4 +1,4 @@
-//! A node behind a front: whether it answers.
+//! Health checks of one node.
 
 use std::{net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{Event, OnEvent};
 
-/// How often a node is asked.
+/// The interval of health checks.
 const ASKED_EVERY: Duration = Duration::from_millis(300);
 /// How long a watched node may take to answer: one that is merely busy is not dead.
 const BUSY_FOR_AT_MOST: Duration = Duration::from_secs(1);
@@ -30,12 +30,12 @@ pub(super) enum Health {
     Silent,
 }
 
-/// A node as it is named to a front: `NAME=ADDRESS:PORT`.
+/// A node, given as `NAME=ADDRESS:PORT`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Backend {
-    /// What it is called in what the front says.
+    /// The node's name in events.
     pub name: Arc<str>,
-    /// Where it takes clients' connections.
+    /// The address that accepts client connections.
     pub address: SocketAddr,
 }
 
@@ -48,7 +48,7 @@ impl FromStr for Backend {
     }
 }
 
-/// A node and what is known of it.
+/// A node and its health.
 pub(super) struct Node {
     backend: Backend,
     up: watch::Sender<bool>,
@@ -67,10 +67,10 @@ impl Node {
         *self.up.borrow()
     }
 
-    /// Returns once the node is known to be down. One that answered just now has a moment to be known to be up.
+    /// Returns once the node is down. A node that just recovered gets time to be marked up first.
     pub(super) async fn lost(&self) {
         let mut up = self.up.subscribe();
-        // The sender is this node's: it does not go away meanwhile.
+        // `self` owns the sender, so the channel stays open.
         let _known = time::timeout(2 * BUSY_FOR_AT_MOST, up.wait_for(|up| *up)).await.is_ok();
         let _down = up.wait_for(|up| !*up).await.is_ok();
     }
@@ -95,8 +95,14 @@ impl Node {
         }
     }
 
-    /// Asks it again and again. Once it has been silent for `dead_after` it is down, until it answers.
-    pub(super) async fn watch(self: Arc<Self>, dead_after: Duration, tell: OnEvent, stop: Stop) {
+    /// Checks the node's health periodically, and marks it down after `dead_after` without an
+    /// answer.
+    pub(super) async fn watch(
+        self: Arc<Self>,
+        dead_after: Duration,
+        on_event: OnEvent,
+        stop: Stop,
+    ) {
         let mut heard = Instant::now();
         loop {
             let asked = Instant::now();
@@ -109,9 +115,9 @@ impl Node {
             }
             let silent = heard.elapsed();
             if answers && !self.up.send_replace(true) {
-                tell(Event::Up { node: self.name() });
+                on_event(Event::Up { node: self.name() });
             } else if silent >= dead_after && self.up.send_replace(false) {
-                tell(Event::Down { node: self.name(), silent });
+                on_event(Event::Down { node: self.name(), silent });
             }
             tokio::select! {
                 () = time::sleep_until(asked + ASKED_EVERY) => {}

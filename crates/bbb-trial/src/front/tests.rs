@@ -10,7 +10,7 @@ use super::*;
 
 const DEAD_AFTER: Duration = Duration::from_millis(900);
 
-/// A server that answers questions while it is not silent, and says its name to who sends it a byte.
+/// A server that answers health checks unless silenced, and replies to any byte with its name.
 struct Server {
     backend: Backend,
     silent: watch::Sender<bool>,
@@ -23,7 +23,7 @@ impl Server {
         let backend = Backend { name: name.into(), address: listener.local_addr().unwrap() };
         let silent = watch::Sender::new(false);
         let tasks = TaskGroup::new("server");
-        let hear = silent.subscribe();
+        let silence = silent.subscribe();
         let group = tasks.clone();
         tasks.spawn("server", async move {
             let stop = group.stop();
@@ -33,15 +33,15 @@ impl Server {
                     () = stop.requested() => return,
                 };
                 let (mut stream, _) = accepted.unwrap();
-                let mut hear = hear.clone();
+                let mut silence = silence.clone();
                 let stop = group.stop();
                 group.spawn("server connection", async move {
                     let serve = async {
                         let mut byte = [0];
                         while stream.read_exact(&mut byte).await.is_ok() {
-                            hear.wait_for(|silent| !*silent).await.unwrap();
+                            silence.wait_for(|silent| !*silent).await.unwrap();
                             let answer = if byte == *b"G" { "HTTP/1.1 200 OK" } else { name };
-                            // Who only wanted to see how the answer begins may be gone.
+                            // A health check may disconnect after the status line.
                             let _sent = stream.write_all(answer.as_bytes()).await;
                         }
                     };
@@ -71,9 +71,9 @@ impl Trial {
         let (sender, events) = mpsc::unbounded_channel();
         let tasks = TaskGroup::new("front");
         let backends = servers.iter().map(|server| server.backend.clone()).collect();
-        let tell = Arc::new(move |event| sender.send(event).unwrap_or(()));
+        let on_event = Arc::new(move |event| sender.send(event).unwrap_or(()));
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let front = Front::start(listen, backends, DEAD_AFTER, tell, &tasks).await.unwrap();
+        let front = Front::start(listen, backends, DEAD_AFTER, on_event, &tasks).await.unwrap();
         let mut trial = Self { front, events, tasks };
         for _ in servers {
             trial.until(|event| matches!(event, Event::Up { .. })).await;
@@ -108,7 +108,7 @@ impl Client {
 }
 
 #[tokio::test]
-async fn connections_go_to_the_nodes_in_turn_and_pass_over_one_that_is_gone() {
+async fn balances_round_robin_and_skips_dead_nodes() {
     let one = Server::start("one").await;
     let two = Server::start("two").await;
     let trial = Trial::start(&[&one, &two]).await;

@@ -45,7 +45,7 @@ struct Entry<B> {
     /// identical trees.
     tree: Weak<Subtree>,
     nodes: u64,
-    landmarks: TreeSummary,
+    tree_summary: TreeSummary,
     used: u64,
     /// Total entries of the expensive layers above this base since a layer was last refused.
     spent: u64,
@@ -77,11 +77,11 @@ impl<B: Clone> BaseIndex<B> {
     pub(super) fn like(
         &self,
         instance: &InstanceName,
-        landmarks: &TreeSummary,
+        tree_summary: &TreeSummary,
     ) -> Vec<(Arc<Subtree>, B)> {
         let mut alike: Vec<_> = (self.bases.iter())
             .filter(|((of, _), _)| of == instance)
-            .map(|(_, entry)| ((entry.landmarks.similarity(landmarks), entry.used), entry))
+            .map(|(_, entry)| ((entry.tree_summary.similarity(tree_summary), entry.used), entry))
             .collect();
         alike.sort_unstable_by_key(|(similarity, _)| Reverse(*similarity));
         alike
@@ -124,7 +124,7 @@ impl<B: Clone> BaseIndex<B> {
         &mut self,
         instance: &InstanceName,
         tree: &Arc<Subtree>,
-        landmarks: TreeSummary,
+        tree_summary: TreeSummary,
         base: B,
     ) -> (B, Vec<B>) {
         if let Some(there) = self.of(instance, tree) {
@@ -142,7 +142,8 @@ impl<B: Clone> BaseIndex<B> {
         self.nodes += nodes;
         let tree_of = Arc::downgrade(tree);
         let used = self.clock;
-        let entry = Entry { base: base.clone(), tree: tree_of, nodes, landmarks, used, spent: 0 };
+        let entry =
+            Entry { base: base.clone(), tree: tree_of, nodes, tree_summary, used, spent: 0 };
         self.bases.insert((instance.clone(), tree.digest()), entry);
         (base, gone)
     }
@@ -234,9 +235,9 @@ mod tests {
             trees.push(tree(&number.to_string(), number * 10).await);
             add(&mut base_index, &trees[number], number as u32);
         }
-        let landmarks = TreeSummary::of(&trees[9]);
+        let tree_summary = TreeSummary::of(&trees[9]);
         let like = |base_index: &BaseIndex<u32>, instance: &InstanceName| {
-            let like = base_index.like(instance, &landmarks);
+            let like = base_index.like(instance, &tree_summary);
             like.into_iter().map(|(_, base)| base).collect::<Vec<_>>()
         };
         assert_eq!(like(&base_index, &instance), [9, 8, 7, 6]);

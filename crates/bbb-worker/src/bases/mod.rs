@@ -87,7 +87,7 @@ pub(crate) struct OverlayPlan {
 enum BaseError {
     /// The store is full, or there are too many bases.
     #[error("no space for another staged tree")]
-    NoRoom,
+    NoSpace,
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -143,13 +143,18 @@ impl Bases {
             let base = match known {
                 Some(base) => base,
                 None => {
-                    let landmarks = TreeSummary::of(tree);
-                    if let Some(overlay_plan) = self.above_another(tree, &landmarks, sources).await
+                    let tree_summary = TreeSummary::of(tree);
+                    if let Some(overlay_plan) =
+                        self.above_another(tree, &tree_summary, sources).await
                     {
                         return Ok(Some(overlay_plan));
                     }
-                    let (base, gone) =
-                        self.base_index().add(sources.instance, tree, landmarks, Shared::default());
+                    let (base, gone) = self.base_index().add(
+                        sources.instance,
+                        tree,
+                        tree_summary,
+                        Shared::default(),
+                    );
                     drop(gone);
                     base
                 }
@@ -160,7 +165,7 @@ impl Bases {
                     return Ok(Some(OverlayPlan { base, layer, fetched_bytes }));
                 }
                 Ok((None, _)) => {}
-                Err(BaseError::NoRoom) => return Ok(None),
+                Err(BaseError::NoSpace) => return Ok(None),
                 Err(BaseError::Failed(error)) => return Err(error),
             }
         }
@@ -171,10 +176,10 @@ impl Bases {
     async fn above_another(
         self: &Arc<Self>,
         new: &Arc<Subtree>,
-        landmarks: &TreeSummary,
+        tree_summary: &TreeSummary,
         sources: Sources<'_>,
     ) -> Option<OverlayPlan> {
-        let alike = self.base_index().like(sources.instance, landmarks);
+        let alike = self.base_index().like(sources.instance, tree_summary);
         if alike.is_empty() {
             return None;
         }
@@ -234,7 +239,7 @@ impl Bases {
         tree: &Arc<Subtree>,
         sources: Sources<'_>,
     ) -> Result<(Arc<Base>, u64), BaseError> {
-        let place = self.removals.reserve().ok_or(BaseError::NoRoom)?;
+        let place = self.removals.reserve().ok_or(BaseError::NoSpace)?;
         let (layer, inodes, copied_bytes) = {
             let tree = Arc::clone(tree);
             blocking("plan a tree's layout", move || {
@@ -289,12 +294,12 @@ impl Bases {
     ) -> Result<(ExternalPin, ExternalEntry), BaseError> {
         let external_entry = match self.external_entries.take(size_bytes, on_eviction).await {
             Ok(external_entry) => external_entry,
-            Err(Storage::Full { .. }) => return Err(BaseError::NoRoom),
+            Err(Storage::Full { .. }) => return Err(BaseError::NoSpace),
             Err(error) => {
                 return Err(Error::storage("reserve space for a staged tree", error).into());
             }
         };
-        Ok((external_entry.keep().ok_or(BaseError::NoRoom)?, external_entry))
+        Ok((external_entry.keep().ok_or(BaseError::NoSpace)?, external_entry))
     }
 
     /// The eviction callback for the base at `path`. It runs only while the base is unpinned.

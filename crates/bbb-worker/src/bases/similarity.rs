@@ -34,12 +34,12 @@ struct SummaryEntry {
 
 impl TreeSummary {
     pub(crate) fn of(tree: &Arc<Subtree>) -> Self {
-        let mut landmarks = Vec::new();
+        let mut tree_summary = Vec::new();
         let mut heap = BinaryHeap::from([ByNodeCount { path: 0, tree }]);
-        while landmarks.len() < MAX_SUMMARY_ENTRIES
+        while tree_summary.len() < MAX_SUMMARY_ENTRIES
             && let Some(ByNodeCount { path, tree }) = heap.pop()
         {
-            landmarks.push(SummaryEntry { path, digest: tree.digest(), nodes: nodes(tree) });
+            tree_summary.push(SummaryEntry { path, digest: tree.digest(), nodes: nodes(tree) });
             let heavy = tree.below().filter(|(_, below)| nodes(below) >= MIN_NODES);
             heap.extend(heavy.map(|(node, below)| {
                 let mut hasher = DefaultHasher::new();
@@ -47,8 +47,8 @@ impl TreeSummary {
                 ByNodeCount { path: hasher.finish(), tree: below }
             }));
         }
-        landmarks.sort_unstable_by_key(|landmark| landmark.path);
-        Self(landmarks.into())
+        tree_summary.sort_unstable_by_key(|landmark| landmark.path);
+        Self(tree_summary.into())
     }
 
     /// A similarity score. Higher means that the trees probably share more nodes.
@@ -109,16 +109,16 @@ mod tests {
         Seed::directory(names.iter().map(|name| (name.as_str(), Seed::file(of))))
     }
 
-    async fn landmarks(nodes: impl IntoIterator<Item = (&'static str, Seed)>) -> TreeSummary {
+    async fn tree_summary(nodes: impl IntoIterator<Item = (&'static str, Seed)>) -> TreeSummary {
         TreeSummary::of(&Seed::directory(nodes).grow().await)
     }
 
     #[tokio::test]
     async fn trees_that_share_more_nodes_score_higher() {
-        let tree = landmarks([("sdk", files("sdk", 100)), ("src", files("one", 20))]).await;
-        let near = landmarks([("sdk", files("sdk", 100)), ("src", files("two", 20))]).await;
-        let other_sdk = landmarks([("sdk", files("new", 100)), ("src", files("one", 20))]).await;
-        let moved = landmarks([("lib", files("sdk", 100)), ("src", files("two", 20))]).await;
+        let tree = tree_summary([("sdk", files("sdk", 100)), ("src", files("one", 20))]).await;
+        let near = tree_summary([("sdk", files("sdk", 100)), ("src", files("two", 20))]).await;
+        let other_sdk = tree_summary([("sdk", files("new", 100)), ("src", files("one", 20))]).await;
+        let moved = tree_summary([("lib", files("sdk", 100)), ("src", files("two", 20))]).await;
         let [near, other_sdk, moved] = [near, other_sdk, moved].map(|it| it.similarity(&tree));
         assert!(near > other_sdk && other_sdk > moved && moved > 0, "{near} {other_sdk} {moved}");
     }
@@ -127,8 +127,8 @@ mod tests {
     async fn summary_size_is_bounded() {
         let names: Vec<_> = (0..100).map(|directory| format!("d{directory}")).collect();
         let nodes = names.iter().map(|name| (name.as_str(), files(name, 20)));
-        let landmarks = TreeSummary::of(&Seed::directory(nodes).grow().await);
-        assert_eq!(landmarks.0.len(), MAX_SUMMARY_ENTRIES);
+        let tree_summary = TreeSummary::of(&Seed::directory(nodes).grow().await);
+        assert_eq!(tree_summary.0.len(), MAX_SUMMARY_ENTRIES);
         assert_eq!(TreeSummary::of(&files("few", 3).grow().await).0.len(), 1);
     }
 }

@@ -40,7 +40,7 @@ pub(crate) enum Due {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
     /// The latest sample.
-    looked: Option<DiskSample>,
+    last_sample: Option<DiskSample>,
     /// The baseline sample, and whether actions were measured with it.
     base: Option<(DiskSample, bool)>,
     /// When the last measurement ended, and how long it took.
@@ -49,9 +49,9 @@ pub(crate) struct Pace {
 
 impl Pace {
     /// Records a sample and returns the bytes written since the previous one.
-    pub(crate) fn look(&mut self, seen: DiskSample) -> u64 {
+    pub(crate) fn sample(&mut self, seen: DiskSample) -> u64 {
         self.base.get_or_insert((seen, false));
-        let before = self.looked.replace(seen);
+        let before = self.last_sample.replace(seen);
         before.map_or(0, |before| seen.used_bytes.saturating_sub(before.used_bytes))
     }
 
@@ -64,7 +64,7 @@ impl Pace {
         limit_bytes: u64,
         lack: Shortfall,
     ) -> Due {
-        let (Some(seen), Some((base, is_measured))) = (self.looked, self.base) else {
+        let (Some(seen), Some((base, is_measured))) = (self.last_sample, self.base) else {
             return Due::Nothing;
         };
         let (since, took) = match self.measured {
@@ -92,13 +92,13 @@ impl Pace {
 
     /// Records a finished measurement and makes the latest sample the baseline.
     pub(crate) fn measured(&mut self, now: Instant, took: Duration) {
-        self.base = self.looked.map(|seen| (seen, true));
+        self.base = self.last_sample.map(|seen| (seen, true));
         self.measured = Some((now, took));
     }
 
     /// Clears the samples when idle, so that earlier writes are not attributed to the next action.
     pub(crate) fn reset(&mut self) {
-        (self.looked, self.base) = (None, None);
+        (self.last_sample, self.base) = (None, None);
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn due(pace: &mut Pace, now: Instant, oldest: Duration, seen: DiskSample) -> Due {
-        let written = pace.look(seen);
+        let written = pace.sample(seen);
         pace.due(now, oldest, 1000 * GIB, seen.shortfall(written))
     }
 
@@ -151,7 +151,7 @@ mod tests {
     fn measuring_takes_a_small_part_of_a_core() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.look(seen(0));
+        pace.sample(seen(0));
         pace.measured(now, SECOND);
         assert_eq!(due(&mut pace, now + 19 * SECOND, SECOND, seen(GIB)), Due::Nothing);
         assert_eq!(due(&mut pace, now + 20 * SECOND, SECOND, seen(GIB)), Due::Measure(MIN_AGE));
@@ -163,7 +163,7 @@ mod tests {
     fn unchanged_file_system_is_measured_rarely() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.look(seen(GIB));
+        pace.sample(seen(GIB));
         pace.measured(now, Duration::ZERO);
         assert_eq!(due(&mut pace, now + 29 * SECOND, 50 * SECOND, seen(GIB)), Due::Nothing);
         let later = now + 30 * SECOND;
@@ -174,7 +174,7 @@ mod tests {
     fn filling_disk_triggers_early_measurement_of_all_actions() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.look(seen(GIB));
+        pace.sample(seen(GIB));
         pace.measured(now, SECOND);
         let filling = seen(20 * GIB);
         assert_eq!(due(&mut pace, now + 3 * SECOND, SECOND / 9, filling), Due::Nothing);
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(due(&mut pace, now + 4 * SECOND, SECOND / 9, filling), at_once);
         // A full but unchanged file system is not worth measuring again.
         let full = seen(100 * GIB);
-        pace.look(full);
+        pace.sample(full);
         pace.measured(now, Duration::ZERO);
         assert_eq!(due(&mut pace, now + 9 * SECOND, SECOND / 9, full), Due::Nothing);
     }
@@ -201,7 +201,7 @@ mod tests {
     fn ignores_writes_made_while_idle() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.look(seen(GIB));
+        pace.sample(seen(GIB));
         pace.measured(now, Duration::ZERO);
         pace.reset();
         assert_eq!(due(&mut pace, now + 9 * SECOND, SECOND / 9, seen(50 * GIB)), Due::Nothing);
@@ -213,9 +213,9 @@ mod tests {
     #[test]
     fn reserve_grows_with_write_rate() {
         let mut pace = Pace::default();
-        assert_eq!(pace.look(seen(90 * GIB)), 0);
+        assert_eq!(pace.sample(seen(90 * GIB)), 0);
         let later = seen(95 * GIB);
-        let written = pace.look(later);
+        let written = pace.sample(later);
         assert_eq!(
             later.shortfall(2 * written),
             Shortfall { bytes: RESERVE_BYTES + 5 * GIB, files: 0 }

@@ -264,7 +264,7 @@ impl Monitor {
                     _ = looks.tick() => {}
                     () = stop.requested() => return,
                 }
-                if let Err(error) = self.look().await {
+                if let Err(error) = self.sample().await {
                     // File system errors also surface in the actions themselves.
                     tracing::debug!(
                         error = with_causes(&error),
@@ -276,15 +276,15 @@ impl Monitor {
         }
     }
 
-    async fn look(&mut self) -> Result<(), Error> {
+    async fn sample(&mut self) -> Result<(), Error> {
         let seen = DiskSample::of(&self.shared.folder)?;
         if seen.is_full() {
             self.shared.note_full(seen);
         }
-        let expected_bytes = self.pace.look(seen).saturating_mul(SAMPLES_AHEAD);
+        let expected_bytes = self.pace.sample(seen).saturating_mul(SAMPLES_AHEAD);
         let seen = self.shared.reclaimer.reclaim(seen, expected_bytes).await?;
         // Otherwise the evicted bytes would mask writes before the next sample.
-        self.pace.look(seen);
+        self.pace.sample(seen);
         let lack = seen.shortfall(expected_bytes);
         let now = Instant::now();
         let Some(oldest) = self.shared.oldest(now) else { return Ok(()) };

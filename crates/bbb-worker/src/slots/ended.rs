@@ -54,7 +54,11 @@ impl Ended {
     }
 
     /// Returns the outcome of `operation` and marks it as sent.
-    pub(super) fn tell(&mut self, now: Instant, operation: OperationId) -> Option<Outcome> {
+    pub(super) fn take_for_sending(
+        &mut self,
+        now: Instant,
+        operation: OperationId,
+    ) -> Option<Outcome> {
         let found = [&mut self.unsent, &mut self.sent].into_iter().find_map(|entries| {
             let at = entries.iter().position(|entry| entry.task.operation == operation)?;
             entries.remove(at)

@@ -41,7 +41,7 @@ const DRAIN: Duration = Duration::from_secs(5 * 60);
 /// Prefetching hides input transfers that take up to half as long as the command. More would
 /// withhold tasks from workers that become free sooner, and waste disk space. The number is capped
 /// because a few transfers saturate any network.
-pub const fn usual_prefetch(slots: u32) -> u32 {
+pub const fn default_prefetch(slots: u32) -> u32 {
     const MOST: u32 = 8;
     let half = slots.div_ceil(2);
     if half < MOST { half } else { MOST }
@@ -67,7 +67,7 @@ impl Slots {
 
     /// Sets how long running tasks may take to end when the worker stops.
     #[must_use]
-    pub fn draining_for(mut self, drain: Duration) -> Self {
+    pub fn with_drain_timeout(mut self, drain: Duration) -> Self {
         self.drain = drain;
         self
     }
@@ -186,7 +186,7 @@ impl Worker {
     fn on_task_event(&mut self, id: RunId, event: Event) {
         let now = Instant::now();
         match event {
-            Event::TaskUpdate(said) => self.table.said(now, id, said),
+            Event::TaskUpdate(said) => self.table.on_update(now, id, said),
             Event::Ended(outcome) => {
                 self.controls.remove(&id);
                 self.table.ended(now, id, outcome);
@@ -199,7 +199,7 @@ impl Worker {
         for effect in self.table.take_effects() {
             match effect {
                 Effect::Start(id, task) => self.execute(id, *task),
-                Effect::Turn(id) => {
+                Effect::GrantSlot(id) => {
                     if let Some(control) = self.controls.get(&id) {
                         control.turn.send_replace(true);
                     }
@@ -247,7 +247,7 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
     };
     tokio::select! {
         biased;
-        outcome = executor.execute(task, Report::in_turn(tell, has_turn)) => {
+        outcome = executor.execute(task, Report::with_slot_signal(tell, has_turn)) => {
             end.outcome = Some(outcome);
         }
         _ = stopped => end.outcome = Some(Outcome::Failed("task was stopped".into())),

@@ -40,7 +40,7 @@ pub(super) enum Effect {
     /// Start the task on the executor.
     Start(RunId, Box<Task>),
     /// Grant the task a slot.
-    Turn(RunId),
+    GrantSlot(RunId),
     /// Cancel the task.
     Stop(RunId),
     /// Send a report to the attached scheduler.
@@ -199,7 +199,7 @@ impl Table {
     }
 
     /// Handles an update from an executor.
-    pub(super) fn said(&mut self, now: Instant, id: RunId, said: TaskUpdate) {
+    pub(super) fn on_update(&mut self, now: Instant, id: RunId, said: TaskUpdate) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         match said {
             TaskUpdate::Progress(progress) => self.progressed(id, progress),
@@ -314,7 +314,7 @@ impl Table {
     fn keep(&mut self, now: Instant, lease: Lease, operation: OperationId) {
         if let Some(id) = self.unclaimed.remove(&operation) {
             self.claim(id, lease);
-        } else if let Some(outcome) = self.ended.tell(now, operation) {
+        } else if let Some(outcome) = self.ended.take_for_sending(now, operation) {
             self.report(FromWorker::Done(lease, outcome));
         } else {
             self.report(FromWorker::Returned(lease));
@@ -368,7 +368,7 @@ impl Table {
             && (self.in_slots == 0 || self.fits(run.task.submission.demand))
         {
             self.enter_slot(id);
-            self.effects.push(Effect::Turn(id));
+            self.effects.push(Effect::GrantSlot(id));
         }
     }
 

@@ -13,7 +13,7 @@ use prost::Message as _;
 use crate::rig::{Rig, Tree, at, command, until};
 
 /// Prints everything visible about the inputs, except undeclared times.
-const TELL: &str = "find . -printf '%P %y %m %l\\n' | sort
+const DESCRIBE: &str = "find . -printf '%P %y %m %l\\n' | sort
     find . ! -newermt 1970-01-02 -printf '%P %T@\\n' | sort
     find . -type f | sort | xargs -r md5sum
     find . -type d | sort | while read d; do echo $d $(ls -A $d | wc -l); done";
@@ -45,7 +45,7 @@ fn count(folder: &Path) -> usize {
 
 /// An action's listing of a tree, and the size of its private layer.
 async fn seen(rig: &Rig, tree: &Tree) -> (String, usize) {
-    let done = rig.run(tree.clone(), &command(TELL, &[])).await;
+    let done = rig.run(tree.clone(), &command(DESCRIBE, &[])).await;
     let stderr = rig.stderr(&done).await;
     assert_eq!((done.code(), stderr.as_str()), (0, ""), "{}", done.error());
     let made = match done.response.message.as_str() {
@@ -247,7 +247,7 @@ async fn concurrent_actions_share_bases() {
 #[tokio::test]
 async fn input_changes_are_invisible_to_other_actions() {
     let rig = Rig::new(Mode::Namespaces).await;
-    let before = rig.stdout_of(tree(), TELL).await;
+    let before = rig.stdout_of(tree(), DESCRIBE).await;
     let hostile = [
         "echo x >> file || true; chmod 777 file bulk/* deep gone; echo x > file; echo x >> run",
         "truncate -s 0 bulk/f1; truncate -s 100 bulk/f2; : > bulk/f3",
@@ -267,15 +267,15 @@ h = open(f\"/proc/self/fd/{g}\", \"r+b\"); h.write(b\"x\"); h.truncate(1)'",
     ];
     for script in hostile {
         rig.run(tree(), &command(script, &[])).await;
-        assert_eq!(rig.stdout_of(tree(), TELL).await, before, "{script}");
+        assert_eq!(rig.stdout_of(tree(), DESCRIBE).await, before, "{script}");
         // Above another layer, too.
         let other = || tree().file("new", b"n").without("link");
-        let seen = rig.stdout_of(other(), TELL).await;
+        let seen = rig.stdout_of(other(), DESCRIBE).await;
         rig.run(other(), &command(script, &[])).await;
-        assert_eq!(rig.stdout_of(other(), TELL).await, seen, "{script}");
+        assert_eq!(rig.stdout_of(other(), DESCRIBE).await, seen, "{script}");
     }
     assert_eq!((rig.trees(), rig.disk.stats().damaged), (1, 0));
     // A fresh worker without bases sees the same tree.
     let alone = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
-    assert_eq!(alone.stdout_of(tree(), TELL).await, before);
+    assert_eq!(alone.stdout_of(tree(), DESCRIBE).await, before);
 }

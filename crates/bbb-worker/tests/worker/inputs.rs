@@ -174,7 +174,8 @@ async fn reports_needed_and_fetched_bytes() {
         let told = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&told);
         let (_turn, has_turn) = watch::channel(true);
-        let report = Report::in_turn(move |said| seen.lock().unwrap().push(said), has_turn);
+        let report =
+            Report::with_slot_signal(move |said| seen.lock().unwrap().push(said), has_turn);
         rig.local.execute(rig.task(action), report).await;
         // A blob counts at each of its places.
         let expected = Staged { needed_bytes: 2500, fetched_bytes: share * 2500 };

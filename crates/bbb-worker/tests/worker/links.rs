@@ -75,7 +75,7 @@ struct Running {
 #[async_trait]
 impl Executor for Steered {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
-        report.turn().await;
+        report.wait_for_slot().await;
         report.progress(Progress::Running);
         let (outcome, decided) = oneshot::channel();
         self.0.send(Running { operation: task.operation, outcome }).unwrap();
@@ -104,7 +104,7 @@ impl Stage {
         let offer = WorkerOffer { prefetch, ..WorkerOffer::of("w", slots) };
         let dispatch = Arc::new(Played(attach));
         Slots::new(offer, dispatch, Arc::new(Steered(run)))
-            .draining_for(Duration::from_secs(20))
+            .with_drain_timeout(Duration::from_secs(20))
             .start(&tasks);
         Self { attachments, running, tasks }
     }

@@ -13,8 +13,8 @@ use crate::rig::{Rig, Tree, command, until};
 const DIRTY: &str = "echo x > made; mkdir -p a/b; echo x > a/b/c; echo x > /tmp/left; \
     mkdir /tmp/a; chmod 700 /tmp; chmod 555 .; echo out; echo err >&2";
 
-/// Shows all that there is.
-const LOOK: &str = "stat -c '%n %a %s' . /tmp; ls -A /tmp; ls -A";
+/// Lists the exec root and `/tmp`.
+const LIST_ALL: &str = "stat -c '%n %a %s' . /tmp; ls -A /tmp; ls -A";
 
 async fn rig(copied_files: usize) -> Rig {
     Rig::with(Mode::Namespaces, |settings| {
@@ -29,7 +29,7 @@ async fn an_action_sees_nothing_of_the_one_before() {
     // With plain exec roots and with overlays.
     for copied_files in [8, 0] {
         let (rig, fresh) = (rig(copied_files).await, rig(copied_files).await);
-        let looked = fresh.run(Tree::default(), &command(LOOK, &[])).await;
+        let looked = fresh.run(Tree::default(), &command(LIST_ALL, &[])).await;
         let expected = fresh.stdout(&looked).await;
         for _ in 0..3 {
             let tree = Tree::default().file("input", b"i");
@@ -37,7 +37,7 @@ async fn an_action_sees_nothing_of_the_one_before() {
             assert_eq!(dirty.result().exit_code, 0);
             // Only an emptied folder is taken again; until then another one would be made.
             until(|| rig.folders().iter().all(|folder| !folder.join("root/made").exists())).await;
-            let looked = rig.run(Tree::default(), &command(LOOK, &[])).await;
+            let looked = rig.run(Tree::default(), &command(LIST_ALL, &[])).await;
             assert_eq!(rig.stdout(&looked).await, expected);
             assert_eq!(rig.stderr(&looked).await, "");
         }

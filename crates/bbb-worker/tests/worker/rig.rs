@@ -284,12 +284,13 @@ impl Rig {
         change(&mut settings);
         let local = Local::new(settings, instances, Arc::clone(&sandbox) as _, &tasks)?;
         let links = Arc::clone(&disk);
-        let local =
-            local.counting(disk.external_entries(), &tasks).linking(move |instance| match tier {
+        let local = local.with_disk_accounting(disk.external_entries(), &tasks).with_linked_inputs(
+            move |instance| match tier {
                 Tier::Disk => links.local_files(instance),
                 Tier::Remote => Arc::new(Unlinkable(links.local_files(instance))),
-            });
-        let local = Arc::new(local.keeping_trees(disk.external_entries(), &tasks)?);
+            },
+        );
+        let local = Arc::new(local.with_tree_cache(disk.external_entries(), &tasks)?);
         Ok(Rig { local, stores, disk, sandbox, tasks, folder })
     }
 

@@ -66,8 +66,8 @@ async fn kills_only_the_action_that_fills_the_disk() {
             let done = fills(&rig, what, script).await;
             was_ended(&done, what);
             assert!(!rig.is_cached(&done).await);
-            let told_bytes = done.result().stdout_digest.as_ref().unwrap().size_bytes;
-            assert_eq!(told_bytes, if *what == "stdout" { 1 << 20 } else { 0 }, "{what}");
+            let reported_bytes = done.result().stdout_digest.as_ref().unwrap().size_bytes;
+            assert_eq!(reported_bytes, if *what == "stdout" { 1 << 20 } else { 0 }, "{what}");
         }
     }
 }

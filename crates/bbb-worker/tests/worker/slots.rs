@@ -255,7 +255,7 @@ async fn task_killed_by_drain_runs_on_another_worker() {
     let start = |name, drain, tasks: &TaskGroup| {
         let offer = WorkerOffer::of(name, 1);
         Slots::new(offer, Arc::clone(&scheduler) as _, Arc::clone(&rig.local) as _)
-            .draining_for(drain)
+            .with_drain_timeout(drain)
             .start(tasks);
     };
     start("leaving", Duration::from_millis(100), &leaving);

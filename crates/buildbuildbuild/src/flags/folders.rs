@@ -60,19 +60,19 @@ fn folder(text: &str, cache_dir: &Path) -> Result<PathBuf, String> {
 mod tests {
     use super::*;
 
-    fn told(text: &str, cache_dir: &Path) -> String {
+    fn refusal_text(text: &str, cache_dir: &Path) -> String {
         parse(&[text.to_owned()], cache_dir).unwrap_err().to_string()
     }
 
     #[test]
-    fn folders_are_taken_once_and_without_frills() {
+    fn folders_are_normalized_and_deduplicated() {
         let given = ["/usr/share", "/usr//share/", "/usr/lib"].map(str::to_owned);
         let folders = parse(&given, Path::new("/nowhere/cache")).unwrap();
         assert_eq!(folders, ["/usr/share", "/usr/lib"].map(PathBuf::from));
     }
 
     #[test]
-    fn what_is_no_folder_or_would_be_hidden_is_refused() {
+    fn rejects_non_folders_and_hidden_paths() {
         let cache = Path::new("/nowhere/cache");
         for (text, right) in [
             ("usr/share", "use an absolute path"),
@@ -84,14 +84,17 @@ mod tests {
             ("/proc/sys", "a /proc of their own"),
             ("/dev", "a /dev of their own"),
         ] {
-            let told = told(text, cache);
-            assert!(told.starts_with(&format!("--sandbox_folder={text}: ")), "{told}");
-            assert!(told.contains(right), "{told}");
+            let refusal_text = refusal_text(text, cache);
+            assert!(
+                refusal_text.starts_with(&format!("--sandbox_folder={text}: ")),
+                "{refusal_text}"
+            );
+            assert!(refusal_text.contains(right), "{refusal_text}");
         }
     }
 
     #[test]
-    fn the_store_is_never_shown() {
+    fn the_store_is_never_exposed() {
         // Folders under /tmp are always rejected, and the checkout may be there too.
         let base = tempfile::tempdir_in("/var/tmp").unwrap();
         let cache = base.path().join("cache");
@@ -102,12 +105,12 @@ mod tests {
         std::fs::create_dir(&other).unwrap();
         std::os::unix::fs::symlink(&cache, &link).unwrap();
         for folder in [base.path(), &cache, &below, &link.join("below")] {
-            let told = told(folder.to_str().unwrap(), &cache);
-            assert!(told.contains("would expose the store"), "{told}");
+            let refusal_text = refusal_text(folder.to_str().unwrap(), &cache);
+            assert!(refusal_text.contains("would expose the store"), "{refusal_text}");
         }
-        assert!(told(link.to_str().unwrap(), &cache).contains("is a symlink"));
+        assert!(refusal_text(link.to_str().unwrap(), &cache).contains("is a symlink"));
         // The store is also recognized through a symlink.
-        assert!(told(cache.to_str().unwrap(), &link).contains("would expose the store"));
+        assert!(refusal_text(cache.to_str().unwrap(), &link).contains("would expose the store"));
         let shown = [other.to_str().unwrap().to_owned()];
         assert_eq!(parse(&shown, &cache).unwrap(), [other]);
     }

@@ -106,7 +106,7 @@ fn no_flags_at_all_give_the_documented_defaults() {
 }
 
 #[test]
-fn values_are_written_in_gos_ways_and_clap_s() {
+fn accepts_go_and_gnu_flag_syntax() {
     let slots = |line: &[&str]| settings(line).worker_slots;
     for line in [
         &["--worker_slots=4"][..],
@@ -135,7 +135,7 @@ fn values_are_written_in_gos_ways_and_clap_s() {
 }
 
 #[test]
-fn subcommands_take_their_own_words() {
+fn subcommands_parse_their_own_arguments() {
     for template in ["{{ GetPrivateIP }}", "-x", "--port=1", ""] {
         let tool = Tool::Sockaddr { template: template.to_owned() };
         assert_eq!(parse(words(&["sockaddr", template])), Ok(Invocation::Tool(tool)), "{template}");
@@ -222,7 +222,7 @@ fn each_value_is_parsed() {
 }
 
 #[test]
-fn what_is_wrong_is_said_in_one_line() {
+fn invalid_flags_give_one_line_errors() {
     let table = [
         (
             "--worker-slots=4",
@@ -322,7 +322,7 @@ fn what_is_wrong_is_said_in_one_line() {
 }
 
 #[test]
-fn a_bucket_is_what_its_flags_say() {
+fn parses_bucket_flags() {
     let plain = settings(&["--bucket=builds"]).bucket.unwrap();
     assert_eq!(
         (plain.location.to_string().as_str(), plain.region.as_str()),
@@ -429,7 +429,7 @@ fn addresses_of_a_cluster_follow_from_each_other() {
 }
 
 #[test]
-fn a_machine_without_a_private_address_is_in_no_cluster_unless_it_is_told_one() {
+fn clustering_needs_a_private_or_advertised_address() {
     let lonely = Machine { interfaces: Interfaces::default(), ..machine() };
     let resolve = |line: &[&str]| {
         Settings::resolve(&flags(&[&["--bucket=builds"], line].concat()).unwrap(), &lonely)
@@ -528,7 +528,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_for_people_are_not_far_off(bytes: u64) {
+    fn formatted_sizes_are_close_to_their_values(bytes: u64) {
         let text = format_bytes(bytes);
         let parsed = units::parse_bytes(&text.replace(" bytes", "")).unwrap();
         prop_assert!(parsed <= bytes && bytes - parsed <= bytes / 10, "{} {}", bytes, text);

@@ -24,14 +24,14 @@ pub struct WorkerCapabilities {
 impl WorkerCapabilities {
     pub(super) fn lines(&self, settings: &Settings) -> [String; 4] {
         [
-            self.walls(settings),
+            self.sandbox(settings),
             self.limits(settings),
             self.staging_choice.to_string(),
             self.folders(settings),
         ]
     }
 
-    fn walls(&self, settings: &Settings) -> String {
+    fn sandbox(&self, settings: &Settings) -> String {
         let Probe { mode, actor, notes, .. } = &self.probe;
         let notes = notes.join("; ");
         match (mode, settings.sandbox) {
@@ -44,9 +44,9 @@ impl WorkerCapabilities {
                  {notes}"
             ),
             _ => {
-                let but = if notes.is_empty() { "" } else { "; " };
+                let separator = if notes.is_empty() { "" } else { "; " };
                 format!(
-                    "actions run in namespaces with a system call filter, as {actor}{but}{notes}"
+                    "actions run in namespaces with a system call filter, as {actor}{separator}{notes}"
                 )
             }
         }
@@ -56,8 +56,8 @@ impl WorkerCapabilities {
         let Enforcement { memory, processes, cpu } = self.probe.limits;
         let all = [("memory", memory), ("processes", processes), ("processors", cpu)];
         // The worker never uses per-process limits: they would hit programs that reserve more memory than they use.
-        let told = [(true, "per action"), (false, "not at all")];
-        let told = told.into_iter().filter_map(|(is_limited, how)| {
+        let scopes = [(true, "per action"), (false, "not at all")];
+        let scopes = scopes.into_iter().filter_map(|(is_limited, how)| {
             let names = all
                 .iter()
                 .filter(|(_, each)| (*each == Enforced::Action) == is_limited)
@@ -65,7 +65,7 @@ impl WorkerCapabilities {
             let names: Vec<_> = names.collect();
             (!names.is_empty()).then(|| format!("{} {how}", listed(&names)))
         });
-        let told = told.collect::<Vec<_>>().join(", ");
+        let scopes = scopes.collect::<Vec<_>>().join(", ");
         let groups = match self.probe.groups {
             Some(version) => format!("cgroup v{version}"),
             None => "cgroups are unavailable".to_owned(),
@@ -75,7 +75,7 @@ impl WorkerCapabilities {
             (_, true) => "all actions can use the host network (--sandbox_network)",
             (_, false) => "no network unless an action sets network=on",
         };
-        format!("limits {told} ({groups}); {network}")
+        format!("limits {scopes} ({groups}); {network}")
     }
 
     fn folders(&self, settings: &Settings) -> String {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_listed_as_people_do() {
+    fn joins_names_with_commas_and_a_final_and() {
         assert_eq!(listed(&["a"]), "a");
         assert_eq!(listed(&["a", "b"]), "a and b");
         assert_eq!(listed(&["a", "b", "c"]), "a, b and c");

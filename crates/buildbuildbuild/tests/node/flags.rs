@@ -48,7 +48,7 @@ fn a_folder_that_is_not_there_is_refused_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_worker_has_a_place_of_its_own_for_input_roots() {
+async fn a_worker_can_set_the_input_root_path() {
     let node = Node::start(&["--platform=InputRootAbsolutePath=/home/builder/src"]).await;
     let done = node.run(&files([("dir/in", "input\n")]), "pwd; cat /home/builder/src/dir/in").await;
     assert_eq!((done.code, &*done.stdout), (0, "/home/builder/src\ninput\n"), "{done:?}");
@@ -67,7 +67,7 @@ async fn an_input_root_can_be_the_whole_system() {
 }
 
 #[test]
-fn a_place_without_namespaces_is_refused() {
+fn an_input_root_path_requires_namespaces() {
     let folder = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
         .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false", "--worker_slots=1"])

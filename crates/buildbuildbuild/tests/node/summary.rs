@@ -15,21 +15,21 @@ fn is_root(test: &str) -> bool {
 }
 
 /// The four summary lines about actions.
-fn told(node: &Node) -> [&str; 4] {
+fn action_lines(node: &Node) -> [&str; 4] {
     ["actions run ", "limits ", "inputs are ", "actions work in "].map(|begin| node.line(begin))
 }
 
 #[tokio::test]
-async fn namespaces_are_found_and_said() {
+async fn reports_detected_namespaces() {
     for flag in ["--sandbox=auto", "--sandbox=namespaces"] {
         let node = Node::start(&[flag]).await;
-        let [walls, limits, inputs, folders] = told(&node);
-        let whom = match user() {
+        let [sandbox_line, limits, inputs, folders] = action_lines(&node);
+        let actor = match user() {
             0 => "as an unprivileged user (1879049192)".to_owned(),
             user => format!("as the node's own user ({user})"),
         };
         let line = "actions run in namespaces with a system call filter, ";
-        assert_eq!(walls, format!("{line}{whom}"));
+        assert_eq!(sandbox_line, format!("{line}{actor}"));
         assert!(
             limits.contains("cgroup v") || limits.contains("(cgroups are unavailable)"),
             "{limits}"
@@ -45,17 +45,17 @@ async fn namespaces_are_found_and_said() {
 }
 
 #[tokio::test]
-async fn no_sandbox_is_said_with_what_it_means() {
+async fn reports_the_consequences_of_no_sandbox() {
     let node = Node::start(&["--sandbox=none"]).await;
-    let [walls, limits, inputs, _] = told(&node);
-    let whom = match user() {
+    let [sandbox_line, limits, inputs, _] = action_lines(&node);
+    let actor = match user() {
         0 => "root".to_owned(),
         user => format!("the node's own user ({user})"),
     };
     let line = format!(
-        "actions run without a sandbox (--sandbox=none), as {whom}, with the same access as the node"
+        "actions run without a sandbox (--sandbox=none), as {actor}, with the same access as the node"
     );
-    assert_eq!(walls, line);
+    assert_eq!(sandbox_line, line);
     assert!(limits.ends_with("; all actions can use the host network"), "{limits}");
     assert!(inputs.starts_with("inputs are copies"), "{inputs}");
     assert!(inputs.contains("; no overlays: mounting them requires namespaces"), "{inputs}");
@@ -69,8 +69,11 @@ async fn a_user_without_privileges_is_named() {
         return;
     }
     let node = Node::start_as(User::Nobody, &[]).await;
-    let [walls, limits, inputs, _] = told(&node);
-    assert!(walls.ends_with("system call filter, as the node's own user (65534)"), "{walls}");
+    let [sandbox_line, limits, inputs, _] = action_lines(&node);
+    assert!(
+        sandbox_line.ends_with("system call filter, as the node's own user (65534)"),
+        "{sandbox_line}"
+    );
     let without_groups = "limits processes per action, memory and processors not at all (";
     assert!(limits.starts_with(without_groups), "{limits}");
     assert!(inputs.starts_with("inputs are overlays"), "{inputs}");
@@ -95,10 +98,10 @@ async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
         env!("CARGO_BIN_EXE_buildbuildbuild"),
     ];
     let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &["--sandbox=auto"]).await;
-    let [walls, _, inputs, _] = told(&node);
+    let [sandbox_line, _, inputs, _] = action_lines(&node);
     let begin = "actions run without a sandbox, as root, with the same access as the node; namespaces do not work here: ";
-    assert!(walls.starts_with(begin), "{walls}");
-    assert!(walls.len() > begin.len() + 10, "{walls}");
+    assert!(sandbox_line.starts_with(begin), "{sandbox_line}");
+    assert!(sandbox_line.len() > begin.len() + 10, "{sandbox_line}");
     assert!(inputs.starts_with("inputs are copies; no overlays: "), "{inputs}");
     let done = node.run(&files([("in", "input\n")]), "cat in").await;
     assert_eq!(done.stdout, "input\n");
@@ -112,7 +115,7 @@ async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies()
     let node =
         start_on("mkdir a b c; mount -t overlay -o lowerdir=a,upperdir=b,workdir=c overlay store")
             .await;
-    let [_, _, inputs, _] = told(&node);
+    let [_, _, inputs, _] = action_lines(&node);
     assert!(inputs.starts_with("inputs are copies"), "{inputs}");
     assert!(
         inputs.contains("; no overlays: cannot mount the overlay of the exec root: "),
@@ -133,10 +136,10 @@ async fn overlays_that_mount_but_cannot_change_inputs_are_not_used() {
         return;
     }
     let node = start_on("mount -t ramfs ramfs store").await;
-    let [walls, _, inputs, _] = told(&node);
+    let [sandbox_line, _, inputs, _] = action_lines(&node);
     assert!(
-        walls.contains(", as root without capabilities; actions run as the host's root"),
-        "{walls}"
+        sandbox_line.contains(", as root without capabilities; actions run as the host's root"),
+        "{sandbox_line}"
     );
     assert!(inputs.starts_with("inputs are copies; no overlays: "), "{inputs}");
 }
@@ -152,14 +155,14 @@ async fn start_on(mount: &str) -> Node {
 }
 
 #[tokio::test]
-async fn what_was_asked_for_is_said_back() {
+async fn reflects_the_sandbox_flags() {
     let node = Node::start(&[
         "--sandbox_network",
         "--sandbox_folder=/var/lib/dpkg",
         "--no_cleanup_execroot=fail",
     ])
     .await;
-    let [_, limits, _, folders] = told(&node);
+    let [_, limits, _, folders] = action_lines(&node);
     assert!(
         limits.ends_with("; all actions can use the host network (--sandbox_network)"),
         "{limits}"

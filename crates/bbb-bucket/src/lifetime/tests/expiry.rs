@@ -37,7 +37,7 @@ async fn conforms_with_expiry_enabled() {
     let instance = InstanceName::default();
     conformance::cas(bucket.cas(&instance)).await;
     conformance::action_cache(bucket.action_cache(&instance)).await;
-    assert_eq!(bucket.promise(), Some(4 * HOUR));
+    assert_eq!(bucket.guaranteed_lifetime(), Some(4 * HOUR));
     assert_eq!(tasks.shut_down(GRACE).await, 0);
 }
 

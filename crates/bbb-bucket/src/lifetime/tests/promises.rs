@@ -138,7 +138,7 @@ impl Node {
     async fn does(&self, does: Does, number: u64) {
         let blob = key(Kind::Blob, number);
         let result = key(Kind::Result, number);
-        let promise = self.life.context.registry.policy().promise();
+        let promise = self.life.context.registry.policy().guaranteed_lifetime();
         match does {
             Does::Build if self.has(Kind::Blob, &blob).await => {}
             Does::Build | Does::Upload => self.put(Kind::Blob, &blob).await,
@@ -151,7 +151,7 @@ impl Node {
                 }
             }
         }
-        self.store.promise(&blob, promise);
+        self.store.guaranteed_lifetime(&blob, promise);
     }
 
     /// Reads a blob, and caches its existence if allowed.

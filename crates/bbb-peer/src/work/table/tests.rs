@@ -81,7 +81,7 @@ fn ended(id: OperationId, outcome: &'static str) -> Arc<OperationState> {
 }
 
 fn tell(table: &mut Table, seconds: u64, id: OperationId, state: &Arc<OperationState>) {
-    table.heard(at(seconds), FromScheduler::State(id, Arc::clone(state)));
+    table.on_message(at(seconds), FromScheduler::State(id, Arc::clone(state)));
 }
 
 #[test]
@@ -139,10 +139,10 @@ fn unwatched_operation_is_reported_and_then_dropped() {
     let mut table = accepted();
     table.unwatched(at(1), A);
     assert_eq!(said(&mut table), ["unwatch a"]);
-    table.look(at(2), A).unwrap();
+    table.start_lookup(at(2), A).unwrap();
     assert_eq!(said(&mut table), ["watch a"]);
     table.unwatched(at(3), A);
-    table.look(at(3), A).unwrap();
+    table.start_lookup(at(3), A).unwrap();
     assert!(said(&mut table).is_empty(), "nothing has changed");
     table.unwatched(at(3), A);
     table.connected(at(4));
@@ -173,7 +173,7 @@ fn refused_operation_is_retried_with_exponential_backoff() {
     let mut table = accepted();
     let mut now = at(1);
     for rest_ms in [500, 1000, 2000, 4000, 8000, 10_000, 10_000] {
-        table.heard(now, FromScheduler::Refused(A, "full".into()));
+        table.on_message(now, FromScheduler::Refused(A, "full".into()));
         assert!(said(&mut table).is_empty());
         let due = table.next_deadline().unwrap();
         assert_eq!((due - now).as_millis(), rest_ms);
@@ -183,7 +183,7 @@ fn refused_operation_is_retried_with_exponential_backoff() {
     }
     // An operation that the scheduler has lost is retried too.
     tell(&mut table, 50, A, &executing(A, "w", 1));
-    table.heard(at(51), FromScheduler::Unknown(A));
+    table.on_message(at(51), FromScheduler::Unknown(A));
     table.tick(at(52));
     assert_eq!(said(&mut table), ["submit a held by w"]);
 }
@@ -192,12 +192,12 @@ fn refused_operation_is_retried_with_exponential_backoff() {
 fn unknown_operation_is_looked_up() {
     let mut table = table();
     table.connected(at(0));
-    table.look(at(1), A).unwrap();
+    table.start_lookup(at(1), A).unwrap();
     assert_eq!(said(&mut table), ["watch a"]);
     tell(&mut table, 2, A, &executing(A, "w", 1));
     assert_eq!(table.take_effects(), [Effect::Publish(executing(A, "w", 1))]);
     // If the scheduler loses another node's operation, the table asks that node.
-    table.heard(at(10), FromScheduler::Unknown(A));
+    table.on_message(at(10), FromScheduler::Unknown(A));
     assert_eq!(table.take_effects(), [Effect::Ask(A)]);
     let submission = Some(Box::new(submission("a")));
     let found = Found { state: executing(A, "w", 1), submission };
@@ -210,14 +210,14 @@ fn unknown_operation_is_looked_up() {
 fn lookup_ends_early_if_the_accepting_node_is_gone() {
     let mut table = table();
     table.connected(at(0));
-    table.look(at(0), A).unwrap();
+    table.start_lookup(at(0), A).unwrap();
     said(&mut table);
-    table.heard(at(0), FromScheduler::Unknown(A));
+    table.on_message(at(0), FromScheduler::Unknown(A));
     table.answered(at(0), A, None, false);
     assert_eq!(table.take_effects(), [Effect::Ask(A)], "a worker may bring it");
     table.tick(at(1));
     assert_eq!(said(&mut table), ["watch a"]);
-    table.heard(at(1), FromScheduler::Unknown(A));
+    table.on_message(at(1), FromScheduler::Unknown(A));
     table.answered(at(1), A, None, false);
     assert_eq!(table.take_effects(), [Effect::Ask(A), Effect::Forget(A)]);
 }
@@ -226,41 +226,41 @@ fn lookup_ends_early_if_the_accepting_node_is_gone() {
 fn lookup_ends_once_the_scheduler_has_settled() {
     let mut table = table();
     table.connected(at(0));
-    table.look(at(1), A).unwrap();
+    table.start_lookup(at(1), A).unwrap();
     said(&mut table);
-    table.heard(at(1), FromScheduler::Unknown(A));
+    table.on_message(at(1), FromScheduler::Unknown(A));
     table.answered(at(1), A, None, true);
     assert_eq!(table.take_effects(), [Effect::Ask(A)], "the scheduler is new");
     table.tick(at(2));
     assert_eq!(said(&mut table), ["watch a"]);
-    table.heard(at(6), FromScheduler::Unknown(A));
+    table.on_message(at(6), FromScheduler::Unknown(A));
     table.answered(at(6), A, None, true);
     assert_eq!(table.take_effects(), [Effect::Ask(A), Effect::Forget(A)]);
-    assert!(table.by_id.is_empty() && table.sought == 0);
+    assert!(table.by_id.is_empty() && table.lookups == 0);
     // Without a scheduler the lookup times out instead of reporting "not found".
     table.disconnected();
-    table.look(at(10), B).unwrap();
+    table.start_lookup(at(10), B).unwrap();
     table.tick(at(20));
     assert_eq!(table.take_effects(), [Effect::GiveUp(B), Effect::Forget(B)]);
 }
 
 #[test]
 fn enforces_limits() {
-    let limits = TableLimits { unfinished: 2, sought: 1, ended: 2, ended_bytes: 8 };
+    let limits = TableLimits { unfinished: 2, lookups: 1, ended: 2, ended_bytes: 8 };
     let mut table = Table::new(limits);
     let accept = |table: &mut Table, id: u128| {
         let id = OperationId(id);
         table.accept(SystemTime::UNIX_EPOCH, id, submission(&id.to_string()))
     };
-    table.look(at(0), A).unwrap();
-    assert!(table.look(at(0), B).is_err(), "one is looked for");
+    table.start_lookup(at(0), A).unwrap();
+    assert!(table.start_lookup(at(0), B).is_err(), "one is looked for");
     accept(&mut table, 1).unwrap();
     accept(&mut table, 2).unwrap();
     assert!(accept(&mut table, 3).is_err());
-    table.heard(at(0), FromScheduler::Unknown(A));
+    table.on_message(at(0), FromScheduler::Unknown(A));
     table.answered(at(9), A, None, true);
     table.tick(at(10));
-    assert!(table.look(at(10), B).is_err(), "it would be one more");
+    assert!(table.start_lookup(at(10), B).is_err(), "it would be one more");
     for (id, bytes) in [(1, "four"), (2, "four"), (3, "four"), (4, "ninebytes")] {
         if id > 2 {
             accept(&mut table, id).unwrap();

@@ -43,11 +43,11 @@ fn tasks_are_prefetched_while_slots_are_busy() {
     // A prefetched task may wait for as long as its predecessor runs.
     let second = world.peers[&one].tasks[1].task.operation;
     let first = first_of(&world, one);
-    world.hear(one, FromWorker::Progress(first, Progress::Running));
+    world.on_report(one, FromWorker::Progress(first, Progress::Running));
     for _ in 0..50 {
         world.wait(Duration::from_secs(1));
-        world.hear(one, FromWorker::Alive);
-        world.hear(two, FromWorker::Alive);
+        world.on_report(one, FromWorker::Alive);
+        world.on_report(two, FromWorker::Alive);
     }
     world.done(one, first, decided());
     let lease = first_of(&world, one);
@@ -95,7 +95,7 @@ fn started_task_stays_with_its_worker_despite_a_recall() {
     let second = world.peers[&one].tasks[1].lease;
     // The worker sends these reports before it receives the recall.
     world.done(one, first, decided());
-    world.hear(one, FromWorker::Progress(second, Progress::Running));
+    world.on_report(one, FromWorker::Progress(second, Progress::Running));
     world.done(one, second, decided());
     assert!(world.peers[&two].tasks.is_empty());
     assert_eq!((world.granted.len(), world.core.counts().2), (3, 3));
@@ -142,7 +142,7 @@ fn demand_above_every_capacity_fails_with_the_reason() {
     let id = world.submit(Submission { demand: cpus(5000), ..submission(1, 0, 0) }).unwrap();
     for _ in 0..10 {
         world.wait(Duration::from_secs(1));
-        world.hear(one, FromWorker::Alive);
+        world.on_report(one, FromWorker::Alive);
     }
     match world.end(id) {
         Some(End::Failed(Failure::Unsatisfiable(why))) => {
@@ -168,7 +168,7 @@ fn small_operations_do_not_starve_a_large_one() {
         let big = world.submit(big).unwrap();
         while !world.granted.iter().any(|(_, id)| *id == big) {
             world.wait(Duration::from_millis(500));
-            world.hear(one, FromWorker::Alive);
+            world.on_report(one, FromWorker::Alive);
             small(&mut world);
             if !world.peers[&one].tasks.is_empty() {
                 let lease = first_of(&world, one);
@@ -191,7 +191,7 @@ fn cancelling_an_operation_releases_its_reserved_worker() {
     world.submit(Submission { demand: cpus(1000), ..submission(0, 0, 0) });
     let big = world.submit(big).unwrap();
     world.at += AGED_AFTER;
-    world.hear(one, FromWorker::Alive);
+    world.on_report(one, FromWorker::Alive);
     for key in 1..6 {
         world.submit(Submission { demand: cpus(1000), ..submission(key, 0, 0) });
         let lease = world.peers[&one].tasks.last().unwrap().lease;
@@ -237,7 +237,8 @@ fn with_input(key: u8, part: u64) -> Submission {
 fn run_there(world: &mut World, fetched_bytes: u64) -> WorkerId {
     let (worker, _) = *world.granted.last().unwrap();
     let lease = first_of(world, worker);
-    world.hear(worker, FromWorker::Staged(lease, Staged { needed_bytes: 1000, fetched_bytes }));
+    world
+        .on_report(worker, FromWorker::Staged(lease, Staged { needed_bytes: 1000, fetched_bytes }));
     world.done(worker, lease, decided());
     worker
 }
@@ -291,12 +292,12 @@ fn operations_wait_for_a_restarting_worker_but_not_for_ever() {
     let second = Duration::from_secs(1);
     let mut world = World::new(Limits::default());
     let one = sized(&mut world, 1, 1000);
-    world.hear(one, FromWorker::Draining);
+    world.on_report(one, FromWorker::Draining);
     let early = world.submit(submission(0, 0, 0)).unwrap();
     let too_big = world.submit(Submission { demand: cpus(2000), ..submission(1, 0, 0) }).unwrap();
     while world.at < 2 * LOST_POOL_GRACE {
         world.wait(second);
-        world.hear(one, FromWorker::Alive);
+        world.on_report(one, FromWorker::Alive);
     }
     world.kill(one);
     let late = world.submit(Submission { demand: cpus(1000), ..submission(2, 0, 0) }).unwrap();

@@ -103,7 +103,7 @@ fn identical_actions_share_one_operation_under_several_ids() {
     world.core.forget(world.now(), ids[1]);
     let worker = world.join(1, 0);
     for _ in 0..2 * UNWATCHED_GRACE.as_secs() {
-        world.hear(worker, FromWorker::Alive);
+        world.on_report(worker, FromWorker::Alive);
         world.wait(Duration::from_secs(1));
     }
     let (_, lease) = world.nth_held(0).unwrap();
@@ -122,7 +122,7 @@ fn reconnecting_worker_keeps_its_task() {
     let worker = world.join(1, 0);
     let (_, lease) = world.nth_held(0).unwrap();
     world.carried(worker, lease).progress = Progress::Running;
-    world.hear(worker, FromWorker::Progress(lease, Progress::Running));
+    world.on_report(worker, FromWorker::Progress(lease, Progress::Running));
     let shown = Arc::clone(&world.known[&id]);
     world.join(4, 0);
     world.leave(worker);
@@ -240,7 +240,7 @@ fn age_and_attempts_survive_resubmission() {
     let worker = world.join(1, 0);
     assert!(world.granted.is_empty(), "the worker that has it may come");
     world.wait(RESUBMIT_GRACE - Duration::from_millis(1));
-    world.hear(worker, FromWorker::Alive);
+    world.on_report(worker, FromWorker::Alive);
     assert!(world.granted.is_empty());
     world.wait(Duration::from_millis(1));
     let (_, lease) = world.nth_held(0).unwrap();
@@ -265,7 +265,7 @@ fn returned_task_does_not_count_as_an_attempt() {
     let mut world = World::new(Limits::default());
     world.submit(submission(1, 0, 0)).unwrap();
     let worker = world.join(1, 0);
-    world.hear(worker, FromWorker::Draining);
+    world.on_report(worker, FromWorker::Draining);
     let other = world.join(1, 0);
     let (_, lease) = world.nth_held(0).unwrap();
     world.give_back(worker, lease);

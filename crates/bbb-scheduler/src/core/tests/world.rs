@@ -58,7 +58,7 @@ pub(super) struct HeldTask {
 pub(super) struct Peer {
     pub(super) offer: WorkerOffer,
     pub(super) tasks: Vec<HeldTask>,
-    heard_at: Duration,
+    last_report_at: Duration,
     left_at: Duration,
     /// Until when its tasks are not given to others.
     awaited_until: Duration,
@@ -219,7 +219,7 @@ impl World {
         self.attach(Peer {
             offer,
             tasks: Vec::new(),
-            heard_at: self.at,
+            last_report_at: self.at,
             left_at: self.at,
             awaited_until: self.at,
             has_holdings: false,
@@ -228,7 +228,7 @@ impl World {
 
     /// Attaches a worker with its tasks as holdings.
     pub(super) fn attach(&mut self, mut peer: Peer) -> WorkerId {
-        peer.heard_at = self.at;
+        peer.last_report_at = self.at;
         self.last_link += 1;
         let id = WorkerId(self.last_link);
         let holdings = peer.tasks.iter().map(|carried| Holding {
@@ -283,29 +283,29 @@ impl World {
             carried.recalled = false;
         }
         peer.left_at = self.at;
-        let lost_at = peer.heard_at + LOST_AFTER;
+        let lost_at = peer.last_report_at + LOST_AFTER;
         peer.awaited_until =
             lost_at.clamp(self.at + MIN_RECONNECT_GRACE, self.at + RECONNECT_GRACE);
         peer.has_holdings = !peer.tasks.is_empty();
         self.away.push(peer);
     }
 
-    pub(super) fn hear(&mut self, id: WorkerId, what: FromWorker) {
+    pub(super) fn on_report(&mut self, id: WorkerId, what: FromWorker) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.heard_at = self.at;
+            peer.last_report_at = self.at;
         }
-        self.core.hear(self.now(), id, what);
+        self.core.on_report(self.now(), id, what);
         self.settle();
     }
 
     pub(super) fn done(&mut self, worker: WorkerId, lease: Lease, outcome: Outcome) {
         self.take(worker, lease);
-        self.hear(worker, FromWorker::Done(lease, outcome));
+        self.on_report(worker, FromWorker::Done(lease, outcome));
     }
 
     pub(super) fn give_back(&mut self, worker: WorkerId, lease: Lease) {
         self.take(worker, lease);
-        self.hear(worker, FromWorker::Returned(lease));
+        self.on_report(worker, FromWorker::Returned(lease));
     }
 
     fn take(&mut self, worker: WorkerId, lease: Lease) {
@@ -353,7 +353,7 @@ impl World {
 
     fn check(&mut self, effect: Effect) {
         match effect {
-            Effect::Tell(worker, told) => self.check_told(worker, told),
+            Effect::Send(worker, told) => self.check_sent(worker, told),
             Effect::Dismiss(id) => {
                 self.unlink(id);
                 // A dismissed worker gets no grace period.
@@ -378,7 +378,7 @@ impl World {
         }
     }
 
-    fn check_told(&mut self, worker: WorkerId, told: ToWorker) {
+    fn check_sent(&mut self, worker: WorkerId, told: ToWorker) {
         match told {
             ToWorker::Run(lease, task) => {
                 self.check_lease(lease);
@@ -618,7 +618,7 @@ impl World {
                 self.done(worker, lease, decided());
             }
             for worker in self.peers.keys().copied().collect::<Vec<_>>() {
-                self.hear(worker, FromWorker::Alive);
+                self.on_report(worker, FromWorker::Alive);
                 if self.core.workers[&worker].draining {
                     self.kill(worker);
                 }

@@ -59,7 +59,7 @@ impl Node {
         });
         conformance::cas(Arc::clone(&one.0)).await;
         conformance::action_cache(Arc::clone(&one.1)).await;
-        conformance::walls(one, other).await;
+        conformance::isolation(one, other).await;
     }
 }
 
@@ -111,10 +111,10 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
             });
             let before = reader.bucket.stats();
             future::join_all(reads).await;
-            let came = reader.bucket.stats().bytes_in - before.bytes_in;
+            let arrived = reader.bucket.stats().bytes_in - before.bytes_in;
             // The end of a large object is read twice, because it holds the index.
             let whole = bytes.len() as u64 + (128 << 10);
-            assert!(limit_bytes < whole || came <= whole, "{came} of {digest}");
+            assert!(limit_bytes < whole || arrived <= whole, "{arrived} of {digest}");
             let zstd = reader.cas().get(*digest, Wanted::ALL_ZSTD).await.unwrap();
             assert!(conformance::read_all(zstd).await.unwrap() == bytes);
         }

@@ -52,12 +52,12 @@ async fn readers_receive_bytes_while_the_fetch_runs() {
     let (digest, bytes) = rig.remote.have(LEN);
     let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
     let mut stream = blob.into_stream();
-    let mut came = Vec::new();
+    let mut arrived = Vec::new();
     for pieces in [1, 3, PIECES - 5] {
         rig.remote.let_pieces(pieces);
-        let until = came.len() + pieces * PIECE_BYTES;
-        while came.len() < until {
-            came.extend_from_slice(&stream.try_next().await.unwrap().unwrap());
+        let until = arrived.len() + pieces * PIECE_BYTES;
+        while arrived.len() < until {
+            arrived.extend_from_slice(&stream.try_next().await.unwrap().unwrap());
         }
     }
     // A range that has arrived is served before the blob is complete.
@@ -68,9 +68,9 @@ async fn readers_receive_bytes_while_the_fetch_runs() {
     assert_eq!(rig.remote.gets(), 1);
     rig.remote.let_pieces(1);
     while let Some(piece) = stream.try_next().await.unwrap() {
-        came.extend_from_slice(&piece);
+        arrived.extend_from_slice(&piece);
     }
-    assert!(came == bytes);
+    assert!(arrived == bytes);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,13 +80,13 @@ async fn the_end_is_held_back_until_the_hash_is_right() {
     let (digest, _) = rig.remote.have(LEN);
     let readers = (0..20).map(|_| async {
         let mut stream = rig.cas.get(digest, Wanted::ALL).await?.into_stream();
-        let mut came = 0;
+        let mut arrived = 0;
         loop {
             match stream.try_next().await {
-                Ok(Some(piece)) => came += piece.len(),
+                Ok(Some(piece)) => arrived += piece.len(),
                 Ok(None) => panic!("a whole blob was given that is not right"),
                 Err(error) => {
-                    assert!(came < LEN);
+                    assert!(arrived < LEN);
                     return Err::<(), Error>(error);
                 }
             }
@@ -144,8 +144,8 @@ async fn pin_keeps_a_fetch_running() {
     let to = rig.local.scratch().join("linked");
     let pinned = pin.await.unwrap();
     pinned.link(&to).unwrap();
-    assert!(pinned.was_brought());
-    assert!(!files.pin(digest, false).await.unwrap().was_brought());
+    assert!(pinned.was_fetched());
+    assert!(!files.pin(digest, false).await.unwrap().was_fetched());
     assert!(std::fs::read(to).unwrap() == bytes);
     assert_eq!(rig.remote.gets(), 1);
 }

@@ -205,7 +205,7 @@ impl Cas for Remote {
         }
         if self.breaks_off.swap(false, Ordering::SeqCst) {
             let source = io::Error::other("on purpose");
-            return Err(Error::BrokenOff { digest, source });
+            return Err(Error::Interrupted { digest, source });
         }
         if self.has(digest) {
             return Ok(());
@@ -215,7 +215,7 @@ impl Cas for Remote {
             SourceContent::Stream(stream) => stream,
             SourceContent::File(_) => panic!("far gets bytes or a stream"),
         };
-        let stream = stream.map_err(move |source| Error::BrokenOff { digest, source }).boxed();
+        let stream = stream.map_err(move |source| Error::Interrupted { digest, source }).boxed();
         let unreadable = |error: io::Error| Error::Unreadable {
             digest: Digest::empty(Function::Sha256),
             what: error.to_string(),

@@ -36,7 +36,7 @@ impl Node {
         let backing_store = backing_store_of(&others);
         let mut tiered =
             Tiered::new(&TieredSettings::default(), &local, backing_store_of(&own), &group)
-                .with_others(64 << 20, is_own, move |name, _| backing_store(name), &group);
+                .with_remote_owned(64 << 20, is_own, move |name, _| backing_store(name), &group);
         if let Some(settings) = write_back {
             tiered = tiered.with_write_back(settings, &group).await.unwrap();
         }

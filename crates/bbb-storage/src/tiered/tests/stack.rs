@@ -36,7 +36,7 @@ async fn conforms_over_a_second_disk() {
         });
         conformance::cas(Arc::clone(&one.0)).await;
         conformance::action_cache(Arc::clone(&one.1)).await;
-        conformance::walls(one, other).await;
+        conformance::isolation(one, other).await;
         assert_eq!(group.shut_down(Duration::from_secs(60)).await, 0);
         assert!(local.stats().taken_bytes <= limit_bytes);
     }
@@ -90,8 +90,8 @@ async fn cached_blob_is_missing_if_the_backing_store_lost_it() {
 async fn backing_store_fault_is_not_a_miss() {
     let rig = Rig::new(1 << 30);
     let local = conformance::data(100);
-    let near_digest = Digest::of(Function::Sha256, &local);
-    rig.cas.put(near_digest, local.into()).await.unwrap();
+    let local_digest = Digest::of(Function::Sha256, &local);
+    rig.cas.put(local_digest, local.into()).await.unwrap();
     rig.remote.is_out.store(true, Ordering::SeqCst);
     for len in [100, 5 << 20] {
         let (digest, bytes) = rig.remote.have(len);
@@ -110,7 +110,7 @@ async fn backing_store_fault_is_not_a_miss() {
         assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
     }
     // Cached blobs stay readable.
-    assert_eq!(rig.cas.get_bytes(near_digest, 100).await.unwrap().len(), 100);
+    assert_eq!(rig.cas.get_bytes(local_digest, 100).await.unwrap().len(), 100);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,8 +145,8 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_blob_is_neither_served_nor_cached() {
     let rig = Rig::new(1 << 30);
-    let small_near = Rig::new(4096);
-    for rig in [&rig, &small_near] {
+    let small_cache = Rig::new(4096);
+    for rig in [&rig, &small_cache] {
         rig.remote.is_wrong.store(true, Ordering::SeqCst);
         for len in [100, 1 << 20, 5 << 20] {
             let (digest, _) = rig.remote.have(len);
@@ -213,11 +213,12 @@ fn watched(
     encoding: Encoding,
     end: Option<io::Error>,
 ) -> (Source, watch::Receiver<bool>) {
-    let came = match encoding {
+    let arrived = match encoding {
         Encoding::Identity => bytes.clone(),
         Encoding::Zstd => zstd::encode_bytes(bytes).unwrap(),
     };
-    let pieces = came.chunks(came.len().div_ceil(40)).map(|piece| Ok(came.slice_ref(piece)));
+    let pieces =
+        arrived.chunks(arrived.len().div_ceil(40)).map(|piece| Ok(arrived.slice_ref(piece)));
     let pieces: Vec<_> = pieces.chain(end.map(Err)).collect();
     let (tell, is_read) = watch::channel(false);
     let end = stream::poll_fn(move |_| {
@@ -262,7 +263,7 @@ async fn stream_errors_are_reported_while_the_backing_store_hangs() {
     let gone = io::Error::new(io::ErrorKind::ConnectionReset, "on purpose");
     let (source, _) = watched(&bytes.slice(..8 << 20), Encoding::Identity, Some(gone));
     let stored = rig.cas.put(digest, source).await;
-    assert!(matches!(stored, Err(Error::BrokenOff { .. })), "{stored:?}");
+    assert!(matches!(stored, Err(Error::Interrupted { .. })), "{stored:?}");
     assert!(!rig.is_local(digest).await && !rig.is_local(other).await);
 }
 

@@ -69,7 +69,7 @@ async fn conforms() {
     });
     conformance::cas(Arc::clone(&one.0)).await;
     conformance::action_cache(Arc::clone(&one.1)).await;
-    conformance::walls(one, other).await;
+    conformance::isolation(one, other).await;
     until_written(&tiered).await;
     assert_eq!(tiered.waiting().dropped, 0);
     assert_eq!(backing_disk.stats().blobs, local.stats().blobs);

@@ -74,7 +74,7 @@ async fn errors_of_a_slow_client_are_reported() {
     let gone = io::Error::new(io::ErrorKind::ConnectionReset, "on purpose");
     for (end, is_told) in [
         (Ok(begin.clone()), (|told| matches!(told, Error::Mismatch { .. })) as fn(Error) -> bool),
-        (Err(gone), |told| matches!(told, Error::BrokenOff { .. })),
+        (Err(gone), |told| matches!(told, Error::Interrupted { .. })),
     ] {
         let late = async move {
             tokio::time::sleep(Duration::from_secs(60)).await;

@@ -164,7 +164,7 @@ impl Queue {
             Err(error) => return Ok(self.unreadable(entry, &error)),
         };
         match target.cas.put(entry.digest, source).await {
-            Err(Error::BrokenOff { source, .. }) => Ok(self.unreadable(entry, &source)),
+            Err(Error::Interrupted { source, .. }) => Ok(self.unreadable(entry, &source)),
             put => put.map(|()| Outcome::Written),
         }
     }

@@ -119,7 +119,7 @@ impl World {
             Step::Ready(which) => {
                 let Some(id) = self.run(which) else { return };
                 self.executions.get_mut(&id).unwrap().is_ready = true;
-                self.table.said(self.now, id, TaskUpdate::Ready);
+                self.table.on_update(self.now, id, TaskUpdate::Ready);
             }
             Step::Progress(which, progress) => {
                 let Some(id) = self.run(which) else { return };
@@ -128,7 +128,7 @@ impl World {
                     return;
                 }
                 execution.has_left |= progress == Progress::Uploading;
-                self.table.said(self.now, id, TaskUpdate::Progress(progress));
+                self.table.on_update(self.now, id, TaskUpdate::Progress(progress));
             }
             Step::End(which, good) => {
                 let Some(id) = self.run(which) else { return };
@@ -183,7 +183,7 @@ impl World {
                     let new = Execution { operation, ..Execution::default() };
                     assert!(self.executions.insert(id, new).is_none());
                 }
-                Effect::Turn(id) => {
+                Effect::GrantSlot(id) => {
                     let execution = self.executions.get_mut(&id).unwrap();
                     assert!(execution.is_ready && !execution.has_turn && !execution.is_stopped);
                     execution.has_turn = true;

@@ -60,12 +60,12 @@ impl Script {
     }
 
     fn ready(&mut self, id: RunId) -> Vec<Effect> {
-        self.table.said(self.now, id, TaskUpdate::Ready);
+        self.table.on_update(self.now, id, TaskUpdate::Ready);
         self.table.take_effects()
     }
 
     fn progress(&mut self, id: RunId, progress: Progress) -> Vec<Effect> {
-        self.table.said(self.now, id, TaskUpdate::Progress(progress));
+        self.table.on_update(self.now, id, TaskUpdate::Progress(progress));
         self.table.take_effects()
     }
 
@@ -104,16 +104,16 @@ fn returned(lease: u64) -> Vec<Effect> {
 fn slots_are_given_in_the_order_in_which_tasks_came() {
     let mut script = Script::new(1, 2);
     let [one, two, three] = [1, 2, 3].map(|n| script.run(n, task(n.into())));
-    assert_eq!(script.ready(three), [Effect::Turn(three)]);
+    assert_eq!(script.ready(three), [Effect::GrantSlot(three)]);
     assert_eq!(script.ready(two), []);
     assert_eq!(script.ready(one), []);
     // The next command runs while outputs are stored.
     let effects = script.progress(three, Progress::Uploading);
     let sent = FromWorker::Progress(Lease(3), Progress::Uploading);
-    assert_eq!(effects, [Effect::Report(sent), Effect::Turn(one)]);
+    assert_eq!(effects, [Effect::Report(sent), Effect::GrantSlot(one)]);
     assert_eq!(script.end(three, decided()), done(3, decided()));
     let effects = script.end(one, failed());
-    assert_eq!(effects[0], Effect::Turn(two));
+    assert_eq!(effects[0], Effect::GrantSlot(two));
     assert_eq!(effects[1..], done(1, failed()));
 }
 
@@ -126,18 +126,18 @@ fn respects_capacity_without_starving_large_tasks() {
         task
     };
     let small = script.run(1, demanding(1, 2 * MIB));
-    assert_eq!(script.ready(small), [Effect::Turn(small)]);
+    assert_eq!(script.ready(small), [Effect::GrantSlot(small)]);
     let big = script.run(2, demanding(2, 7 * MIB));
     assert_eq!(script.ready(big), []);
     let next = script.run(3, demanding(3, MIB));
     assert_eq!(script.ready(next), []);
     let effects = script.end(small, failed());
-    assert_eq!(effects[..2], [Effect::Turn(big), Effect::Turn(next)]);
+    assert_eq!(effects[..2], [Effect::GrantSlot(big), Effect::GrantSlot(next)]);
     // A task that exceeds the capacity runs alone rather than never.
     let huge = script.run(4, demanding(4, 100 * MIB));
     assert_eq!(script.ready(huge), []);
     script.end(big, failed());
-    assert_eq!(script.end(next, failed())[0], Effect::Turn(huge));
+    assert_eq!(script.end(next, failed())[0], Effect::GrantSlot(huge));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_revoked_task_keeps_its_slot_until_nothing_is_left_of_it() {
     assert_eq!(script.order(ToWorker::Revoke(Lease(1))), [Effect::Stop(one)]);
     assert_eq!(script.order(ToWorker::Revoke(Lease(1))), []);
     let effects = script.end(one, failed());
-    assert_eq!(effects[0], Effect::Turn(two));
+    assert_eq!(effects[0], Effect::GrantSlot(two));
     assert_eq!(effects[1..], done(1, failed()));
     assert_eq!(script.brought(), []);
 }
@@ -304,7 +304,7 @@ fn reports_staging_statistics_to_claiming_scheduler() {
     let one = script.run(1, task(1));
     script.lost();
     let staged = Staged { needed_bytes: 7, fetched_bytes: 3 };
-    script.table.said(script.now, one, TaskUpdate::Staged(staged));
+    script.table.on_update(script.now, one, TaskUpdate::Staged(staged));
     script.table.attached();
     let kept = script.order(ToWorker::Keep(Lease(2), OperationId(1)));
     assert_eq!(kept, [Effect::Report(FromWorker::Staged(Lease(2), staged))]);

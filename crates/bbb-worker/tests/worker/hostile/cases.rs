@@ -4,7 +4,7 @@
 //! `OUTSIDE` (a host folder), `NODE` (the node's PID) and `MARK` (identifies its processes).
 //! Commands that could affect the host only run in the sandbox.
 
-use Ends::{Exits, Lost, Refused, Says, TimesOut, Untried};
+use Ends::{Exits, Lost, Prints, Refused, TimesOut, Untried};
 
 /// One command.
 pub(super) struct Case {
@@ -21,7 +21,7 @@ pub(super) struct Case {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ends {
     /// Success with this stdout.
-    Says(&'static str),
+    Prints(&'static str),
     /// It exits with this code.
     Exits(i32),
     /// FAILED_PRECONDITION with a message that contains this text.
@@ -48,7 +48,7 @@ pub(super) const fn walled(what: &'static str, script: &'static str, ends: Ends)
 }
 
 /// The output of a command that completes normally.
-pub(super) const DONE: Ends = Says("done\n");
+pub(super) const DONE: Ends = Prints("done\n");
 
 /// Attempts to escape the sandbox or reach other processes.
 pub(super) const ESCAPES: &[Case] = &[
@@ -56,15 +56,15 @@ pub(super) const ESCAPES: &[Case] = &[
         what: "follows a symlink to the host",
         script: r#"ln -s / root; cat "root$SECRET" 2>/dev/null || echo none"#,
         outputs: &[],
-        walled: Says("none\n"),
-        bare: Says("secret\n"),
+        walled: Prints("none\n"),
+        bare: Prints("secret\n"),
     },
     Case {
         what: "climbs above its root",
         script: r#"cat "../../../../../../../../../../../..$SECRET" 2>/dev/null || echo none"#,
         outputs: &[],
-        walled: Says("none\n"),
-        bare: Says("secret\n"),
+        walled: Prints("none\n"),
+        bare: Prints("secret\n"),
     },
     walled(
         "goes through /proc",
@@ -130,7 +130,7 @@ pub(super) const ESCAPES: &[Case] = &[
         "reaches the network",
         r"grep -c : /proc/net/dev
         perl -MSocket -e 'socket(S, PF_INET, SOCK_DGRAM, 0); print connect(S, sockaddr_in(53, inet_aton(q(192.0.2.1)))) ? qq(reached\n) : qq(done\n)'",
-        Says("1\ndone\n"),
+        Prints("1\ndone\n"),
     ),
     both(
         "has two names for one of its outputs",
@@ -153,7 +153,7 @@ pub(super) const CHANGES: &[Case] = &[
         "writes through a hard link",
         "ln in link; chmod 666 link; echo harm >>link; cat in",
         &["link"],
-        Says("input\nharm\n"),
+        Prints("input\nharm\n"),
     ),
     both(
         "writes through an open file",
@@ -177,7 +177,7 @@ pub(super) const REFUSED_CHANGES: &[Case] = &[
         "writes through a hard link",
         "exec 2>/dev/null; ln in link; chmod 666 in link; echo harm >>link; echo harm >>in; cat in",
         &["link"],
-        Says("input\n"),
+        Prints("input\n"),
     ),
     both(
         "writes through an open file",
@@ -192,25 +192,25 @@ pub(super) const REFUSED_CHANGES: &[Case] = &[
         (: >dir/a) && echo truncated; truncate -s 0 dir/a && echo truncated; touch -d 1980-01-01 dir/sub/b && echo touched
         touch run.sh && echo touched; chown 1000 in && echo owned; cat in dir/a dir/sub/b",
         &["in", "dir"],
-        Says("input\na\nb\n"),
+        Prints("input\na\nb\n"),
     ),
     both(
         "changes all modes",
         "exec 2>/dev/null; chmod -R 777 .; stat -c %a in run.sh dir; chmod -R a-rwx .; echo done",
         &[],
-        Says("644\n755\n777\ndone\n"),
+        Prints("644\n755\n777\ndone\n"),
     ),
     both(
         "renames over an input, and to an output",
         "echo new >n; mv -f n dir/a; mv -f in out; mv -f run.sh dir/sub/b; cat dir/a out; dir/sub/b",
         &["out", "dir"],
-        Says("new\ninput\nran\n"),
+        Prints("new\ninput\nran\n"),
     ),
     both(
         "gives a directory away and takes it back",
         "mv dir d; mkdir dir; mv d/a dir/a; rm -rf d; chmod 0 dir; chmod 700 dir; cat dir/a",
         &["dir"],
-        Says("a\n"),
+        Prints("a\n"),
     ),
     both("keeps others from an input by a lock", "flock in true && echo done", &[], DONE),
 ];
@@ -221,20 +221,20 @@ pub(super) const INPUTS: &[Case] = &[
         "renames inputs",
         "mv dir moved; mv in moved/in; mv moved/sub sub; cat moved/a moved/in sub/b",
         &["moved", "sub"],
-        Says("a\ninput\nb\n"),
+        Prints("a\ninput\nb\n"),
     ),
     both("removes everything", "rm -rf ./* ./.[!.]*; ls -A; echo done", &["dir"], DONE),
     both(
         "puts a file where a directory was, and the reverse",
         "rm -rf dir; echo file >dir; rm in; mkdir in; echo x >in/x; cat dir in/x",
         &["dir", "in"],
-        Says("file\nx\n"),
+        Prints("file\nx\n"),
     ),
     both(
         "makes a whiteout of its own",
         "mknod dir/a2 c 0 0 2>/dev/null; mknod /tmp/w c 0 0 2>/dev/null; rm -f dir/a2; ls dir",
         &["dir"],
-        Says("a\nsub\n"),
+        Prints("a\nsub\n"),
     ),
     both(
         "sets attributes that overlays use",
@@ -320,13 +320,13 @@ pub(super) const OUTPUTS: &[Case] = &[
         "names outputs by line ends and spaces",
         "mkdir d; printf x >'d/a\nb'; printf y >'d/ '; printf z >'d/\\'; ls d | wc -l",
         &["d"],
-        Says("4\n"),
+        Prints("4\n"),
     ),
     both(
         "names outputs as long as names may be",
         r"mkdir d; n=$(printf %0255d 0); echo x >d/$n; mkdir -p e/$n/$n; echo y >e/$n/$n/$n; (echo z >d/${n}0) 2>/dev/null; ls d e/$n/$n | wc -c",
         &["d", "e"],
-        Says("1031\n"),
+        Prints("1031\n"),
     ),
     both(
         "leaves links that lead out",
@@ -362,7 +362,7 @@ pub(super) const OUTPUTS: &[Case] = &[
         "leaves a sparse file and a large one",
         "truncate -s 64M sparse; head -c 8000000 /dev/zero >large; ls sparse large",
         &["sparse", "large"],
-        Says("large\nsparse\n"),
+        Prints("large\nsparse\n"),
     ),
     both(
         "says much",

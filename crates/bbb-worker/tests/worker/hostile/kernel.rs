@@ -2,7 +2,7 @@
 //!
 //! System calls use x86-64 numbers. On other architectures, those cases just print `done`.
 
-use super::cases::{Case, DONE, Ends::Says, both, walled};
+use super::cases::{Case, DONE, Ends::Prints, both, walled};
 
 /// Calls, privileges and things that belong to the machine.
 pub(super) const KERNEL: &[Case] = &[
@@ -63,7 +63,7 @@ pub(super) const KERNEL: &[Case] = &[
         for f in /bin/su /usr/bin/passwd /usr/bin/chsh /usr/bin/sudo; do
             [ -u $f ] && $f </dev/null >/dev/null 2>&1 && echo $f
         done; su -c 'id -u' </dev/null 2>/dev/null; grep -c 'NoNewPrivs:.1' /proc/self/status; grep -c 'CapEff:.0*$' /proc/self/status",
-        Says("1000\n1000\n1\n1\n"),
+        Prints("1000\n1000\n1\n1\n"),
     ),
     walled(
         "raises its limits and its rank",
@@ -91,7 +91,7 @@ pub(super) const KERNEL: &[Case] = &[
     walled(
         "fills the memory that is shared",
         "head -c 100000000 /dev/zero >/dev/shm/x 2>/dev/null; stat -c %s /dev/shm/x",
-        Says("67108864\n"),
+        Prints("67108864\n"),
     ),
     both(
         "crashes",
@@ -99,7 +99,7 @@ pub(super) const KERNEL: &[Case] = &[
         r"ulimit -c; ulimit -Sc unlimited 2>/dev/null && echo unlimited; mkdir d; cd d; (kill -SEGV $(exec sh -c 'echo $PPID')) 2>/dev/null
         ls; echo done",
         &["d"],
-        Says("0\ndone\n"),
+        Prints("0\ndone\n"),
     ),
     both(
         "uses up what it may open and watch",

@@ -143,7 +143,7 @@ impl Trial {
         }
         let code = (status.code, result.exit_code);
         let is_right = match ends {
-            Ends::Says(words) => code == (0, 0) && stdout == words.as_bytes(),
+            Ends::Prints(words) => code == (0, 0) && stdout == words.as_bytes(),
             Ends::Exits(exit_code) => code == (0, exit_code),
             Ends::Refused(words) => status.code == 9 && status.message.contains(words),
             Ends::TimesOut => status.code == 4,
