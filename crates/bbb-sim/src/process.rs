@@ -235,7 +235,7 @@ mod tests {
     }
 
     /// Spawns a task whose child task counts seconds.
-    fn with_disk_accounting(process: &Process) -> (TaskGroup, Arc<AtomicU32>) {
+    fn counting(process: &Process) -> (TaskGroup, Arc<AtomicU32>) {
         let group = TaskGroup::new("test");
         let seconds = Arc::new(AtomicU32::new(0));
         let inner = group.clone();
@@ -256,7 +256,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stopped_process_does_not_run_until_resumed() {
         let process = process();
-        let (_group, seconds) = with_disk_accounting(&process);
+        let (_group, seconds) = counting(&process);
         time::sleep(Duration::from_millis(2500)).await;
         assert_eq!(seconds.load(Ordering::Relaxed), 2);
         process.stop();
@@ -270,7 +270,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn kill_drops_tasks_and_their_children() {
         let process = process();
-        let (group, seconds) = with_disk_accounting(&process);
+        let (group, seconds) = counting(&process);
         time::sleep(Duration::from_millis(1500)).await;
         process.stop();
         process.kill();

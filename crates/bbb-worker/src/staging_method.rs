@@ -93,7 +93,7 @@ impl StagingChoice {
         }
         let owner = match (best, input_owner, probe.actor) {
             (StagingMethod::HardLinks, Ok(input_owner), _) => Some(input_owner),
-            // An earlier run with hard links may have left files owned by the keeper UID.
+            // An earlier run with hard links may have left files with the input owner's UID.
             (_, _, Actor::Unprivileged(_)) => Some(rustix::process::geteuid().as_raw()),
             _ => None,
         };

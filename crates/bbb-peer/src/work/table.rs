@@ -408,8 +408,8 @@ impl Table {
                 Some(entry.retry_at.map_or(given_up, |at| at.min(given_up)))
             }
             Knowledge::Open { .. } => {
-                let clear_immutable_flags = entry.unwatched_at.map(|at| at + UNWATCHED_KEPT_FOR);
-                entry.retry_at.into_iter().chain(clear_immutable_flags).min()
+                let expires = entry.unwatched_at.map(|at| at + UNWATCHED_KEPT_FOR);
+                entry.retry_at.into_iter().chain(expires).min()
             }
         };
         let before = std::mem::replace(&mut entry.due, due);

@@ -23,7 +23,7 @@ async fn over_inputs_without_overlays() {
     let staging_choice = rig.local.staging_choice();
     let line = staging_choice.to_string();
     assert!(line.contains("; no overlays: they are disabled"), "{line}");
-    // Only root can give files to a separate keeper UID.
+    // Only root can give files to a separate input owner UID.
     let is_root = rustix::process::geteuid().is_root();
     match staging_choice.best() {
         StagingMethod::HardLinks if is_root => {
