@@ -58,6 +58,11 @@ impl Step {
         self.command.environment_variables.push(variable);
     }
 
+    pub(super) fn require(&mut self, name: &str, value: &str) {
+        let property = reapi::platform::Property { name: name.into(), value: value.into() };
+        self.action.platform.get_or_insert_default().properties.push(property);
+    }
+
     pub(super) fn file(&mut self, path: &str, content: &str) {
         self.files.extend(files([(path, content)]));
     }

@@ -45,7 +45,7 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
 
 #[tokio::test]
 async fn records_merged_and_resumed_executions_once_on_one_node() {
-    let node = Node::start(&[]).await;
+    let node = Node::start(&["--platform=Pool=main"]).await;
     merge_leave_and_resume(&node, &node).await;
 }
 
@@ -54,24 +54,26 @@ async fn records_merged_and_resumed_executions_once_in_a_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = format!("--bucket=file://{}", folder.path().display());
     let flags = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
-    let worker = Node::start(&[&flags[..], &["--node_name=node-a"]].concat()).await;
-    let other =
-        Node::start(&[&flags[..], &["--node_name=node-b", "--worker_slots=0"]].concat()).await;
+    let worker =
+        Node::start(&[&flags[..], &["--node_name=node-a", "--platform=Pool=main"]].concat()).await;
+    let other = Node::start(&[&flags[..], &["--node_name=node-b"]].concat()).await;
     for (node, peer) in [(&worker, "node-b"), (&other, "node-a")] {
         page_when(node, "/nodes", "", |page| page.to_string().contains(peer)).await;
     }
     merge_leave_and_resume(&other, &worker).await;
 }
 
-/// While the only slot is taken, a client of `one` leaves and resumes at `other`, where a second build joins it.
+/// While the pool's only slot is taken, a client of `one` leaves and resumes at `other`, where a second build joins it.
 async fn merge_leave_and_resume(one: &Node, other: &Node) {
     let mut blocker = Step::new("blocker").in_build("blocking");
+    blocker.require("Pool", "main");
     blocker.script("sleep 1000");
     let mut blocking = blocker.start(other).await;
     let blocker = blocking.message().await.unwrap().unwrap().name;
     page_when(one, "/queue", "", |page| page.to_string().contains(r#""stage":"running""#)).await;
 
-    let step = Step::new("shared");
+    let mut step = Step::new("shared");
+    step.require("Pool", "main");
     let name = step.start(one).await.message().await.unwrap().unwrap().name;
     page_when(other, "/queue", "", |page| page.to_string().contains("//:shared")).await;
     let mut joined = step.in_build("second").start(other).await;
@@ -92,7 +94,7 @@ async fn merge_leave_and_resume(one: &Node, other: &Node) {
     ]);
     assert_rows(
         one,
-        "select invocation, outcome, status, exit_code from actions order by 1",
+        "select invocation, outcome, status, exit_code from actions where pool = 'main' order by 1",
         expected,
     )
     .await;

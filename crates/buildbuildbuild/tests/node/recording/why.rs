@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use bbb_reapi::proto::{protobuf, reapi};
+use bbb_reapi::proto::protobuf;
 use serde_json::json;
 
 use super::client::{Step, assert_rows, command, page_when};
@@ -44,7 +44,13 @@ const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
     ),
     ("salt", |_| (), |step| step.action.salt = vec![1], "command", "Only the salt"),
     ("secret", |_| (), |step| step.env("TOKEN", "planted-secret"), "env", "+ TOKEN=<redacted>"),
-    ("platform", |_| (), require_linux, "platform", "The platform property OSFamily was added."),
+    (
+        "platform",
+        |_| (),
+        |step| step.require("OSFamily", "Linux"),
+        "platform",
+        "The platform property OSFamily was added.",
+    ),
     (
         "config",
         |step| configure(step, "dbg"),
@@ -70,11 +76,6 @@ const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
         "+ \\u{1b}[2J",
     ),
 ];
-
-fn require_linux(step: &mut Step) {
-    let property = reapi::platform::Property { name: "OSFamily".into(), value: "Linux".into() };
-    step.action.platform = Some(reapi::Platform { properties: vec![property] });
-}
 
 fn configure(step: &mut Step, configuration: &str) {
     let output = format!("bazel-out/{configuration}/bin/out");
