@@ -246,7 +246,7 @@ async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     store.until_complete().await;
     let (leaves, mut leaving) = tokio::sync::mpsc::unbounded_channel();
-    let (clear_immutable_flags, may_go) = std::sync::mpsc::channel();
+    let (release, may_go) = std::sync::mpsc::channel();
     let leave = move || {
         leaves.send(()).unwrap();
         may_go.recv().unwrap();
@@ -260,6 +260,6 @@ async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
     let mut other = std::pin::pin!(store.disk.reserve(500 * KIB));
     let early = tokio::time::timeout(Duration::from_millis(50), other.as_mut()).await;
     assert!(early.is_err(), "{early:?}");
-    clear_immutable_flags.send(()).unwrap();
+    release.send(()).unwrap();
     assert_eq!(other.await.unwrap().bytes(), 500 * KIB);
 }

@@ -92,7 +92,7 @@ impl Aged {
         self.times.lock().unwrap().insert(key.clone(), self.now() - age);
     }
 
-    pub(super) fn guaranteed_lifetime(&self, key: &Path, lasts: Duration) {
+    pub(super) fn expect_readable(&self, key: &Path, lasts: Duration) {
         let until = self.now() + lasts;
         let mut promised = self.promised.lock().unwrap();
         let entry = promised.entry(key.clone()).or_insert(until);

@@ -151,7 +151,7 @@ impl Node {
                 }
             }
         }
-        self.store.guaranteed_lifetime(&blob, promise);
+        self.store.expect_readable(&blob, promise);
     }
 
     /// Reads a blob, and caches its existence if allowed.
