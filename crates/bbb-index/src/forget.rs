@@ -38,16 +38,21 @@ impl Index {
     pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
         let spans =
             self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());
-        let mut spans: Vec<_> = spans.await?;
-        // After a request that failed halfway, only its tombstone knows the days.
-        let earlier = Tombstones::list(&self.store).await?;
-        spans.extend(earlier.of(subject).map(|one| Some([*one.days.start(), *one.days.end()])));
-        let days: Vec<_> = spans.into_iter().flatten().flatten().collect();
-        let Some((&first, &last)) = days.iter().min().zip(days.iter().max()) else {
-            return Ok(false);
-        };
-        let tombstone = Tombstone { subject, written: Timestamp::now(), days: first..=last };
-        Compactor::new(self.store.clone()).forget(&tombstone).await?;
-        self.sync().await.map(|()| true)
+        let spans: Vec<_> = spans.await?;
+        let days = || spans.iter().flatten().flatten().copied();
+        let new = days().min().zip(days().max());
+        let new = new.map(|(first, last)| Tombstone {
+            subject,
+            written: Timestamp::now(),
+            days: first..=last,
+        });
+        // The index hides what an earlier request has forgotten, but that request may have failed halfway.
+        let tombstones: Vec<_> =
+            Tombstones::list(&self.store).await?.of(subject).cloned().chain(new).collect();
+        for tombstone in &tombstones {
+            Compactor::new(self.store.clone()).forget(tombstone).await?;
+        }
+        self.relist().await?;
+        Ok(!tombstones.is_empty())
     }
 }

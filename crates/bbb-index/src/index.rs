@@ -230,7 +230,7 @@ impl Index {
     }
 
     /// Waits for a round that lists everything.
-    async fn relist(&self) -> Result<Progress> {
+    pub(crate) async fn relist(&self) -> Result<Progress> {
         let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
         self.control.wanted.notify_one();
         self.wait_for(|now| now.relistings > earlier).await

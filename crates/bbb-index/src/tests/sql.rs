@@ -35,7 +35,7 @@ async fn refuses_writes_and_large_questions() {
     let rig = Rig::new();
     let other = rig.folder.path().join("other");
     for (text, reason) in [
-        ("", "one SELECT"),
+        ("", "empty"),
         ("DELETE FROM builds RETURNING 1", "one SELECT"),
         ("SELECT 1; SELECT 2", "one SELECT"),
         ("PRAGMA hard_heap_limit = 1", "one SELECT"),
