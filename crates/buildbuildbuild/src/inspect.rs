@@ -1,6 +1,6 @@
 //! The subcommands `why` and `replay`, which read actions from a running node.
 
-mod connection;
+pub(crate) mod connection;
 mod digest;
 mod remote_cas;
 pub mod replay;

@@ -7,6 +7,7 @@ mod disk_health;
 pub mod distrust;
 pub mod flags;
 pub mod follow;
+pub mod forget;
 mod groups;
 mod insight;
 pub mod inspect;

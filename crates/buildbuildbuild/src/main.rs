@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use buildbuildbuild::{
     distrust,
     flags::{self, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
-    follow,
+    follow, forget,
     inspect::{replay, why},
     log_writer::LossyWriter,
     node,
@@ -52,6 +52,9 @@ fn run() -> anyhow::Result<()> {
             block_on(async { why::run(*args).await.map(|answer| print(&answer)) })?;
         }
         Invocation::Tool(Tool::Replay(args)) => block_on(replay::run(*args))?,
+        Invocation::Tool(Tool::Forget(args)) => {
+            block_on(async { forget::run(args).await.map(|answer| print(&answer)) })?;
+        }
         Invocation::Tool(Tool::Bench(args)) => block_on(bbb_bench::run(*args))?,
         Invocation::Node(flags) => {
             let settings = Settings::resolve(&flags, &machine()?)?;

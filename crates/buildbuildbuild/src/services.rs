@@ -23,6 +23,7 @@ use crate::{
     cluster_page::ClusterPage,
     distrust::{self, Cutoff},
     flags::{Settings, TlsFlags},
+    forget,
     insight::Insight,
     logs::NodeLogs,
     membership::Membership,
@@ -178,6 +179,11 @@ impl Dependencies<'_> {
         let slots = settings.worker_slots as u64;
         page.routes()
             .merge(distrust::routes(Arc::clone(self.cutoff), settings.client_results))
+            .merge(forget::routes(
+                self.insight.index.clone(),
+                self.build_events.builds.clone(),
+                settings.client_results,
+            ))
             .merge(metrics::routes(
                 work.clone(),
                 slots,

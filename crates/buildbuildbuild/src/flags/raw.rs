@@ -257,4 +257,6 @@ pub enum Tool {
     Bench(Box<bbb_bench::Args>),
     /// Make a running cluster treat action results written before a time as cache misses
     Distrust(crate::distrust::Args),
+    /// Remove a build or a user's name from all recorded data
+    Forget(crate::forget::Args),
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use axum::http::{HeaderMap, HeaderName, Request, Uri};
+use axum::http::{HeaderMap, HeaderName, Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -28,7 +28,7 @@ const MAX_TEXT_BYTES: usize = 128 << 20;
 
 /// How to reach a node.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub(super) struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS
     #[arg(long, value_name = "URL", default_value = "grpc://127.0.0.1:1234")]
     server: String,
@@ -48,13 +48,13 @@ pub(super) struct ServerArgs {
 
 /// An HTTP/2 connection, and the headers of each request.
 #[derive(Clone, Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     pub(super) channel: Channel,
     pub(super) headers: HeaderMap,
 }
 
 impl ServerArgs {
-    pub(super) async fn connect(&self) -> anyhow::Result<Connection> {
+    pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let headers = self.headers()?;
         let server = self.server.trim().to_ascii_lowercase();
         let usage = || format!("--server={server}: use grpc://HOST:PORT or grpcs://HOST:PORT");
@@ -139,7 +139,13 @@ impl ServerArgs {
 impl Connection {
     /// Fetches a text page. If the node refuses, its answer is the error.
     pub(super) async fn get_text(&self, path: &str) -> anyhow::Result<String> {
-        let mut request = Request::get(path).body(tonic::body::Body::empty())?;
+        self.text(Method::GET, path).await
+    }
+
+    /// Like [`Connection::get_text`], with any method.
+    pub(crate) async fn text(&self, method: Method, path: &str) -> anyhow::Result<String> {
+        let mut request =
+            Request::builder().method(method).uri(path).body(tonic::body::Body::empty())?;
         request.headers_mut().clone_from(&self.headers);
         let response = self.channel.clone().oneshot(request).await;
         let response = response.context(

@@ -11,6 +11,7 @@ mod build_events;
 mod clients;
 mod distrust;
 mod flags;
+mod forget;
 mod histories;
 mod lifecycle;
 mod limits;

@@ -1,0 +1,95 @@
+//! Forgetting a build or a user's name: the route `PUT /forget`, and the subcommand that calls it.
+
+use axum::{
+    Router,
+    extract::{Query, State},
+    http::{Method, StatusCode},
+    routing::put,
+};
+use bbb_events::Builds;
+use bbb_index::Index;
+use bbb_journal::Subject;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::inspect::connection::ServerArgs;
+
+/// How many builds have their events deleted at once.
+const CONCURRENT_BUILDS: usize = 16;
+
+/// The arguments of the subcommand.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// Delete the rows and events of the invocation with this id
+    #[arg(long, value_name = "ID", required_unless_present = "user", conflicts_with = "user")]
+    build: Option<String>,
+    /// Remove this name from all rows, and delete the events of the user's builds
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Sends the request and returns the node's answer.
+///
+/// # Errors
+/// If the node cannot be reached or refuses.
+pub async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
+    let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
+    server.connect().await?.text(Method::PUT, &format!("/forget?{query}")).await
+}
+
+/// Clients that may not write results (`client_results` is false) may not delete history either.
+pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Router {
+    let method = if client_results { put(answer) } else { put(forbidden) };
+    Router::new().route("/forget", method).with_state(History { index, events })
+}
+
+async fn answer(
+    State(history): State<History>,
+    Query(query): Query<Vec<(String, String)>>,
+) -> (StatusCode, String) {
+    let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
+    let outcome = match query[..] {
+        [("build", id)] if !id.is_empty() => history.forget_build(id).await,
+        [("user", name)] if !name.is_empty() => history.forget(Subject::user(name)).await,
+        _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
+    };
+    let (kind, name) = query[0];
+    match outcome {
+        Ok(true) => {
+            tracing::info!(kind, "Removed recorded data on request");
+            (StatusCode::OK, format!("The {kind} {name:?} is forgotten.\n"))
+        }
+        Ok(false) => (StatusCode::NOT_FOUND, format!("no {kind} {name:?} is recorded\n")),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}; repeat the request\n")),
+    }
+}
+
+async fn forbidden() -> (StatusCode, &'static str) {
+    (StatusCode::FORBIDDEN, "clients cannot delete recorded data here (--client_results=false)\n")
+}
+
+/// All that is recorded. Its methods return whether the subject was known.
+#[derive(Clone)]
+struct History {
+    index: Index,
+    events: Builds,
+}
+
+impl History {
+    /// A build has events and no rows if its node records none.
+    async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
+        let had_events = self.events.get(id).await?.is_some();
+        self.events.forget(id).await?;
+        Ok(self.forget(Subject::build(id)).await? || had_events)
+    }
+
+    /// The events go first: once the name is gone from the rows, a repeated request could not find them.
+    async fn forget(&self, subject: Subject) -> anyhow::Result<bool> {
+        let ids = self.index.builds_of(subject).await?;
+        let deletes =
+            stream::iter(ids.clone()).map(|id| async move { self.events.forget(&id).await });
+        deletes.buffer_unordered(CONCURRENT_BUILDS).try_collect::<()>().await?;
+        Ok(self.index.forget(subject, ids).await?)
+    }
+}

@@ -1,0 +1,63 @@
+//! The subcommand `forget` and its guards, on a node without a bucket.
+
+use std::{fs, process::Command, sync::Arc};
+
+use bbb_facts::{Fact, InvocationRow, Recorder, Table, Timestamp};
+use bbb_journal::{Journal, Segment, Store, decode_rows};
+use object_store::local::LocalFileSystem;
+
+use crate::rig::Node;
+
+const KEY: &str = "--header=x-key=right";
+
+/// Returns the standard output, or the standard error if the command fails.
+fn forget(node: &Node, arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+        .args(["forget", &format!("--server=grpc://{}", node.address())])
+        .args(arguments)
+        .output()
+        .unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+#[tokio::test]
+async fn removes_rows_and_events_for_permitted_clients_only() {
+    let node = Node::start(&["--sandbox=none", "--client_results=false"]).await;
+    let root = node.actions().with_file_name("insight/v1");
+    let events = |id: &str| root.join(format!("inv/{id}/alive"));
+    let ts = Timestamp::now();
+    let row = |(id, user): (&str, &str)| {
+        Fact::from(InvocationRow {
+            ts,
+            invocation: id.into(),
+            user_name: user.into(),
+            ..Default::default()
+        })
+    };
+    let builds = [("a", "ci"), ("b", "dev 1&"), ("c", "ci")];
+    for (id, _) in builds {
+        fs::create_dir_all(events(id).parent().unwrap()).unwrap();
+        fs::write(events(id), "").unwrap();
+    }
+    let store = Store::new(Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap()));
+    let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
+    journal.append(builds.map(row).into()).await;
+    journal.flush().await.unwrap();
+    assert!(forget(&node, &["--build=c"]).unwrap_err().contains("--client_results=false"));
+
+    let node = node.restart(&["--sandbox=none", "--required_header=x-key=right"]).await;
+    assert!(forget(&node, &["--build=c"]).unwrap_err().contains("401"));
+    assert!(forget(&node, &[KEY, "--user= "]).unwrap_err().contains("user=NAME"));
+    assert!(forget(&node, &[KEY, "--user=dev2"]).unwrap_err().contains("no user"));
+    forget(&node, &[KEY, "--build=a"]).unwrap();
+    forget(&node, &[KEY, "--user=Dev 1&"]).unwrap();
+
+    let mut rows = Vec::new();
+    for segment in Segment::list(&store, None).await.unwrap() {
+        let content = segment.fetch(&store).await.unwrap();
+        rows.extend(decode_rows(&content, Table::Invocations, None).unwrap());
+    }
+    assert_eq!(rows, [("b", "<forgotten>"), ("c", "ci")].map(row));
+    assert_eq!(builds.map(|(id, _)| events(id).exists()), [false, false, true]);
+}
