@@ -40,6 +40,8 @@ pub struct Report {
     pub target: Option<String>,
     /// The whole period.
     pub total: Spending,
+    /// The slot time that workers offered and no action used. It is not part of `total`.
+    pub idle: Spending,
     /// By day or week.
     pub series: Vec<Point>,
     /// What `groups` are grouped by.
@@ -110,12 +112,15 @@ pub fn report(
         Grouping::Repo => by_build(db, period, &whole, Dimension::Repo, offer)?,
         Grouping::User => by_build(db, period, &whole, Dimension::User, offer)?,
     }
+    let supply_us = if target.is_some() { 0 } else { supply_us(db, period)? };
+    let slot_us = supply_us.saturating_sub(whole.used.slot_us);
     Ok(Report {
         period,
         recorded_days: recorded_days(db, period)?,
         prices: prices.cloned(),
         target: target.map(str::to_owned),
         total: spending(period.range())?,
+        idle: Spending::new(Resources { slot_us, ..Resources::default() }, prices),
         series: period.steps().into_iter().map(point).collect::<Result<_>>()?,
         by,
         groups: top.into_vec(),
@@ -194,6 +199,15 @@ fn by_build(
     };
     visit("", unnamed);
     Ok(())
+}
+
+/// The slot time of the default pool, to which every worker belongs.
+fn supply_us(db: &Connection, period: Period) -> Result<u64> {
+    let of_day = |day| -> Result<u64> {
+        let pool = rollup::POOLS.get(db, day..day + 1, "")?;
+        Ok(pool.hours.values().map(|hour| hour.supply_us).sum())
+    };
+    period.range().map(of_day).sum()
 }
 
 pub(crate) fn recorded_days(db: &Connection, period: Period) -> Result<u64> {

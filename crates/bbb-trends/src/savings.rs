@@ -180,7 +180,7 @@ impl Ranking<'_> {
         if idle_us >= HOUR_US {
             self.offer("idle_slots", "", slot_time(idle_us), || {
                 let method = "For each hour, the slots above that hour's peak demand. \
-                              Idle slots are not part of the usage.";
+                              Idle slots come on top of the usage.";
                 ("Run fewer workers in quiet hours", Subject::Cluster, method.into())
             });
         }

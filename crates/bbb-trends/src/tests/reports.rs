@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use bbb_facts::{
     ActionRow, BuildStatus, ConflictRow, EntryKind, EvictionRow, Fact, InvocationRow, MissReason,
-    Outcome, Peer, TestRow, TestStatus, Timestamp, TransferRow,
+    Outcome, Peer, PoolRow, TestRow, TestStatus, Timestamp, TransferRow,
 };
 use bbb_index::Index;
 use bbb_lifecycle::TaskGroup;
@@ -193,6 +193,7 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
             .into(),
         ActionRow { miss_reason: MissReason::Input, output_bytes: 1, ..ran("", "//:y", 7200) }
             .into(),
+        PoolRow { ts: at(7200), period_us: 3600 * SECOND, slots: 5, ..PoolRow::default() }.into(),
         transfer(Peer::Client, "read"),
         transfer(Peer::Bucket, "put"),
     ];
@@ -212,11 +213,12 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
             .collect::<Vec<_>>()
     };
     assert_eq!((costs[0].total.cost, costs[0].recorded_days), (Some(312.0), 1));
+    assert_eq!(costs[0].idle.cost, Some(200.0));
     assert_eq!(groups(0), [("", 201.0), ("dev1", 111.0)]);
     assert_eq!(groups(1), [("//:y", 206.0), ("//:x", 106.0)]);
     assert_eq!(costs[2].series[1].spending.cost, Some(106.0));
     let saved: Vec<_> = saved.iter().map(|it| (it.kind, it.estimate.cost.unwrap())).collect();
-    assert_eq!(saved, [("environment", 100.0), ("dependencies", 50.0)]);
+    assert_eq!(saved, [("idle_slots", 500.0), ("environment", 100.0), ("dependencies", 50.0)]);
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
             (Filters::new(&url).keep("days").keep("to").keep("pool").text("wait", "Acceptable wait"))
             (pools(&report.pools, wait, &visit.url))
             @if let Some(pool) = &report.pool {
-                @let aside = format!("Pool {}", layout::clipped(pool_name(pool)));
+                @let aside = format!("Pool: {}", layout::clipped(pool_name(pool)));
                 (charts(report, &aside))
                 (section_with("Queue time by day and hour", format!("{aside}, 95th percentile"), grid(report)))
             } @else {
@@ -75,7 +75,8 @@ fn charts(report: &Report, aside: &str) -> Markup {
     let titles = ["Queue time by hour of the day", "Slots by hour of the day"];
     let waits = Chart::new(titles[0], Unit::Micros, "Hour", hour_labels())
         .series("95th percentile", Mark::Bars(1), values(|load| load.queue_p95_us))
-        .series("Median", Mark::Line(3), values(|load| load.queue_p50_us));
+        .series("Median", Mark::Line(3), values(|load| load.queue_p50_us))
+        .series("Acceptable", Mark::Line(5), [Some(report.wait_us.0 as f64); 24]);
     let available =
         report.hours_of_day.iter().map(|load| (load.supply_us > 0).then_some(load.slots as f64));
     let slots = Chart::new(titles[1], Unit::Count, "Hour", hour_labels())

@@ -122,7 +122,7 @@ fn figures(report: &Report) -> Figures {
     let daily = format!("{} a day", per_day(report, &report.total));
     let figures = match &report.prices {
         Some(prices) => Figures::new()
-            .figure("Cost", amount(&report.total, Some(prices)), daily)
+            .figure("Cost of usage", amount(&report.total, Some(prices)), daily)
             .figure("Slot time", hours(used.slot_us), ""),
         None => Figures::new().figure(
             "Slot time",
@@ -130,10 +130,18 @@ fn figures(report: &Report) -> Figures {
             html! { @if used.slot_us > 0 { (daily) } },
         ),
     };
-    figures
+    let figures = figures
         .figure("Downloads", bytes(used.downloaded_bytes), "")
         .figure("Outputs", bytes(used.written_bytes), "")
-        .figure("Bucket requests", count(used.bucket_reads + used.bucket_writes), "")
+        .figure("Bucket requests", count(used.bucket_reads + used.bucket_writes), "");
+    if report.idle.used.slot_us == 0 {
+        return figures;
+    }
+    figures.figure(
+        "Idle slots",
+        amount(&report.idle, report.prices.as_ref()),
+        "on top of the usage",
+    )
 }
 
 fn chart(report: &Report) -> Markup {
@@ -149,7 +157,9 @@ fn chart(report: &Report) -> Markup {
             .map(|point| Some(point.spending.used).filter(|it| *it != Resources::default()))
     };
     if let Some(prices) = prices {
-        for (part, (name, colour)) in PARTS.into_iter().enumerate() {
+        let totals = prices.parts(&report.total.used);
+        for (part, (name, colour)) in PARTS.into_iter().enumerate().filter(|it| totals[it.0] > 0.0)
+        {
             chart = chart.series(
                 name,
                 Mark::Bars(colour),

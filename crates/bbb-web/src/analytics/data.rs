@@ -69,7 +69,9 @@ pub(super) async fn tables(visit: Visit) -> Answer {
         TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
     };
     visit.answer(&TablesView { tables: bbb_facts::Table::ALL.iter().map(view).collect() }, |view| {
-        view.tables.iter().fold(page(&visit), |page, table| page.body(columns(table)))
+        let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
+                          `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
+view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
     })
 }
 
@@ -119,10 +121,11 @@ fn form(sql: &str) -> Markup {
                 span { "One SELECT statement in the SQL of SQLite" }
                 textarea name="q" rows="7" spellcheck="false" autocapitalize="off" { (sql) }
             }
-            div.row {
-                button.primary { "Run" }
+            div.row { button.primary { "Run" } }
+            ul.meta {
+                li { "Examples:" }
                 @for example in EXAMPLES {
-                    a.button.plain href=(Url::new("/data").with("q", example.sql)) { (example.name) }
+                    li { a href=(Url::new("/data").with("q", example.sql)) { (example.name) } }
                 }
             }
         }

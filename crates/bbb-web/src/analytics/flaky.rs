@@ -49,7 +49,7 @@ pub(super) async fn ranking(visit: Visit) -> Answer {
                 @if report.truncated { " The period has too many failures; the oldest are left out." }
             }
         };
-        let lost = html! { @if report.lost_us > 0 { (hours(report.lost_us)) " lost in all" } };
+        let lost = html! { @if report.lost_us > 0 { (hours(report.lost_us)) " lost" } };
         page.body(layout::label_filter(&visit)).body(section_with(&plural(report.count, "flaky test"), lost, body))
     })
 }
@@ -102,10 +102,13 @@ pub(super) async fn logs(visit: Visit) -> Answer {
 
 fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
     let body = html! {
-        div.row {
-            @if !run.invocation.is_empty() { a.button href=(urls::build(&run.invocation)) { "Build" } }
+        ul.meta {
+            li { (format::time(run.ts / 1000)) }
+            @if !run.invocation.is_empty() {
+                li { a href=(urls::build(&run.invocation)) { "Build " (format::short(&run.invocation)) } }
+            }
             @if let Some((instance, digest)) = text.and(blob_of(run)) {
-                a.button href=(urls::raw(instance, &digest, "test.log")) { "Whole log" }
+                li { a href=(urls::raw(instance, &digest, "test.log")) { "Whole log" } }
             }
         }
         @if let Some(text) = text {
@@ -114,7 +117,7 @@ fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
             (empty("The log is not in the cache", "It was evicted, or no build event named it."))
         }
     };
-    section_with(title, format::time(run.ts / 1000), body)
+    bbb_html::section(title, body)
 }
 
 fn blob_of(run: &Run) -> Option<(&str, Digest)> {

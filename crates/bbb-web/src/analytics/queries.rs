@@ -26,7 +26,7 @@ pub(super) const EXAMPLES: &[Query<&str>] = &[
     },
     Query {
         name: "Failed builds by branch",
-        sql: "SELECT branch, count(*) AS failures\n\
+        sql: "SELECT branch, count(DISTINCT invocation) AS failures\n\
               FROM invocations WHERE status = 'failed'\n\
               GROUP BY branch ORDER BY failures DESC LIMIT 20",
     },

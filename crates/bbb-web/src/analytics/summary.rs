@@ -71,7 +71,7 @@ fn comparison(report: &Report) -> impl Iterator<Item = (&'static str, String, Op
             ("95th percentile", time(week.times.p95_us)),
             ("Cache hit rate", percent(week.hits, week.hits + week.misses)),
             match &report.prices {
-                Some(prices) => ("Cost", amount(&week.spending, Some(prices))),
+                Some(prices) => ("Cost of usage", amount(&week.spending, Some(prices))),
                 None => ("Slot time", hours(week.spending.used.slot_us)),
             },
         ]
@@ -84,7 +84,7 @@ fn comparison(report: &Report) -> impl Iterator<Item = (&'static str, String, Op
 }
 
 fn text(report: &Report) -> String {
-    let mut lines = vec![format!("Builds from {}", layout::dates(report.week.period))];
+    let mut lines = vec![format!("Build summary, {}", layout::dates(report.week.period))];
     lines.extend(comparison(report).map(|(name, now, before)| match before {
         Some(before) => format!("{name}: {now} ({before})"),
         None => format!("{name}: {now}"),

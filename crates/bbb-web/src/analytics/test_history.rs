@@ -67,7 +67,7 @@ pub(super) fn never_failed(report: &Report) -> Markup {
         "No such tests yet",
         format!("A test is listed after {MIN_RUNS} runs without a failure."),
     );
-    let order = "By time in all; candidates for running less often";
+    let order = "By total time; candidates for running less often";
     section_with("Tests that never failed", order, times(&report.never_failed).or(none))
 }
 
@@ -97,7 +97,7 @@ pub(super) fn near_timeout(report: &Report) -> Markup {
         "All tests have time to spare",
         format!("No run took {NEAR_TIMEOUT}% of its timeout."),
     );
-    section_with(title, "Shard them, or raise their timeout", table.or(none))
+    section_with(title, "By the share of the timeout that they use", table.or(none))
 }
 
 fn cell(&Results { passed, failed, cached }: &Results) -> (Shade, String) {
@@ -120,7 +120,7 @@ fn times(tests: &[Test]) -> Table {
         Column::number("Runs").wide_only(),
         Column::number("Mean"),
         Column::number("Longest pass").wide_only(),
-        Column::number("Time in all"),
+        Column::number("Total time"),
     ];
     let mut table = Table::new("Tests", columns);
     for test in tests {

@@ -54,7 +54,7 @@ fn figures(total: &Times) -> Figures {
         .figure("Builds", count(total.builds), failed)
         .figure("Median", micros(total.p50_us), "")
         .figure("95th percentile", micros(total.p95_us), "")
-        .figure("Time in all", hours(total.total_us), format!("{queued} in the queue"))
+        .figure("Total time", hours(total.total_us), format!("{queued} in the queue"))
 }
 
 fn charts(visit: &Visit, report: &Report) -> Markup {
