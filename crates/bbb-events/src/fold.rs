@@ -77,8 +77,11 @@ impl Fold {
         build.origin = origin::of(build);
     }
 
-    /// Decides between running and abandoned, for a build without a result.
+    /// Notes whether events have stopped arriving. Without a result the build is then abandoned.
     pub(crate) fn set_silent(&mut self, silent: bool) {
+        if silent && self.build.exit_code.is_some() && !self.build.complete {
+            Arc::make_mut(&mut self.build).complete = true;
+        }
         let ended = silent || self.build.complete;
         let outcome = if ended { Outcome::Abandoned } else { Outcome::Running };
         if self.build.exit_code.is_none() && self.build.outcome != outcome {
@@ -111,6 +114,8 @@ impl Fold {
         build.omitted.oversize_events += u64::from(stored.shortened || !fits);
         if fits {
             self.apply_payload(id, payload);
+        } else {
+            self.targets.apply_status(build, id, &payload);
         }
     }
 

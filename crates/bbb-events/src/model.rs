@@ -31,7 +31,8 @@ pub struct Build {
     pub instance: String,
     /// Whether the build runs, or how it ended.
     pub outcome: Outcome,
-    /// Whether the last event has arrived. Metrics and the profile arrive after the outcome.
+    /// Whether the last event has arrived, or the stream fell silent after the result. Metrics and
+    /// the profile arrive after the result.
     pub complete: bool,
     /// The sequence number of the latest event.
     pub last_event: u64,

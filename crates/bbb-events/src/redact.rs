@@ -207,9 +207,11 @@ impl Redactor {
         let mut end = 0;
         for found in Assignment::all(text) {
             let start = text.len() - found.rest.len();
-            if start > end && self.is_secret(&found) && !found.rest.starts_with(REDACTED) {
+            if start > end && self.is_secret(&found) {
                 end = start + found.value_bytes();
-                ranges.extend((end > start).then_some(start..end));
+                if end > start && !is_mask(&text[start..end]) {
+                    ranges.push(start..end);
+                }
             }
         }
         ranges
@@ -247,6 +249,10 @@ impl Redactor {
             self.known.insert(position, secret.to_owned());
         }
     }
+}
+
+fn is_mask(value: &str) -> bool {
+    value.starts_with(REDACTED) && value.find('>') == Some(value.len() - 1)
 }
 
 /// Replaces ascending `ranges`, which need not end at character boundaries.

@@ -2,7 +2,8 @@
 
 use crate::{
     model::{
-        FailedAction, File, FileSet, Metrics, MnemonicCount, RunnerCount, TestAttempt, TestStatus,
+        FailedAction, File, FileSet, Metrics, MnemonicCount, RunnerCount, TargetStatus,
+        TestAttempt, TestStatus,
     },
     proto,
 };
@@ -58,6 +59,10 @@ pub(super) fn test_attempt(id: &proto::TestResultId, result: proto::TestResult) 
         host: execution.host,
         files: files(result.files),
     }
+}
+
+pub(super) fn target_status(success: bool) -> TargetStatus {
+    if success { TargetStatus::Built } else { TargetStatus::Failed }
 }
 
 pub(super) fn test_status(status: proto::TestStatus) -> TestStatus {

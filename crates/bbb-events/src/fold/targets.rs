@@ -51,6 +51,27 @@ impl TargetIndex {
         }
     }
 
+    /// Takes only the result from an event that has no space, so that no entry stays pending.
+    pub(super) fn apply_status(&self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
+        match (payload, id) {
+            (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {
+                let known = self.targets.get(&(id.label, id.aspect));
+                let target = known.map(|&index| &mut build.targets[index]);
+                if let Some(target) = target.filter(|target| target.status == TargetStatus::Pending)
+                {
+                    target.status = convert::target_status(completed.success);
+                }
+            }
+            (Payload::TestSummary(summary), Some(Kind::TestSummary(id))) => {
+                let configuration = id.configuration.unwrap_or_default().id;
+                if let Some(&index) = self.tests.get(&(id.label, configuration)) {
+                    build.tests[index].status = convert::test_status(summary.status());
+                }
+            }
+            _ => {}
+        }
+    }
+
     fn complete(&mut self, build: &mut Build, id: TargetId, completed: proto::TargetComplete) {
         let old_timeout_ms = completed.test_timeout_seconds.saturating_mul(1000);
         let timeout_ms = millis(completed.test_timeout, old_timeout_ms);
@@ -70,7 +91,7 @@ impl TargetIndex {
             outputs.push(OutputGroup { name: group.name, file_sets });
         }
         let target = self.target(build, id);
-        target.status = if completed.success { TargetStatus::Built } else { TargetStatus::Failed };
+        target.status = convert::target_status(completed.success);
         target.failure = completed.failure.unwrap_or_default().message;
         target.outputs = outputs;
     }

@@ -30,6 +30,7 @@ fn removes_secrets_from_output() {
         ),
         ("DB_PASSWORD=\"a\\\" b\" run --api-key=c d", "DB_PASSWORD=# run --api-key=# d"),
         ("curl -H 'Authorization: Bearer abc' url", "curl -H 'Authorization: #' url"),
+        ("TOKEN=open-sesame:more", "TOKEN=#"),
         ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
         (&format!("use ghp_{}.", "a".repeat(36)), "use #."),
     ] {

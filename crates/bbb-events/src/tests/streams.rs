@@ -12,7 +12,10 @@ use proptest::prelude::*;
 use tokio::time::{Instant, sleep};
 
 use super::rig::{HOUR, ID, Node, encoded, keys, numbers};
-use crate::{Backlog, Outcome, Piece, Spool, StreamError, TestStatus, script};
+use crate::{
+    Backlog, Outcome, Piece, Spool, StreamError, TargetStatus, TestStatus, proto::event::Payload,
+    script,
+};
 
 fn memory() -> Arc<InMemory> {
     Arc::new(InMemory::new())
@@ -132,8 +135,10 @@ async fn an_id_cannot_name_other_objects() {
 fn a_full_model_still_takes_failures_and_the_result() {
     let mut events: Vec<_> = script::build(1000).collect();
     events.splice(events.len() - 1..events.len() - 1, script::test(1000, false));
+    events.sort_by_key(|event| !matches!(event.payload, Some(Payload::Configured(_))));
     let build = script::fold(encoded(events).iter().map(Vec::as_slice), usize::MAX);
     assert!(build.tests.len() < 1000 && build.omitted.oversize_events > 0);
+    assert!(build.targets.iter().all(|target| target.status == TargetStatus::Built));
     let last = build.tests.last().unwrap();
     assert_eq!((last.status, last.attempts.len()), (TestStatus::Failed, 1));
     assert_eq!(build.exit_code, Some(0));

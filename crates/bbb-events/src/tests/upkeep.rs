@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::rig::{HOUR, ID, Node, encoded, keys};
-use crate::{Outcome, script};
+use crate::{Outcome, proto::Event, script};
 
 fn folder() -> (TempDir, Arc<LocalFileSystem>) {
     let folder = TempDir::new().unwrap();
@@ -69,6 +69,17 @@ async fn the_sweep_closes_a_build_whose_client_and_node_are_gone() {
     set_age(&store, 2 * HOUR).await;
     assert_eq!(rows(&node).await, (vec![], 2));
     assert_eq!(node.build().await.unwrap().outcome, Outcome::Abandoned);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_build_that_falls_silent_after_its_result_is_complete() {
+    let (_folder, store) = folder();
+    let node = Node::start(&store, None);
+    let events = script::build(1).map(|event| Event { last_message: false, ..event });
+    node.send(&encoded(events)[..8]).await;
+    assert!(!node.build().await.unwrap().complete);
+    set_age(&store, HOUR / 30).await;
+    assert_eq!(rows(&node).await, (vec![BuildStatus::Passed], 2));
 }
 
 #[tokio::test(start_paused = true)]
