@@ -13,7 +13,7 @@ use bbb_storage::Instances;
 use object_store::{local::LocalFileSystem, prefix::PrefixStore};
 use tokio::{sync::watch, time::sleep};
 
-use crate::{flags::Settings, groups::Groups, insight::Insight, membership::Membership};
+use crate::{flags::Settings, groups::Groups, insight::Insight};
 
 /// The spool's folder in `--cache_dir`. It counts against `--cache_size` with the rest of `insight`.
 const SPOOL_FOLDER: &str = "insight/spool";
@@ -37,7 +37,7 @@ impl BuildEvents {
         settings: &Settings,
         insight: &Insight,
         instances: &Arc<Instances>,
-        membership: Option<&Membership>,
+        cluster: Option<watch::Receiver<Arc<ClusterView>>>,
         memory_bytes: u64,
         groups: &Groups,
     ) -> anyhow::Result<Self> {
@@ -49,7 +49,7 @@ impl BuildEvents {
             name: settings.node_name.clone(),
             journal: insight.recorder.is_on().then(|| insight.journal.clone()),
             instances: Arc::clone(instances),
-            cluster: membership.map(Membership::view),
+            cluster,
         });
         let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.cleaning);
         let redaction = Redaction {

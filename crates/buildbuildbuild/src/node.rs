@@ -117,7 +117,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         &settings,
         &insight,
         &instances,
-        membership.as_ref(),
+        membership.as_ref().map(Membership::view),
         memory.events_bytes,
         &groups,
     )?;

@@ -11,6 +11,11 @@ use bbb_events::{
 };
 use futures::{Stream, StreamExt as _, stream};
 use object_store::local::LocalFileSystem;
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 use tonic::{Code, Streaming, client::Grpc};
 use tonic_prost::ProstCodec;
 
@@ -52,6 +57,15 @@ async fn count_acks(acks: &mut Streaming<Response>, acked: &mut u64) -> tonic::R
         assert_eq!((ack.sequence, &*ack.stream.unwrap().invocation_id), (*acked, ID));
     }
     Ok(())
+}
+
+async fn page(node: &Node, path: &str) -> String {
+    let mut connection = TcpStream::connect(node.address()).await.unwrap();
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", node.address());
+    connection.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await.unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 /// The whole build, from the bucket alone. On a slow disk some events go through the spool.
@@ -99,6 +113,9 @@ async fn killed_nodes_neither_lose_nor_double_events() {
     assert_eq!((build.last_event, build.omitted), (acked, Omitted::default()));
     assert_eq!(build.log.head, (0..tests).map(|test| format!("{test}\n")).collect::<String>());
     assert_eq!(build.tests.iter().filter(|test| test.attempts.len() == 1).count(), tests);
+    let third = node(bucket.path(), None).await;
+    let page = page(&third, &format!("/i/{ID}/tests.json")).await;
+    assert_eq!(serde_json::from_str::<Value>(&page).unwrap()["tests"]["total"], tests);
 }
 
 #[tokio::test]
@@ -118,6 +135,9 @@ async fn a_long_stream_with_an_event_of_100_mb_fits_in_memory() {
     assert!(build.omitted.oversize_events > 0 && build.log.head.starts_with("123456789\n"));
     let grown = node.peak_memory_bytes() - before;
     println!("the node's peak memory grew by {} MiB", grown >> 20);
+    let metrics = page(&node, "/metrics").await;
+    assert!(metrics.contains(&format!("buildbuildbuild_bes_events_total {acked}\n")));
+    metrics.lines().filter(|line| line.contains("ack_lag")).for_each(|line| println!("{line}"));
     assert!(grown < 100_000_000);
 }
 
