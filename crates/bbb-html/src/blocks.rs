@@ -27,7 +27,16 @@ pub fn empty(title: &str, next_step: impl Render) -> Markup {
 
 /// A command or flags with a copy button. The caller quotes for the shell.
 pub fn command(text: &str) -> Markup {
-    html! { div.command { pre tabindex="0" { (text) } (copy_button("Copy", "")) } }
+    html! { div.command {
+        pre tabindex="0" {
+            // Browsers would break a line between an option's dashes and its name.
+            @for piece in text.split_inclusive([' ', '\n']) {
+                @let (word, space) = piece.split_at(piece.trim_end().len());
+                @if word.trim_start_matches('\'').starts_with('-') { span { (word) } (space) } @else { (piece) }
+            }
+        }
+        (copy_button("Copy", ""))
+    } }
 }
 
 /// A row of two to six headline numbers.
