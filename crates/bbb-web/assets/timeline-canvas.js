@@ -1,4 +1,4 @@
-// Decodes and draws the timeline. `build/timeline/chart.rs` describes the encoding.
+// Decodes and draws the timeline. `build_data/timeline/chart.rs` describes the encoding.
 //
 // Bars are written straight into pixels, one row for each lane, which is then repeated. A frame
 // therefore makes no canvas call for a bar, unless the bar is wide enough for a label.
@@ -7,7 +7,8 @@ const AXIS = 26;
 const LANE = 20;
 const THIN_LANE = 4;
 const GROUP_PADDING = 4;
-const MIN_LABEL_WIDTH = 44;
+const MIN_WIDTH = 200;
+const MIN_LABEL_WIDTH = 56;
 const MIN_TICK_DISTANCE = 90;
 const MIN_SPAN_US = 1000;
 const FAILED = 5;
@@ -88,9 +89,9 @@ export class Chart {
       lane.top = lane.group.top + GROUP_PADDING + lane.index * lane.height;
     }
     this.canvas.parentElement.style.height = `${y}px`;
-    this.width = Math.max(1, this.viewport.clientWidth);
+    this.width = Math.max(MIN_WIDTH, this.viewport.clientWidth);
     this.height = Math.max(1, this.viewport.clientHeight);
-    this.left = this.width < 600 ? 92 : 168;
+    this.left = this.width < 600 ? 92 : 176;
     this.ratio = devicePixelRatio;
     this.canvas.style.height = `${this.height}px`;
     this.canvas.width = Math.ceil(this.width * this.ratio);
@@ -280,7 +281,7 @@ export class Chart {
     context.fillRect(0, 0, this.width, AXIS);
     context.fillStyle = colours.line;
     context.fillRect(0, AXIS - 1, this.width, 1);
-    for (let tick = Math.ceil(this.from / step); least > 0 && this.x(tick * step) < this.width; tick++) {
+    for (let tick = Math.ceil(this.from / step); this.x(tick * step) < this.width; tick++) {
       const x = Math.round(this.x(tick * step));
       const text = duration(tick * step, step);
       context.fillStyle = colours.line;

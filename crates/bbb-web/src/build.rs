@@ -4,12 +4,10 @@
 //! the cluster recorded for its requests. `invocation` joins them; each tab has a module.
 
 mod action_list;
-mod action_set;
 mod attachment;
 mod cache;
 mod candidates;
 mod compare;
-mod critical_path;
 mod details;
 mod differences;
 mod failures;
@@ -20,16 +18,13 @@ mod invocation;
 mod labels;
 mod list;
 mod log;
-pub(crate) mod memo;
 mod overview;
 mod repeat;
-mod summary;
 mod targets;
 mod test_detail;
 mod test_list;
 #[cfg(test)]
 mod tests;
-mod timeline;
 mod timing;
 
 use self::invocation::Invocation;

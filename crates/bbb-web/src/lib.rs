@@ -7,6 +7,7 @@ mod access;
 mod action;
 mod analytics;
 mod build;
+mod build_data;
 mod cluster;
 mod connect;
 mod diff;
@@ -27,6 +28,6 @@ mod urls;
 mod visit;
 
 pub use access::{Access, Secret};
-pub use build::memo::BuildMemos;
+pub use build_data::memo::BuildMemos;
 pub use router::router;
 pub use site::{Cluster, Endpoint, Node, Site};

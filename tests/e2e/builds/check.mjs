@@ -26,7 +26,7 @@ await check("a link that is opened early waits, then follows the build to its en
     writeFileSync(`${GATES}/open`, "");
   }
   await shows("Passed", ".meta");
-  await shows("Build completed successfully", ".term");
+  await shows("Elapsed time", ".term");
 });
 
 // Rows reach the index in order, so those of all builds are there now.
@@ -58,6 +58,7 @@ await check("an analysis error is quoted from the log, and files on the client a
 await check("a build without events has a page with its failure", async () => {
   const { build, failures } = await json(silent);
   assert.deepEqual([build.source, build.tool, build.status], ["requests", "bazel", "failed"]);
+  assert.match(failures.items[0].command, /broken\.c/);
   assert.match(await text(failures.items[0].output[0].url), /undeclared/);
 });
 

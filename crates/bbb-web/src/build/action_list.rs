@@ -8,12 +8,12 @@ use bbb_html::{Column, Filters, Table, format};
 use maud::html;
 use serde::Serialize;
 
-use super::action_set::{Action, ActionSet};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Search, Window, choice};
-use super::memo::blocking;
+use crate::build_data::action_set::{Action, ActionSet};
+use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
 use crate::parts::miss_label;
 use crate::visit::{Answer, Visit};

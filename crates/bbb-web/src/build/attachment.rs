@@ -9,9 +9,9 @@ use futures::TryStreamExt;
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
-use super::action_set::Action;
 use super::invocation::Invocation;
-use super::memo::blocking;
+use crate::build_data::action_set::Action;
+use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
 use crate::site::Site;
 use crate::visit::Visit;

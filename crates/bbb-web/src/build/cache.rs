@@ -11,12 +11,12 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use super::action_list::reason_key;
-use super::action_set::{Action, ActionSet};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
-use super::memo::blocking;
+use crate::build_data::action_set::{Action, ActionSet};
+use crate::build_data::memo::blocking;
 use crate::error::Error;
 use crate::parts::miss_label;
 use crate::visit::{Answer, Visit};

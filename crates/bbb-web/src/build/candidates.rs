@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::labels;
-use super::summary::Summary;
+use crate::build_data::summary::Summary;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

@@ -4,13 +4,13 @@ use bbb_html::{Column, Nav, Page, Table, format, section, section_with};
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
-use super::action_set::Action;
 use super::differences::{self, Change, Pair};
 use super::invocation::Invocation;
 use super::labels::{self, Label, or_dash};
 use super::list::{Paged, Window};
-use super::memo::blocking;
 use super::{cache, details, frame};
+use crate::build_data::action_set::Action;
+use crate::build_data::memo::blocking;
 use crate::error::Result;
 use crate::stored::digest_text;
 use crate::urls;
@@ -86,18 +86,18 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
             (list(visit, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(visit, after.id(), rows)))
         } })
         .asset(frame::CSS)
-        .live(before.is_running() || after.is_running())
+        .live(before.live || after.live)
 }
 
 fn card(role: &str, build: &Invocation) -> Markup {
     let summary = &build.summary;
     html! { div.card { div {
-        span.sub { (role) }
+        span.sub { (role) " · " (format::short(build.id())) }
         h2 { a.quiet href=(urls::build(build.id())) { (summary.title()) } }
         ul.meta {
             li { (labels::build(summary.status)) }
             li { (format::time(summary.start_ms)) }
-            li { (labels::joined(&[&summary.origin.user, &summary.origin.branch])) }
+            li { (labels::joined(&[&summary.origin.user, &summary.origin.branch, format::short(&summary.origin.commit)])) }
         }
         @for warning in &build.warnings { p.toned.warn { (warning) } }
     } } }

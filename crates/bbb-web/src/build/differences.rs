@@ -7,9 +7,9 @@ use bbb_events::Build;
 use bbb_facts::Outcome;
 use serde::Serialize;
 
-use super::action_set::{Action, ActionSet};
 use super::invocation::Invocation;
 use super::labels::{self, Label};
+use crate::build_data::action_set::{Action, ActionSet};
 
 /// Settings that differ between any two builds and affect nothing.
 const ALWAYS_DIFFERENT: [&str; 8] = [

@@ -8,12 +8,12 @@ use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::action_set::{Action, ActionSet};
 use super::attachment::{self, Excerpt};
 use super::invocation::Invocation;
 use super::list::{Paged, Window};
 use super::repeat::{Repeat, shell_line};
 use super::{labels, test_list};
+use crate::build_data::action_set::{Action, ActionSet};
 use crate::error::Result;
 use crate::visit::Visit;
 
@@ -41,6 +41,9 @@ pub(super) struct Failure {
     repeat: Option<String>,
     #[serde(skip)]
     files: Vec<File>,
+    /// The action whose command is to be read from the cache.
+    #[serde(skip)]
+    recorded: Option<Action>,
 }
 
 enum Cause<'a> {
@@ -59,7 +62,11 @@ pub(super) async fn find(
 ) -> Result<Paged<Failure>> {
     let needs_actions = !build.has_events() || !build.events.failed_actions.is_empty();
     let actions = if needs_actions && build.summary.actions.failed > 0 {
-        build.actions(&visit.site).await?
+        // With events, the rows only add links, so a fault must not hide the failure.
+        match build.actions(&visit.site).await {
+            Err(_) if build.has_events() => Default::default(),
+            read => read?,
+        }
     } else {
         Default::default()
     };
@@ -71,7 +78,7 @@ pub(super) async fn find(
         Cause::Recorded(action) => of_recorded(build, action),
         Cause::Other => of_log(build, log),
     });
-    let reads = failures.items.iter_mut().map(|failure| read_output(visit, build, log, failure));
+    let reads = failures.items.iter_mut().map(|failure| read_blobs(visit, build, log, failure));
     join_all(reads.collect::<Vec<_>>()).await;
     Ok(failures)
 }
@@ -152,6 +159,7 @@ fn of_recorded(build: &Invocation, action: &Action) -> Failure {
         },
         url: Some(labels::action_url(build.id(), action)),
         files: attachment::logs_of(action).collect(),
+        recorded: Some(action.clone()),
         ..Failure::default()
     }
 }
@@ -175,7 +183,13 @@ fn of_log(build: &Invocation, log: &Screen) -> Failure {
     }
 }
 
-async fn read_output(visit: &Visit, build: &Invocation, log: &Screen, failure: &mut Failure) {
+async fn read_blobs(visit: &Visit, build: &Invocation, log: &Screen, failure: &mut Failure) {
+    if let Some(action) = &failure.recorded
+        && let Ok(stores) = visit.stores(&action.instance)
+        && let Ok(stored) = bbb_explain::load_action(&*stores.cas, action.digest).await
+    {
+        failure.command = Some(shell_line(&stored.arguments));
+    }
     for file in &failure.files {
         failure.output.push(Excerpt::of_file(&visit.site, build, file, EXCERPT_LINES).await);
     }

@@ -5,8 +5,8 @@ use bbb_index::BuildFilter;
 use maud::html;
 use serde::Serialize;
 
-use super::summary::Summary;
 use super::{frame, labels};
+use crate::build_data::summary::Summary;
 use crate::error::Error;
 use crate::urls;
 use crate::visit::{Answer, Visit};

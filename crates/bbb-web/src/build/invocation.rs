@@ -7,9 +7,9 @@ use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::Url;
 use serde::Serialize;
 
-use super::action_set::{ActionSet, Converter};
-use super::memo::{Version, blocking};
-use super::summary::Summary;
+use crate::build_data::action_set::{ActionSet, Converter};
+use crate::build_data::memo::{Version, blocking};
+use crate::build_data::summary::Summary;
 use crate::error::{Error, Result};
 use crate::site::Site;
 use crate::urls;

@@ -5,8 +5,8 @@ use bbb_facts::{BuildStatus, Outcome};
 use bbb_html::{Tone, Url, format, status, status_icon};
 use maud::{Markup, Render, html};
 
-use super::action_set::Action;
-use super::summary::Summary;
+use crate::build_data::action_set::Action;
+use crate::build_data::summary::Summary;
 use crate::parts::{build_status, miss_label};
 use crate::urls;
 use crate::visit::Visit;

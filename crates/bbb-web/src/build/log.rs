@@ -13,7 +13,7 @@ use super::attachment::{self, Unreadable};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::list::{Paged, Search, Window};
-use super::memo::blocking;
+use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
 use crate::raw;
 use crate::site::Site;

@@ -10,7 +10,6 @@ use bbb_record::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::action_set::Action;
 use super::attachment::Excerpt;
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
@@ -18,6 +17,7 @@ use super::invocation::{Invocation, Source};
 use super::list::Paged;
 use super::repeat::Repeat;
 use super::{action_list, labels, log};
+use crate::build_data::action_set::Action;
 use crate::parts::{file_name, first_of};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};

@@ -4,10 +4,10 @@ use bbb_digest::{Digest, Function};
 use bbb_events::{Profile, Span};
 use bbb_facts::{ActionRow, Outcome, Timestamp};
 
-use super::action_set::{ActionSet, Converter};
 use super::differences::{self, Pair};
-use super::summary::Summary;
-use super::timeline::Timeline;
+use crate::build_data::action_set::{ActionSet, Converter};
+use crate::build_data::summary::Summary;
+use crate::build_data::timeline::Timeline;
 use crate::stored::digest_text;
 
 const SECOND: i64 = 1_000_000;

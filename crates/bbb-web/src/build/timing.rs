@@ -15,8 +15,8 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
-use super::memo::blocking;
-use super::timeline::{Step, Timeline, Usage, WorkerUsage};
+use crate::build_data::memo::blocking;
+use crate::build_data::timeline::{Step, Timeline, Usage, WorkerUsage};
 use crate::error::{Error, Result};
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
@@ -61,6 +61,9 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
 
 /// The data of the chart.
 pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
+    if visit.wants_json {
+        return visit.redirect(&build.url("timing"));
+    }
     let gzip = load(&visit.site, &build).await?.columns.clone();
     let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {

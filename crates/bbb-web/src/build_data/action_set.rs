@@ -9,62 +9,75 @@ use serde::{Serialize, Serializer};
 
 /// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Action {
+pub(crate) struct Action {
     #[serde(serialize_with = "hash_and_size")]
-    pub(super) digest: Digest,
-    pub(super) digest_function: &'static str,
-    pub(super) instance: Arc<str>,
-    pub(super) target: Arc<str>,
-    pub(super) mnemonic: Arc<str>,
-    pub(super) output: Box<str>,
-    pub(super) outcome: Outcome,
-    pub(super) miss_reason: MissReason,
-    pub(super) failed: bool,
-    pub(super) status: u64,
-    pub(super) exit_code: Option<i64>,
-    pub(super) worker: Arc<str>,
-    pub(super) queue_cause: QueueCause,
+    pub(crate) digest: Digest,
+    pub(crate) digest_function: &'static str,
+    pub(crate) instance: Arc<str>,
+    pub(crate) target: Arc<str>,
+    pub(crate) mnemonic: Arc<str>,
+    pub(crate) output: Box<str>,
+    pub(crate) outcome: Outcome,
+    pub(crate) miss_reason: MissReason,
+    pub(crate) failed: bool,
+    pub(crate) status: u64,
+    pub(crate) exit_code: Option<i64>,
+    pub(crate) worker: Arc<str>,
+    pub(crate) queue_cause: QueueCause,
     /// When the request began, since the Unix epoch.
-    pub(super) start_us: i64,
+    pub(crate) start_us: i64,
     /// When the command began.
-    pub(super) exec_start_us: i64,
-    pub(super) queue_us: u64,
-    pub(super) fetch_us: u64,
-    pub(super) exec_us: u64,
-    pub(super) upload_us: u64,
-    pub(super) total_us: u64,
-    pub(super) saved_us: u64,
-    pub(super) max_rss_bytes: u64,
+    pub(crate) exec_start_us: i64,
+    pub(crate) queue_us: u64,
+    pub(crate) fetch_us: u64,
+    pub(crate) exec_us: u64,
+    pub(crate) upload_us: u64,
+    pub(crate) total_us: u64,
+    pub(crate) saved_us: u64,
+    pub(crate) max_rss_bytes: u64,
     #[serde(skip)]
-    pub(super) shape: u64,
+    pub(crate) shape: u64,
     /// The standard output and error of a failed action, unless they are empty.
     #[serde(skip)]
-    pub(super) logs: Box<[(&'static str, Digest)]>,
+    pub(crate) logs: Box<[(&'static str, Digest)]>,
 }
 
 impl Action {
     /// The target, or else the first output, or else the start of the hash.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let known = [&*self.target, &*self.output].into_iter().find(|name| !name.is_empty());
         known.map_or_else(|| self.short_hash(), str::to_owned)
     }
 
-    /// The last segment of the first output's path.
-    pub(super) fn output_name(&self) -> &str {
-        self.output.rsplit('/').next().unwrap_or_default()
+    /// The last segment of the first output's path, or the shard and run of a test.
+    pub(crate) fn output_name(&self) -> &str {
+        match self.output.rsplit('/').next().unwrap_or_default() {
+            // Every Bazel test declares this output, and its name would alarm readers.
+            "test.exited_prematurely" => self.shard().unwrap_or_default(),
+            name => name,
+        }
+    }
+
+    /// The folder of a test's outputs if it has several, such as `shard_1_of_3`.
+    pub(crate) fn shard(&self) -> Option<&str> {
+        let folder = self.output.rsplit('/').nth(1)?;
+        (&*self.mnemonic == "TestRunner"
+            && folder.contains("_of_")
+            && (folder.starts_with("shard_") || folder.starts_with("run_")))
+        .then_some(folder)
     }
 
     /// Enough of the hash to tell the actions of one build apart.
-    pub(super) fn short_hash(&self) -> String {
+    pub(crate) fn short_hash(&self) -> String {
         self.digest.hex().as_str()[..12].to_owned()
     }
 
-    pub(super) fn end_us(&self) -> i64 {
+    pub(crate) fn end_us(&self) -> i64 {
         self.start_us.saturating_add_unsigned(self.total_us)
     }
 
     /// Whether the client cancelled the action, as Bazel does when another one fails.
-    pub(super) fn cancelled(&self) -> bool {
+    pub(crate) fn cancelled(&self) -> bool {
         self.status == CANCELLED
     }
 }
@@ -74,13 +87,13 @@ const CANCELLED: u64 = 1;
 
 /// Converts rows, and stores each repeated name once.
 #[derive(Default)]
-pub(super) struct Converter {
+pub(crate) struct Converter {
     names: HashSet<Arc<str>>,
 }
 
 impl Converter {
     /// `None` for a digest function that this release does not know.
-    pub(super) fn convert(&mut self, row: ActionRow) -> Option<Action> {
+    pub(crate) fn convert(&mut self, row: ActionRow) -> Option<Action> {
         let function = Function::from_name(&row.digest_function)?;
         let digest = |text: &str| bbb_explain::parse_digest(function.name(), text);
         let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();
@@ -132,15 +145,15 @@ impl Converter {
 
 /// The actions of a build, ordered by their end.
 #[derive(Debug, Default)]
-pub(super) struct ActionSet {
-    pub(super) all: Vec<Action>,
+pub(crate) struct ActionSet {
+    pub(crate) all: Vec<Action>,
     /// The number of rows that the set was made from. It only grows while a build runs.
-    pub(super) rows: u64,
+    pub(crate) rows: u64,
 }
 
 impl ActionSet {
     /// Drops each failed lookup whose action ran afterwards, so that an action is listed once.
-    pub(super) fn new(mut all: Vec<Action>) -> Self {
+    pub(crate) fn new(mut all: Vec<Action>) -> Self {
         let rows = all.len() as u64;
         let ran = all.iter().filter(|action| action.outcome.ran());
         let ran: HashSet<_> = ran.map(|action| action.digest).collect();
@@ -150,7 +163,7 @@ impl ActionSet {
         Self { all, rows }
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let text = |action: &Action| action.output.len() + action.target.len();
         size_of_val(&*self.all) + self.all.iter().map(text).sum::<usize>()
     }

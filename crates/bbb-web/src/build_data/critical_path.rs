@@ -32,6 +32,11 @@ pub(super) fn action_of(step: &Span, start_us: i64, actions: &ActionSet) -> Opti
 
 /// `Testing //a:b` names its target, and `Compiling a/b.cc` the stem of `b.pic.o`.
 fn names(step: &Span, action: &Action) -> bool {
+    if let Some(shard) = action.shard()
+        && !step.name.replace(',', "").contains(&shard.replace('_', " "))
+    {
+        return false;
+    }
     if !step.target.is_empty() {
         return step.target == *action.target;
     }

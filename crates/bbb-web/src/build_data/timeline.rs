@@ -26,43 +26,43 @@ const MAX_UNCORRECTED_SKEW_US: u64 = 250_000;
 
 /// Everything that the timing page shows. Times are microseconds since the start of the build.
 #[derive(Default)]
-pub(super) struct Timeline {
+pub(crate) struct Timeline {
     /// The chart for `timeline.js`, compressed with gzip.
-    pub(super) columns: Bytes,
-    pub(super) bars: usize,
-    pub(super) legend: Vec<(u8, String)>,
-    pub(super) phases: Vec<Step>,
-    pub(super) critical_path: Vec<Step>,
-    pub(super) critical_path_estimated: bool,
-    pub(super) workers: Vec<WorkerUsage>,
-    pub(super) mnemonics: Vec<Usage>,
+    pub(crate) columns: Bytes,
+    pub(crate) bars: usize,
+    pub(crate) legend: Vec<(u8, String)>,
+    pub(crate) phases: Vec<Step>,
+    pub(crate) critical_path: Vec<Step>,
+    pub(crate) critical_path_estimated: bool,
+    pub(crate) workers: Vec<WorkerUsage>,
+    pub(crate) mnemonics: Vec<Usage>,
     /// What the chart lacks or has corrected, in sentences.
-    pub(super) notes: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 /// A phase, or a step of the critical path.
 #[derive(Serialize)]
-pub(super) struct Step {
-    pub(super) name: String,
-    pub(super) start_us: i64,
-    pub(super) duration_us: u64,
-    pub(super) action: Option<Action>,
+pub(crate) struct Step {
+    pub(crate) name: String,
+    pub(crate) start_us: i64,
+    pub(crate) duration_us: u64,
+    pub(crate) action: Option<Action>,
 }
 
 /// The work of one worker or mnemonic.
 #[derive(Serialize)]
-pub(super) struct Usage {
-    pub(super) name: String,
-    pub(super) actions: u64,
-    pub(super) exec_us: u64,
+pub(crate) struct Usage {
+    pub(crate) name: String,
+    pub(crate) actions: u64,
+    pub(crate) exec_us: u64,
 }
 
 #[derive(Serialize)]
-pub(super) struct WorkerUsage {
+pub(crate) struct WorkerUsage {
     #[serde(flatten)]
-    pub(super) usage: Usage,
+    pub(crate) usage: Usage,
     /// The most actions of this build that ran at a time.
-    pub(super) slots: usize,
+    pub(crate) slots: usize,
 }
 
 /// Where the two sources have the start of the build.
@@ -73,7 +73,7 @@ struct Origins {
 }
 
 impl Timeline {
-    pub(super) fn new(
+    pub(crate) fn new(
         build: &Summary,
         actions: &ActionSet,
         profile: &Profile,
@@ -105,7 +105,7 @@ impl Timeline {
         Ok(Self { bars: chart.len(), columns: chart.encode()?.into(), ..timeline })
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         // Names take about as much as the rows that hold them.
         let rows = size_of_val(&*self.critical_path)
             + size_of_val(&*self.phases)

@@ -24,9 +24,9 @@ const MAX_REUSE: Duration = Duration::from_secs(10);
 
 /// The actions, timelines and parsed logs of the builds that were opened last.
 pub struct BuildMemos {
-    pub(super) actions: Memo<ActionSet>,
-    pub(super) timelines: Memo<Timeline>,
-    pub(super) logs: Memo<Screen>,
+    pub(crate) actions: Memo<ActionSet>,
+    pub(crate) timelines: Memo<Timeline>,
+    pub(crate) logs: Memo<Screen>,
 }
 
 impl BuildMemos {
@@ -43,14 +43,14 @@ impl BuildMemos {
 
 /// The state of the data that a value is derived from.
 #[derive(Clone, Copy)]
-pub(super) struct Version {
-    pub(super) number: u64,
+pub(crate) struct Version {
+    pub(crate) number: u64,
     /// Whether the data still grows, so that a slightly outdated value will do.
-    pub(super) growing: bool,
+    pub(crate) growing: bool,
 }
 
 /// A least-recently-used cache with one version of each key.
-pub(super) struct Memo<V> {
+pub(crate) struct Memo<V> {
     entries: Mutex<VecDeque<MemoEntry<V>>>,
     computing: Semaphore,
     limit_bytes: usize,
@@ -72,7 +72,7 @@ impl<V> Memo<V> {
     }
 
     /// The kept value, or else the result of `compute`. Errors are not kept.
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &self,
         key: &str,
         version: Version,
@@ -120,7 +120,7 @@ impl<V> Memo<V> {
 }
 
 /// Runs work that grows with the size of a build off the reactor.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(Error::unavailable)

@@ -8,24 +8,24 @@ use serde::Serialize;
 
 /// The heading of a build, and the key `build` of its JSON pages.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Summary {
-    pub(super) id: String,
-    pub(super) status: BuildStatus,
-    pub(super) exit_code: Option<i64>,
-    pub(super) tool: String,
-    pub(super) tool_version: String,
-    pub(super) command: String,
-    pub(super) pattern: String,
-    pub(super) instance: String,
+pub(crate) struct Summary {
+    pub(crate) id: String,
+    pub(crate) status: BuildStatus,
+    pub(crate) exit_code: Option<i64>,
+    pub(crate) tool: String,
+    pub(crate) tool_version: String,
+    pub(crate) command: String,
+    pub(crate) pattern: String,
+    pub(crate) instance: String,
     #[serde(flatten)]
-    pub(super) origin: Origin,
-    pub(super) start_ms: i64,
-    pub(super) duration_ms: u64,
-    pub(super) actions: ActionTotals,
+    pub(crate) origin: Origin,
+    pub(crate) start_ms: i64,
+    pub(crate) duration_ms: u64,
+    pub(crate) actions: ActionTotals,
 }
 
 impl Summary {
-    pub(super) fn of_events(events: &Build, actions: ActionTotals) -> Self {
+    pub(crate) fn of_events(events: &Build, actions: ActionTotals) -> Self {
         Self {
             id: events.id.clone(),
             status: match events.outcome {
@@ -48,7 +48,7 @@ impl Summary {
         }
     }
 
-    pub(super) fn of_index(build: bbb_index::Build) -> Self {
+    pub(crate) fn of_index(build: bbb_index::Build) -> Self {
         let row = build.row;
         Self {
             id: row.invocation,
@@ -75,7 +75,7 @@ impl Summary {
     }
 
     /// `bazel test //...`, or `buck2 1a2b3c4d` if the command is not known.
-    pub(super) fn title(&self) -> String {
+    pub(crate) fn title(&self) -> String {
         let tool = if self.tool.is_empty() { "Build" } else { &self.tool };
         if self.command.is_empty() {
             return format!("{tool} {}", format::short(&self.id));
@@ -83,16 +83,16 @@ impl Summary {
         format::clip(format!("{tool} {} {}", self.command, self.pattern).trim_end(), 100)
     }
 
-    pub(super) fn end_ms(&self) -> i64 {
+    pub(crate) fn end_ms(&self) -> i64 {
         self.start_ms.saturating_add_unsigned(self.duration_ms)
     }
 
     /// The number of actions that the client asked the cluster for.
-    pub(super) fn action_count(&self) -> u64 {
+    pub(crate) fn action_count(&self) -> u64 {
         self.actions.hits + self.actions.misses()
     }
 
-    pub(super) fn hit_rate(&self) -> String {
+    pub(crate) fn hit_rate(&self) -> String {
         format::percent(self.actions.hits, self.action_count())
     }
 }
