@@ -240,12 +240,12 @@ export class Chart {
     return [left, top, Math.min(this.width, this.x(ends[bar])) - left, height - 1];
   }
 
-  // Paths differ at their end, so they lose their start.
+  // A label or path that does not fit is reduced to its last part. A final number stays.
   #label(text, x, y, width) {
     const fitting = Math.floor((text.length * width) / this.context.measureText(text).width);
-    const kept = Math.max(1, fitting - 2);
-    const isPath = /^\S*[/-]/.test(text);
-    const shown = fitting >= text.length ? text : isPath ? `…${text.slice(-kept)}` : `${text.slice(0, kept)}…`;
+    let shown = text.length > fitting ? text.replace(/^\S*\/.*[/: ](?=.)/, "") : text;
+    const [number] = shown.match(/\d{0,3}$/);
+    if (shown.length > fitting) shown = `${shown.slice(0, Math.max(1, fitting - 2 - number.length))}…${number}`;
     if (text) this.context.fillText(shown, x, y, width);
   }
 

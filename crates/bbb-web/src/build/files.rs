@@ -12,6 +12,7 @@ use super::attachment;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::list::{Paged, Search, Window};
+use super::test_list::attempt_name;
 use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
 use crate::raw;
@@ -29,7 +30,7 @@ struct View {
 #[derive(Serialize)]
 pub(super) struct ListedFile {
     name: String,
-    /// The test or failed action that wrote the file.
+    /// The test attempt or failed action that wrote the file.
     owner: String,
     size_bytes: Option<u64>,
     location: Location,
@@ -98,19 +99,28 @@ fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
     let wanted = |label: &str| target.is_none_or(|target| target.eq_ignore_ascii_case(label));
     let targets = events.targets.iter().filter(|target| wanted(&target.label));
     let outputs = events.files(targets.flat_map(|target| &target.outputs));
-    let mut files: Vec<_> = outputs.map(|file| ("", file)).collect();
+    let mut files: Vec<_> = outputs.map(|file| (String::new(), file)).collect();
     files.sort_by_key(|(_, file)| (&file.name, &file.uri));
     files.dedup();
     for action in events.failed_actions.iter().filter(|action| wanted(&action.label)) {
-        files.extend(action.stdout.iter().chain(&action.stderr).map(|file| (&*action.label, file)));
+        files.extend(
+            action.stdout.iter().chain(&action.stderr).map(|file| (action.label.clone(), file)),
+        );
     }
     for test in events.tests.iter().filter(|test| wanted(&test.label)) {
-        let outputs = test.attempts.iter().flat_map(|attempt| &attempt.files);
-        files.extend(outputs.map(|file| (&*test.label, file)));
+        for attempt in &test.attempts {
+            let owner = match test.attempts.len() {
+                1 => test.label.clone(),
+                _ => format!("{} · {}", test.label, attempt_name(test, attempt)),
+            };
+            files.extend(attempt.files.iter().map(|file| (owner.clone(), file)));
+        }
     }
-    files.extend(events.tool_logs.iter().filter(|_| target.is_none()).map(|file| ("", file)));
+    files.extend(
+        events.tool_logs.iter().filter(|_| target.is_none()).map(|file| (String::new(), file)),
+    );
     files.retain(|(_, file)| !file.uri.is_empty() && search.matches(&[&file.name]));
-    Ok(Window::of(visit)?.cut(files).map(|(owner, file)| ListedFile::new(build, owner, file)))
+    Ok(Window::of(visit)?.cut(files).map(|(owner, file)| ListedFile::new(build, &owner, file)))
 }
 
 /// Removes the links of files that the cluster lacks. Bazel also names blobs it never uploaded.

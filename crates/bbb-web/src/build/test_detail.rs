@@ -12,7 +12,7 @@ use super::invocation::Invocation;
 use super::labels::{self, Label};
 use super::list::{Paged, Window};
 use super::repeat::Repeat;
-use super::test_list::{TestSummary, decisive_attempt};
+use super::test_list::{TestSummary, attempt_name, decisive_attempt};
 use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
 use crate::urls;
@@ -122,17 +122,6 @@ async fn read_report(visit: &Visit, attempt: Option<&TestAttempt>) -> Result<Tes
         report
     })
     .await
-}
-
-fn attempt_name(test: &Test, attempt: &TestAttempt) -> String {
-    let part = |name, number: u32, of: u32| {
-        if of > 1 { format!("{name} {number}") } else { String::new() }
-    };
-    labels::joined(&[
-        &part("Run", attempt.run, test.runs),
-        &part("Shard", attempt.shard, test.shards),
-        &format!("Attempt {}", attempt.attempt),
-    ])
 }
 
 fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> Markup {

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use bbb_events::{Test, TestStatus};
+use bbb_events::{Test, TestAttempt, TestStatus};
 use bbb_html::{Column, Filters, Table, Url, format, meter};
 use maud::html;
 use serde::Serialize;
@@ -73,6 +73,17 @@ pub(super) fn decisive_attempt(test: &Test) -> Option<usize> {
             next.is_some_and(|next| (next.run, next.shard) == (attempt.run, attempt.shard));
         (!attempt.status.is_failure(), retried)
     })
+}
+
+pub(super) fn attempt_name(test: &Test, attempt: &TestAttempt) -> String {
+    let part = |name, number: u32, of: u32| {
+        if of > 1 { format!("{name} {number}") } else { String::new() }
+    };
+    labels::joined(&[
+        &part("Run", attempt.run, test.runs),
+        &part("Shard", attempt.shard, test.shards),
+        &format!("Attempt {}", attempt.attempt),
+    ])
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {

@@ -230,7 +230,11 @@ impl Usage {
 }
 
 fn add_threads(chart: &mut Chart, profile: &Profile, origins: Origins) {
-    for (thread, spans) in group_by(&profile.spans, |span| span.thread) {
+    let mut threads = Vec::from_iter(group_by(&profile.spans, |span| span.thread));
+    // Bazel starts hundreds of threads, most of them nearly idle.
+    threads
+        .sort_by_cached_key(|(_, spans)| Reverse(spans.iter().map(|span| span.duration_us).max()));
+    for (thread, spans) in threads {
         let name =
             profile.threads.get(&thread).cloned().unwrap_or_else(|| format!("Thread {thread}"));
         chart.add(
