@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::comparison::PartHashes;
 use crate::history::Cause;
-use crate::queue_cause::QueueObserver;
+use crate::queue_cause::{QueueObserver, Share};
 use crate::request::{ActionRequest, bounded};
 use crate::result;
 use crate::rows::ActionRows;
@@ -71,13 +71,20 @@ type RequestId = (OperationId, u64);
 
 #[derive(Default)]
 struct Unfinished {
-    count: u64,
-    by_invocation: HashMap<u64, u64>,
+    all: Counts,
+    /// Has only invocations with unfinished executions.
+    by_invocation: HashMap<u64, Counts>,
     /// The operations that a request at this node has created.
     created: HashSet<OperationId>,
     /// Executions without a client, and when each was last seen.
     detached: BTreeMap<RequestId, (Instant, Box<Execution>)>,
     last_polled: Option<RequestId>,
+}
+
+#[derive(Default)]
+struct Counts {
+    started: u64,
+    ended: u64,
 }
 
 struct Execution {
@@ -86,6 +93,8 @@ struct Execution {
     parts: Option<PartHashes>,
     cause: Cause,
     queue: QueueObserver,
+    /// The executions that had ended when this one started.
+    ended_before: Share,
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
     runs_as_other: bool,
@@ -104,9 +113,9 @@ impl PendingExecution {
             execution = detached;
         } else {
             let own = unfinished.by_invocation.entry(id.1).or_default();
-            *own += 1;
-            execution.queue = QueueObserver::new(*own - 1, unfinished.count);
-            unfinished.count += 1;
+            own.started += 1;
+            execution.ended_before = Share { own: own.ended, all: unfinished.all.ended };
+            unfinished.all.started += 1;
             // The creator of an operation that has ended may have left `created` already.
             let joined_late =
                 state.stage.is_completed() && Timestamp::from(state.queued_at) < execution.row.ts;
@@ -172,7 +181,8 @@ impl Executions {
             row,
             parts,
             cause,
-            queue: QueueObserver::new(0, 0),
+            queue: QueueObserver::default(),
+            ended_before: Share::default(),
             created_operation: false,
             runs_as_other: false,
             attempt_started: None,
@@ -250,7 +260,7 @@ impl Executions {
     }
 
     fn finish(&self, id: RequestId, execution: Execution, at: Timestamp, ending: Ending) {
-        lock(&self.unfinished).remove(id, execution.created_operation);
+        let overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, parts, mut cause, queue, attempt_started, .. } = execution;
         let arrived = row.started();
         row.ts = at.max(arrived);
@@ -267,7 +277,7 @@ impl Executions {
             row.exec_us = row.total_us.saturating_sub(row.queue_us);
         }
         row.attempts = row.attempts.max(outputs.is_some().into());
-        row.queue_cause = queue.cause(row.queue_us, row.attempts);
+        row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
         if let Some(outputs) = outputs.filter(|_| parts.is_some()) {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
                 // A cache hit shows only the outputs that were written. Tests declare more than those.
@@ -285,14 +295,21 @@ impl Executions {
 }
 
 impl Unfinished {
-    fn remove(&mut self, (operation, invocation): RequestId, created_operation: bool) {
-        self.count -= 1;
-        if let Some(own @ 2..) = self.by_invocation.remove(&invocation) {
-            self.by_invocation.insert(invocation, own - 1);
-        }
-        if created_operation {
+    /// Ends an execution, and counts the others that overlapped with it.
+    fn remove(&mut self, (operation, invocation): RequestId, execution: &Execution) -> Share {
+        if execution.created_operation {
             self.created.remove(&operation);
         }
+        let own = self.by_invocation.entry(invocation).or_default();
+        own.ended += 1;
+        self.all.ended += 1;
+        let before = execution.ended_before;
+        let overlapping =
+            Share { own: own.started - before.own - 1, all: self.all.started - before.all - 1 };
+        if own.ended == own.started {
+            self.by_invocation.remove(&invocation);
+        }
+        overlapping
     }
 }
 

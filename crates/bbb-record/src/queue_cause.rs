@@ -6,13 +6,19 @@ use bbb_scheduler::Stage;
 /// A shorter wait gets no cause.
 const NOTICEABLE_US: u64 = 100_000;
 
-#[derive(Debug)]
+/// A number of actions at this node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Share {
+    /// Those of one invocation.
+    pub(crate) own: u64,
+    /// Those of all invocations.
+    pub(crate) all: u64,
+}
+
+#[derive(Debug, Default)]
 pub(crate) struct QueueObserver {
-    /// Unfinished actions of the same invocation at this node, when the action arrived.
-    own: u64,
-    /// The best estimate of all unfinished actions at that time.
-    all: u64,
-    has_position: bool,
+    /// The most other actions that the scheduler had for the same slots, from all nodes.
+    competing: u64,
     current: QueueCause,
     since: Timestamp,
     no_worker_us: u64,
@@ -20,18 +26,6 @@ pub(crate) struct QueueObserver {
 }
 
 impl QueueObserver {
-    pub(crate) fn new(own: u64, all: u64) -> Self {
-        Self {
-            own,
-            all,
-            has_position: false,
-            current: QueueCause::Unknown,
-            since: Timestamp(0),
-            no_worker_us: 0,
-            no_scheduler_us: 0,
-        }
-    }
-
     pub(crate) fn observe(&mut self, now: Timestamp, stage: &Stage) {
         match self.current {
             QueueCause::NoWorker => self.no_worker_us += now.micros_since(self.since),
@@ -43,17 +37,16 @@ impl QueueObserver {
             // A scheduler counts the operation itself as waiting.
             Stage::Queued(position) if position.waiting == 0 => QueueCause::SchedulerMoved,
             Stage::Queued(position) if position.slots == 0 => QueueCause::NoWorker,
-            Stage::Queued(position) if !self.has_position => {
-                self.has_position = true;
-                self.all = self.all.max(position.waiting - 1 + position.slots);
+            Stage::Queued(position) => {
+                self.competing = self.competing.max(position.waiting - 1 + position.slots);
                 QueueCause::Unknown
             }
             _ => QueueCause::Unknown,
         };
     }
 
-    /// What accounts for most of `queue_us`.
-    pub(crate) fn cause(&self, queue_us: u64, attempts: u64) -> QueueCause {
+    /// What accounts for most of `queue_us`. `overlapping` counts the other actions that were unfinished at the same time.
+    pub(crate) fn cause(&self, queue_us: u64, attempts: u64, overlapping: Share) -> QueueCause {
         if attempts > 1 {
             QueueCause::Retry
         } else if queue_us < NOTICEABLE_US {
@@ -62,7 +55,7 @@ impl QueueObserver {
             QueueCause::NoWorker
         } else if self.no_scheduler_us > queue_us / 2 {
             QueueCause::SchedulerMoved
-        } else if self.own > self.all / 2 {
+        } else if overlapping.own > overlapping.all.max(self.competing) / 2 {
             QueueCause::OwnActions
         } else {
             QueueCause::OtherActions
@@ -86,11 +79,12 @@ mod tests {
             (queued(50, 4), 1, QueueCause::OtherActions),
             (queued(5, 4), 2, QueueCause::Retry),
         ] {
-            let mut observer = QueueObserver::new(8, 8);
+            let mut observer = QueueObserver::default();
+            let overlapping = Share { own: 8, all: 8 };
             observer.observe(Timestamp(0), &first);
             observer.observe(Timestamp(900_000), &queued(1, 4));
-            assert_eq!(observer.cause(1_000_000, attempts), expected);
-            assert_eq!(observer.cause(1_000, 1), QueueCause::Unknown);
+            assert_eq!(observer.cause(1_000_000, attempts, overlapping), expected);
+            assert_eq!(observer.cause(1_000, 1, overlapping), QueueCause::Unknown);
         }
     }
 }

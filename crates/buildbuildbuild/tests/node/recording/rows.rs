@@ -56,7 +56,10 @@ async fn records_merged_and_resumed_executions_once_in_a_cluster() {
     let flags = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
     let worker =
         Node::start(&[&flags[..], &["--node_name=node-a", "--platform=Pool=main"]].concat()).await;
-    let other = Node::start(&[&flags[..], &["--node_name=node-b"]].concat()).await;
+    let cluster = worker.line("part of the cluster");
+    let gossip = cluster.split(' ').find(|word| word.starts_with("127.0.0.1:")).unwrap();
+    let join = format!("--join={gossip}");
+    let other = Node::start(&[&flags[..], &["--node_name=node-b", &join]].concat()).await;
     for (node, peer) in [(&worker, "node-b"), (&other, "node-a")] {
         page_when(node, "/nodes", "", |page| page.to_string().contains(peer)).await;
     }
