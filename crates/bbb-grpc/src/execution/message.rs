@@ -216,6 +216,8 @@ impl IntoStatus for DispatchError {
 
 #[cfg(test)]
 mod tests {
+    use bbb_reapi::LogHost;
+    use bbb_scheduler::AttemptId;
     use std::{sync::Arc, time::SystemTime};
 
     use bbb_digest::Function;
