@@ -2,6 +2,7 @@
 // refresh. Pages are complete without it.
 
 const REFRESH_MS = 1000;
+const IDLE_REFRESH_MS = 5000;
 const MAX_REFRESH_MS = 15000;
 const FETCH_TIMEOUT_MS = 30000;
 
@@ -83,10 +84,15 @@ const isAtEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 8
 const scrollToEnd = (box) => box.scrollTo(0, box.scrollHeight);
 const assetsOf = (page) => [...page.head.querySelectorAll("link, script")].length;
 
+let lastHtml = "";
+
+// Returns whether the page has changed.
 async function refresh(main) {
   const response = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
   if (response.status >= 500) throw new Error(response.statusText);
-  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  const html = await response.text();
+  if (html === lastHtml) return false;
+  const page = new DOMParser().parseFromString(html, "text/html");
   if (assetsOf(page) > assetsOf(document)) location.reload();
   localizeTimes(page);
   const scrolledBack = followed().filter((box) => !isAtEnd(box));
@@ -94,6 +100,8 @@ async function refresh(main) {
   followed().filter((box) => !scrolledBack.includes(box)).forEach(scrollToEnd);
   document.title = page.title;
   document.dispatchEvent(new Event("refreshed"));
+  lastHtml = html;
+  return true;
 }
 
 async function refreshWhileLive(main) {
@@ -104,10 +112,11 @@ async function refreshWhileLive(main) {
     if (document.hidden || !getSelection().isCollapsed) continue;
     const started = performance.now();
     try {
-      await refresh(main);
+      const changed = await refresh(main);
       notice.textContent = "";
-      // A busy node is asked less often.
-      pause = Math.max(REFRESH_MS, 4 * (performance.now() - started));
+      // A page that stays the same and a node that is slow are asked less often.
+      pause = changed ? REFRESH_MS : Math.min(1.1 * pause, IDLE_REFRESH_MS);
+      pause = Math.max(pause, 4 * (performance.now() - started));
     } catch {
       notice.textContent = "The node does not answer. Retrying…";
       pause *= 2;
@@ -135,9 +144,6 @@ document.addEventListener("formdata", ({ target, formData }) => {
   for (const [name, value] of [...formData]) if (value === "") formData.delete(name);
 });
 
-for (const current of document.querySelectorAll("nav > [aria-current]")) {
-  current.parentElement.scrollLeft = current.offsetLeft - (innerWidth - current.offsetWidth) / 2;
-}
 followed().forEach(scrollToEnd);
 localizeTimes(document);
 setInterval(() => localizeTimes(document), 30000);

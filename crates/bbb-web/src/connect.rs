@@ -4,6 +4,8 @@ use bbb_digest::Digest;
 
 use crate::visit::Visit;
 
+const CERTIFICATE_FLAGS: &str = "--tls_client_certificate=FILE --tls_client_key=FILE";
+
 /// The lines for a `.bazelrc`.
 pub(crate) fn bazelrc(visit: &Visit) -> String {
     let site = &visit.site;
@@ -15,10 +17,11 @@ pub(crate) fn bazelrc(visit: &Visit) -> String {
         format!("--bes_results_url={}/i/", site.access.base_url(&visit.host)),
     ];
     if let Some(name) = &site.endpoint.header_name {
-        flags.push(format!("--remote_header={name}=VALUE --bes_header={name}=VALUE"));
+        flags.push(format!("--remote_header={name}=VALUE"));
+        flags.push(format!("--bes_header={name}=VALUE  # not in Bazel 4"));
     }
     if site.access.client_certificates {
-        flags.push("--tls_client_certificate=FILE --tls_client_key=FILE".to_owned());
+        flags.push(CERTIFICATE_FLAGS.to_owned());
     }
     format!("build {}", flags.join("\nbuild "))
 }
@@ -32,6 +35,9 @@ pub(crate) fn tool_command(visit: &Visit, tool: &str, instance: &str, action: &D
     }
     if let Some(name) = &visit.site.endpoint.header_name {
         line += &format!("--header={}=VALUE ", quote(name));
+    }
+    if visit.site.access.client_certificates {
+        line += &format!("{CERTIFICATE_FLAGS} ");
     }
     if !action.function().is_inferred() {
         line += &format!("{}/", action.function());

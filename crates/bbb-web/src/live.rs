@@ -7,7 +7,7 @@ use bbb_html::{Column, Table, Tone, Url, format, status_icon};
 use bbb_record::{LiveAction, LiveStage};
 use maud::html;
 
-use crate::parts::{build_link, file_name, first_of};
+use crate::parts::{build_link, first_of, output_name};
 use crate::site::Site;
 use crate::stored::{Stored, digest_text};
 use crate::urls;
@@ -57,7 +57,7 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
     for action in actions {
         let (tone, label) = stage(action);
         let name =
-            first_of([&action.target, file_name(&action.output), format::short(&action.action)]);
+            first_of([&action.target, output_name(&action.output), format::short(&action.action)]);
         let title = html! {
             (status_icon(tone, label)) a href=[url(action)] { (name) } " " span.muted { (action.mnemonic) }
         };
@@ -65,7 +65,7 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
             @if action.worker.is_empty() {
                 span.muted { (first_of([&action.waiting, label])) }
             } @else {
-                (label) " on " (action.worker)
+                (label) " on " span.nowrap { (action.worker) }
                 @if action.attempt > 1 { ", attempt " (action.attempt) }
             }
         };

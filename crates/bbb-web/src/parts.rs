@@ -175,7 +175,7 @@ pub(crate) fn actions_table(rows: &[AllColumns<ActionRow>]) -> Table {
     for AllColumns(row) in rows {
         let Some(url) = run_url(row) else { continue };
         let (tone, label) = action_status(row);
-        let name = first_of([file_name(&row.output), &row.target, format::short(&row.action)]);
+        let name = first_of([output_name(&row.output), &row.target, format::short(&row.action)]);
         table.row(&[
             &html! { a href=(url) { (name) } " " span.muted { (row.mnemonic) } },
             &status(tone, label),
@@ -205,6 +205,12 @@ pub(crate) fn when(time: Timestamp) -> Markup {
 /// The first text that is not empty.
 pub(crate) fn first_of<const N: usize>(texts: [&str; N]) -> &str {
     texts.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
+}
+
+/// Names an action by its first output. That of every Bazel test has the same, alarming name, so
+/// the test's folder stands for it.
+pub(crate) fn output_name(path: &str) -> &str {
+    file_name(path.strip_suffix("/test.exited_prematurely").unwrap_or(path))
 }
 
 pub(crate) fn file_name(path: &str) -> &str {

@@ -8,8 +8,8 @@ import { GUARDED, check, get, ids, jsonPath } from "./site.mjs";
 const statusOf = async (path, options) => (await get(GUARDED + path, options)).status;
 const cookieOf = async (page) => (await page.context().cookies()).map(({ name, value }) => `${name}=${value}`).join("; ");
 
-// `pages` has one address for each route.
-export async function checkAccess(browser, pages) {
+// `pages` has one address for each route. `foreignHash` is that of a file of another build.
+export async function checkAccess(browser, pages, foreignHash) {
   const page = await newTab(browser);
   const build = `/i/${ids.tests}`;
   let link;
@@ -55,6 +55,7 @@ export async function checkAccess(browser, pages) {
     for (const path of [...others, raw, `${build}/vs/${ids.passed}`, `/share/${ids.tests}`, "/metrics"]) {
       assert.equal(await statusOf(`${path}${path.includes("?") ? "&" : "?"}share=${token}`, { headers }), 401, path);
     }
+    for (const end of ["", "/raw"]) assert.equal(await statusOf(`${build}/files/${foreignHash}${end}`, { headers }), 404);
   });
 
   await check("a form from another origin is refused", async () => {

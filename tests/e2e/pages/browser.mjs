@@ -1,11 +1,14 @@
 // Chromium, and the checks that every page must pass. `scripts/setup-clients browser` installs what this needs.
 
+import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 
 const clients = process.env.BBB_CLIENTS ?? fileURLToPath(new URL("../../../target/clients", import.meta.url));
 const require = createRequire(resolve(clients, "npm/package.json"));
+
+const AXE = readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
 
 export const TIMEOUT_MS = 120000;
 
@@ -40,7 +43,7 @@ export async function newTab(browser, options = {}) {
 
 // The serious and critical findings of axe-core, for all of its rules or only those named.
 export async function accessibilityProblems(page, runOnly) {
-  if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(require("axe-core").source);
+  if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
   return page.evaluate(async (runOnly) => {
     const { violations } = await axe.run({ runOnly, preload: false, resultTypes: ["violations"] });
     return violations

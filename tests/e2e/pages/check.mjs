@@ -23,7 +23,7 @@ await check("a newcomer gets flags to copy", async () => {
 
 await check("the overview shows the nodes, what runs, and what waits", async () => {
   await page.goto(OPEN);
-  for (const text of ["node-2", "Running on node-1", "workers are busy", "build //pages:slow"]) await shows(text);
+  for (const text of ["node-2", "Running on node-1", "for a slot", "build //pages:slow"]) await shows(text);
   for (const path of ["/", "/queue", "/nodes/node-1"]) noteKeys(routeOf(path), await json(path));
   for (const path of ["/queue", `/i/${ids.slow}`]) await inspect(page, OPEN + path);
 });
@@ -32,6 +32,7 @@ await check("an action's output and its end appear without a reload", async () =
   const running = await until(async () => (await json("/queue")).actions.find(({ stage }) => stage === "running"));
   await page.goto(`${OPEN}/search?q=operations/${running.operation}`);
   await shows("step one", ".term");
+  noteKeys("/a/DIGEST", await json(`/a/sha256/${running.action}`));
   const elsewhere = () => get(`${GUARDED}/a/sha256/${running.action}.json`, { headers: { "x-key": "open-sesame" } });
   await until(async () => (await (await elsewhere()).json()).stderr?.tail === "step one\n");
   writeFileSync(`${GATES}/one`, "");
@@ -94,7 +95,7 @@ await check("the search box takes ids, digests, labels, commits and links", asyn
     ["pages:random", "/t?label=//pages:random"],
     [commit, `/i?commit=${commit}`],
   ]) {
-    assert.equal((await get(`${OPEN}/search?q=${encodeURIComponent(typed)}`)).url, OPEN + path);
+    assert.equal((await get(`${OPEN}/search?q=nothing${encodeURIComponent(typed)}`)).url, OPEN + path);
   }
   await page.goto(`${OPEN}/nodes`);
   await page.keyboard.type("/node-2\n");
@@ -165,5 +166,5 @@ for (const path of [...pages, "/nothing"]) {
 }
 await check("so does the sign-in form", () => inspect(page, GUARDED));
 await page.close();
-await checkAccess(browser, pages);
+await checkAccess(browser, pages, files["page.txt"].digest.split("/")[0]);
 await browser.close();

@@ -3,18 +3,18 @@
 import { readFileSync, writeFileSync } from "node:fs";
 
 const MANUAL = new URL("../../../docs/pages-json.md", import.meta.url);
-// Objects whose keys are chosen by users, or left out when they are empty.
-const OPEN_ENDED = /\.(platform|metadata|workspace_status|environment)$/;
+// Objects whose keys are chosen by users.
+const OPEN_ENDED = /\.platform$/;
 
-// For each route, the keys that all objects at one path have in common.
+// For each route, the keys of the objects at each path.
 const seen = new Map();
 
 export function noteKeys(route, value, path = "") {
   if (Array.isArray(value)) return value.forEach((item) => noteKeys(route, item, `${path}[]`));
   if (value === null || typeof value !== "object" || OPEN_ENDED.test(path)) return;
   const objects = seen.get(route) ?? seen.set(route, new Map()).get(route);
-  const known = objects.get(path || ".") ?? Object.keys(value);
-  objects.set(path || ".", known.filter((key) => key in value));
+  const { always, ever } = objects.get(path || ".") ?? { always: Object.keys(value), ever: [] };
+  objects.set(path || ".", { always: always.filter((key) => key in value), ever: new Set([...ever, ...Object.keys(value)]) });
   for (const [key, child] of Object.entries(value)) noteKeys(route, child, `${path}.${key}`);
 }
 
@@ -28,7 +28,7 @@ export function brokenPromises() {
     if (!undocumented.delete(route)) problems.push(`${route} was not reached`);
     for (const [, path, keys] of section.matchAll(/^\| `(.+)` \| (.+) \|$/gm)) {
       const found = seen.get(route)?.get(path);
-      const lost = keys.split(", ").filter((key) => found && !found.includes(key));
+      const lost = keys.split(", ").filter((key) => found && !found.ever.has(key));
       if (lost.length > 0) problems.push(`${route}: ${path} lacks ${lost}`);
     }
   }
@@ -37,9 +37,12 @@ export function brokenPromises() {
 
 function writeManual() {
   const [introduction] = readFileSync(MANUAL, "utf8").split("\n## ");
+  const listed = new Set();
   const sections = [...seen.keys()].sort().map((route) => {
-    const objects = [...seen.get(route)].filter(([, keys]) => keys.length > 0);
-    const rows = objects.map(([path, keys]) => `| \`${path}\` | ${keys.join(", ")} |\n`);
+    const objects = [...seen.get(route)].filter(([, { always }]) => always.length > 0);
+    const rows = objects
+      .map(([path, { always }]) => `| \`${path}\` | ${always.join(", ")} |\n`)
+      .filter((row, index) => index === 0 || (!listed.has(row) && listed.add(row)));
     return `\n## \`${route}\`\n\n| object | keys |\n|---|---|\n${rows.join("")}`;
   });
   writeFileSync(MANUAL, introduction + sections.join(""));

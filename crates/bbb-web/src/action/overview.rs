@@ -111,7 +111,7 @@ fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
             (section_with("Outputs", "From the cached result", outputs(subject, &view.outputs, offset)))
         }
         div.columns {
-            (section("Details", details(subject, &view.digest)))
+            (section("Details", details(subject)))
             @if let Some(action) = view.action {
                 (section("Environment", html! {
                     @if action.environment.is_empty() { p.muted { "No variables." } }
@@ -183,7 +183,7 @@ fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
     html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
 }
 
-fn details(subject: &Subject, digest: &str) -> KeyValues {
+fn details(subject: &Subject) -> KeyValues {
     let mut pairs = KeyValues::new();
     if let Some(run) = subject.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
         let inputs = format!(
@@ -205,7 +205,10 @@ fn details(subject: &Subject, digest: &str) -> KeyValues {
             .optional("Timeout", timeout.map(format::duration))
             .optional("Cacheable", action.do_not_cache.then_some("No"));
     }
-    pairs.row("Instance", &subject.stored.instance).row("Digest", html! { code { (digest) } })
+    let digest = subject.stored.digest;
+    pairs
+        .row("Instance", &subject.stored.instance)
+        .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
 }
 
 fn variables(variables: &[Variable]) -> Markup {

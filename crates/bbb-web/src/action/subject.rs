@@ -10,7 +10,7 @@ use bbb_record::LiveAction;
 use maud::html;
 
 use crate::error::Result;
-use crate::parts::{action_status, file_name, first_of};
+use crate::parts::{action_status, first_of, output_name};
 use crate::stored::{Stored, digest_text};
 use crate::visit::Visit;
 use crate::{live, urls};
@@ -81,7 +81,7 @@ impl Subject {
         };
         let digest = digest_text(&self.stored.digest);
         let output = self.action.as_ref().and_then(|action| action.outputs.first());
-        let name = first_of([output.map_or("", |path| file_name(path)), format::short(&digest)]);
+        let name = first_of([output.map_or("", |path| output_name(path)), format::short(&digest)]);
         let mut tabs = Tabs::new().tab("Overview", &self.url, current.is_empty());
         for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")]
         {

@@ -1,15 +1,24 @@
 //! Why an action was not cached: the answer in a sentence, then its proof.
 
-use bbb_explain::Explanation;
+use bbb_explain::{ActionDiff, Explanation};
 use bbb_facts::{ActionRow, MissReason, Outcome};
 use bbb_html::{Page, Tone, banner, command, format, section};
 use maud::html;
+use serde::Serialize;
 
 use super::subject::{MAX_RUNS, Subject};
 use crate::error::{Error, Result};
-use crate::parts::{build_link, miss_label, run_url};
+use crate::parts::{AllColumns, build_link, run_url};
 use crate::visit::{Answer, Visit};
 use crate::{connect, diff, urls};
+
+#[derive(Serialize)]
+struct Why<'a> {
+    reason: MissReason,
+    sentence: &'a str,
+    earlier: Option<AllColumns<ActionRow>>,
+    diff: Option<&'a ActionDiff>,
+}
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let subject = Subject::read(&visit).await?;
@@ -31,7 +40,13 @@ pub(super) async fn page(visit: Visit) -> Answer {
             diff: None,
         },
     };
-    visit.answer(&explanation, |explanation| draw(&visit, &subject, explanation))
+    let why = Why {
+        reason: explanation.reason,
+        sentence: &explanation.sentence,
+        earlier: explanation.earlier.clone().map(AllColumns),
+        diff: explanation.diff.as_ref(),
+    };
+    visit.answer(&why, |why| draw(&visit, &subject, why))
 }
 
 /// Earlier requests for the same action or for one of the same shape.
@@ -44,18 +59,15 @@ pub(super) async fn history(visit: &Visit, run: &ActionRow) -> Result<Vec<Action
     Ok(rows)
 }
 
-fn draw(visit: &Visit, subject: &Subject, explanation: &Explanation) -> Page {
+fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
     let instance = &subject.stored.instance;
     let was_cached = subject.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
-    let (tone, title) = match explanation.reason {
-        MissReason::Unknown if was_cached => (Tone::Good, "It was cached"),
-        reason => (Tone::Info, miss_label(reason)),
-    };
+    let tone = if was_cached && explanation.diff.is_none() { Tone::Good } else { Tone::Info };
     let in_terminal = connect::tool_command(visit, "why", instance, &subject.stored.digest);
     subject.page("why").live(subject.is_pending()).body(html! {
         div.stack {
-            (banner(tone, title, &explanation.sentence))
-            @if let Some(earlier) = &explanation.earlier {
+            (banner(tone, explanation.sentence, ""))
+            @if let Some(AllColumns(earlier)) = &explanation.earlier {
                 p.muted {
                     "Compared with " a href=[run_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
                     @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) } "."

@@ -59,11 +59,18 @@ pub(super) fn table(nodes: &[Node]) -> Table {
             @if node.schedules && nodes.len() > 1 { " " span.muted { "scheduler" } }
             @if tone != Tone::Good { span.sub { (label) } }
         };
+        let slots = html! {
+            @if node.slots == 0 {
+                span.muted { "no slots" }
+            } @else {
+                (node.busy_slots) " of " (node.slots) (meter(node.busy_slots.into(), node.slots.into()))
+            }
+        };
         table.row(&[
             &name,
             &node.address,
             &node.version,
-            &html! { (node.busy_slots) " of " (node.slots) (meter(node.busy_slots.into(), node.slots.into())) },
+            &slots,
             &html! { (format::bytes(node.cache_bytes)) (meter(node.cache_bytes, node.cache_limit_bytes)) },
         ]);
     }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::state::{MAX_WAIT, State};
-use super::{attention, nodes, queue};
+use super::{attention, nodes};
 use crate::parts::{BuildSummary, builds_table};
 use crate::site::{Notice, Site};
 use crate::visit::{Answer, Visit};
@@ -98,7 +98,6 @@ fn draw(view: &Overview) -> Page {
         @if !view.actions.is_empty() {
             (section_with("In progress", html! { a href="/queue" { "Whole queue" } }, live::table(&view.actions)))
         }
-        @if state.queued > 0 { (section("Pools", queue::pools_table(&state.pools))) }
         (section_with("Nodes", html! { a href="/nodes" { "All nodes" } }, nodes))
         div.stack #setup {
             @if !is_new { details { summary { "Connect a build" } div.stack { (first_build(view)) } } }
@@ -111,14 +110,17 @@ fn draw(view: &Overview) -> Page {
 
 fn figures(view: &Overview) -> Figures {
     let state = &view.state;
-    let busy = format::count(state.total(|node| node.busy_slots.into()));
+    let busy = state.total(|node| node.busy_slots.into());
     let slots = format::plural(state.total(|node| node.slots.into()), "slot");
+    let ahead = state.running.saturating_sub(busy);
+    let slots =
+        html! { "on " (slots) @if ahead > 0 { ", " (format::count(ahead)) " more preparing" } };
     let wait = match state.pools.iter().map(|pool| pool.oldest_wait_ms).max() {
         Some(ms) if state.queued > 0 => format!("for up to {}", format::millis(ms)),
         _ if state.scheduler_answers => "no wait".to_owned(),
         _ => "not known".to_owned(),
     };
-    let figures = Figures::new().figure("Running actions", busy, format!("on {slots}")).figure(
+    let figures = Figures::new().figure("Running actions", format::count(busy), slots).figure(
         "Queued actions",
         format::count(state.queued),
         wait,

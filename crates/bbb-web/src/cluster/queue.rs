@@ -43,7 +43,7 @@ fn draw(Queue { state, actions }: &Queue) -> Page {
     })
 }
 
-pub(super) fn pools_table(pools: &[Pool]) -> Table {
+fn pools_table(pools: &[Pool]) -> Table {
     let columns = [
         Column::main("Asks for"),
         Column::number("Slots").wide_only(),

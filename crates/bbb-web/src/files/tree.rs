@@ -119,11 +119,21 @@ impl Listing {
         }
     }
 
+    /// Follows directories that hold only one directory, so that they share a line.
+    fn end_of_chain<'a>(&'a self, entry: &'a Entry) -> &'a Entry {
+        match entry.children.clone().map(|children| &self.entries[children]) {
+            Some([only]) if only.children.is_some() => self.end_of_chain(only),
+            _ => entry,
+        }
+    }
+
     fn draw_entries(&self, range: Range<usize>) -> Markup {
         let open = self.entries.len() <= MAX_OPEN_ENTRIES || range.len() == 1;
         html! {
             @for entry in &self.entries[range] {
-                @let name = file_name(&entry.path);
+                @let parent_bytes = entry.path.len() - file_name(&entry.path).len();
+                @let entry = self.end_of_chain(entry);
+                @let name = &entry.path[parent_bytes..];
                 @match (&entry.children, &entry.node) {
                     (Some(children), _) => {
                         details open[open] { summary { (name) "/" } div { (self.draw_entries(children.clone())) } }
