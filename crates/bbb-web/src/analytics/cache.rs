@@ -27,6 +27,7 @@ pub(super) async fn page(visit: Visit, view: fn(&Visit, &Report) -> Markup) -> A
 
 pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
     let Report { total, series, .. } = report;
+    let series = layout::since_first(series, |point| point.hits + point.misses > 0);
     let lookups = total.hits + total.misses;
     if lookups == 0 {
         return layout::nothing_recorded(visit, "actions");

@@ -146,6 +146,7 @@ fn figures(report: &Report) -> Figures {
 
 fn chart(report: &Report) -> Markup {
     let Report { period, series, prices, .. } = report;
+    let series = layout::since_first(series, |point| point.spending.used != Resources::default());
     let (subject, unit) = prices
         .as_ref()
         .map_or(("Slot time", Unit::Hours), |it| ("Cost", Unit::Money(&it.currency)));

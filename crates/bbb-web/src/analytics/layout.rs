@@ -11,6 +11,7 @@ use crate::urls;
 use crate::visit::Visit;
 
 const DEFAULT_DAYS: u32 = 30;
+const MIN_CHART_COLUMNS: usize = 7;
 const RANGES: [(u32, &str); 4] = [(7, "7 days"), (30, "30 days"), (90, "90 days"), (365, "Year")];
 /// The longest name that a table or a sentence shows.
 const MAX_NAME_CHARS: usize = 200;
@@ -112,6 +113,12 @@ pub(super) fn dates(period: Period) -> String {
     format!("{} to {}, UTC", period.from, period.to)
 }
 
+/// Leaves out the time before the first data, so that a short history fills its chart.
+pub(super) fn since_first<T>(series: &[T], has_data: impl Fn(&T) -> bool) -> &[T] {
+    let first = series.iter().position(has_data).unwrap_or(0);
+    &series[first.min(series.len().saturating_sub(MIN_CHART_COLUMNS))..]
+}
+
 /// A chart with a column for each day or week.
 pub(super) fn over_time<'a>(
     title: &'a str,
@@ -126,7 +133,7 @@ pub(super) fn over_time<'a>(
 /// Says that `things` are absent, and which flags make Bazel report them.
 pub(super) fn nothing_recorded(visit: &Visit, things: &str) -> Markup {
     let next_step = html! {
-        p { "Choose another period, or build with these flags. Results appear within about a minute." }
+        p { "Choose another period, or add these lines to " code { ".bazelrc" } " and build." }
         (bbb_html::command(&crate::connect::bazelrc(visit)))
     };
     empty(&format!("No {things} in this period"), next_step)

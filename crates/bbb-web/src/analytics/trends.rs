@@ -59,6 +59,7 @@ fn figures(total: &Times) -> Figures {
 
 fn charts(visit: &Visit, report: &Report) -> Markup {
     let Report { period, series, .. } = report;
+    let series = layout::since_first(series, |point| point.times.builds > 0);
     let daily = period.step_days == 1;
     let link = |day: Day| {
         if daily {
