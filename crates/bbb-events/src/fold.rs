@@ -29,6 +29,8 @@ pub(crate) struct Fold {
     targets: TargetIndex,
     space: Space,
     log_bytes: usize,
+    /// When the latest target was configured.
+    analyzed_ms: u64,
     /// When a node received the latest event.
     pub received_ms: u64,
 }
@@ -42,6 +44,7 @@ impl Fold {
             targets: TargetIndex::default(),
             space: Space::new(limit_bytes - log_bytes),
             log_bytes,
+            analyzed_ms: 0,
             received_ms: 0,
         }
     }
@@ -110,6 +113,9 @@ impl Fold {
             build.patterns.clone_from(&id.patterns);
         }
         let Some(payload) = event.payload else { return };
+        if let Payload::Configured(_) = payload {
+            self.analyzed_ms = build.updated_ms;
+        }
         let fits = self.space.take(&payload, bytes.len());
         build.omitted.oversize_events += u64::from(stored.shortened || !fits);
         if fits {
@@ -146,6 +152,10 @@ impl Fold {
             }
             (Payload::Metrics(metrics), _) => {
                 let metrics = build.metrics.insert(convert::metrics(metrics));
+                // Bazel 4 does not report the length of the analysis.
+                if metrics.analysis_ms == 0 {
+                    metrics.analysis_ms = self.analyzed_ms.saturating_sub(build.start_ms);
+                }
                 convert::add_logged_metrics(metrics, &build.tool_logs);
             }
             (Payload::ToolLogs(logs), _) => {
