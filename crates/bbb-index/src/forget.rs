@@ -11,26 +11,30 @@ use crate::{
 };
 
 impl Index {
-    /// The ids of the builds that are `subject`, or whose user it is.
+    /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
     pub async fn builds_of(&self, subject: Subject) -> Result<Vec<String>> {
-        self.sync().await?;
-        if self.progress.borrow().first_day > Day::default() {
-            return Err(Error::Unavailable(self.status().error.unwrap_or_default()));
-        }
+        let synced = self.sync().await;
         let (sql, subject_of): (_, fn(&str) -> Subject) = match subject {
             Subject::Build(_) => {
                 ("SELECT DISTINCT invocation, invocation FROM part_builds", Subject::build)
             }
             Subject::User(_) => ("SELECT invocation, user_name FROM builds", Subject::user),
         };
-        self.read(move |db| {
+        let ids = self.read(move |db| {
             let mut select = db.prepare(sql)?;
             let ids = select.query_map([], |row| {
                 (subject_of(&row.get::<_, String>(1)?) == subject).then(|| row.get(0)).transpose()
             })?;
             ids.filter_map(Result::transpose).collect()
-        })
-        .await
+        });
+        let ids: Vec<_> = ids.await?;
+        if ids.is_empty() || matches!(subject, Subject::User(_)) {
+            synced?;
+            if self.progress.borrow().first_day > Day::default() {
+                return Err(Error::Unavailable(self.status().error.unwrap_or_default()));
+            }
+        }
+        Ok(ids)
     }
 
     /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
@@ -44,7 +48,11 @@ impl Index {
         let new = new.map(|(first, last)| Tombstone {
             subject,
             written: Timestamp::now(),
-            days: first..=last,
+            days: match subject {
+                Subject::Build(_) => first..=last,
+                // The name can also be in the branches of other users' builds.
+                Subject::User(_) => Day::default()..=last.max(Day::of(Timestamp::now())),
+            },
         });
         // The index hides what an earlier request has forgotten, but that request may have failed halfway.
         let tombstones: Vec<_> =

@@ -3,7 +3,7 @@
 use axum::{
     Router,
     extract::{Query, State},
-    http::{Method, StatusCode},
+    http::{HeaderMap, Method, StatusCode, header::ORIGIN},
     routing::put,
 };
 use bbb_events::Builds;
@@ -46,8 +46,13 @@ pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Rout
 
 async fn answer(
     State(history): State<History>,
+    headers: HeaderMap,
     Query(query): Query<Vec<(String, String)>>,
 ) -> (StatusCode, String) {
+    // A foreign page can reach an unprotected node through its reader's browser.
+    if headers.contains_key(ORIGIN) {
+        return (StatusCode::FORBIDDEN, "browsers cannot delete recorded data\n".into());
+    }
     let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
     let outcome = match query[..] {
         [("build", id)] if !id.is_empty() => history.forget_build(id).await,

@@ -72,6 +72,7 @@ async fn forgets_a_name_and_keeps_the_builds() {
     let InvocationRow { ts, invocation: id, branch, .. } = invocation("a", "dev1", 0);
     rig.write([TestRow { ts, invocation: id, branch, ..TestRow::default() }]).await;
     rig.write([invocation("a", "dev1", 0), invocation("b", "dev2", 1)]).await;
+    rig.write([InvocationRow { branch: "dev1/fix".into(), ..invocation("e", "ci", 9) }]).await;
     rig.compact().await;
     rig.write([invocation("c", "dev1", 2)]).await;
     assert_eq!(traces(&peer, "dev1").await, EVERYWHERE);

@@ -3,7 +3,7 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use bbb_facts::{BuildStatus, EvictionRow, InvocationRow, TargetRow, Timestamp};
-use bbb_journal::Day;
+use bbb_journal::{Day, Subject};
 use bbb_lifecycle::TaskGroup;
 
 use super::{gate::Gate, rig::*};
@@ -161,4 +161,7 @@ async fn leaves_out_old_days_that_do_not_fit_and_says_so() {
         .await;
     assert_eq!(rig.ids(BuildFilter::default()).await, "c");
     assert!(rig.index.status().error.unwrap().contains("before 2024-10-06"));
+    assert_eq!(rig.index.builds_of(Subject::build("c")).await.unwrap(), ["c"]);
+    assert!(rig.index.builds_of(Subject::build("a")).await.is_err());
+    assert!(rig.index.builds_of(Subject::user("ci")).await.is_err());
 }

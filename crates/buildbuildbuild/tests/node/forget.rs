@@ -50,6 +50,8 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
     assert!(forget(&node, &["--build=c"]).unwrap_err().contains("401"));
     assert!(forget(&node, &[KEY, "--user= "]).unwrap_err().contains("user=NAME"));
     assert!(forget(&node, &[KEY, "--user=dev2"]).unwrap_err().contains("no user"));
+    let from_page = [KEY, "--header=origin=null", "--build=c"];
+    assert!(forget(&node, &from_page).unwrap_err().contains("browsers"));
     forget(&node, &[KEY, "--build=a"]).unwrap();
     forget(&node, &[KEY, "--user=Dev 1&"]).unwrap();
 
