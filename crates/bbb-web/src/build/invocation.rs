@@ -7,7 +7,7 @@ use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::Url;
 use serde::Serialize;
 
-use crate::build_data::action_set::{ActionSet, Converter};
+use crate::build_data::action_set::{ActionSet, Converter, MAX_ROWS};
 use crate::build_data::memo::{Version, blocking};
 use crate::build_data::summary::Summary;
 use crate::error::{Error, Result};
@@ -49,10 +49,14 @@ impl Invocation {
     /// Finds a build by its id as typed, or else in lower case.
     pub(super) async fn load(site: &Site, id: &str) -> Result<Option<Self>> {
         let normalized = id.trim().to_ascii_lowercase();
-        match Self::load_exact(site, id).await? {
-            None if normalized != id => Self::load_exact(site, &normalized).await,
-            found => Ok(found),
+        let mut found = match Self::load_exact(site, id).await? {
+            None if normalized != id => Self::load_exact(site, &normalized).await?,
+            found => found,
+        };
+        if let Some(build) = found.as_mut().filter(|build| build.summary.action_rows() > MAX_ROWS) {
+            build.warnings.push(format!("Lists and charts cover only {MAX_ROWS} of its requests."));
         }
+        Ok(found)
     }
 
     /// A fault of one source is only a warning if the other source has the build.
@@ -124,9 +128,7 @@ impl Invocation {
     }
 
     pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {
-        let totals = &self.summary.actions;
-        let rows =
-            totals.hits + totals.miss_rows + totals.executed + totals.merged + totals.uploaded;
+        let rows = self.summary.action_rows();
         if rows == 0 {
             return Ok(Arc::default());
         }

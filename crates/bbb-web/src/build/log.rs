@@ -168,12 +168,15 @@ fn toolbar(url: &Url, view: &View<'_>, search: &Search) -> Markup {
 }
 
 fn draw_lines(url: &Url, view: &View<'_>, search: &Search) -> Markup {
+    // Links are relative, because the path would be most of the page.
+    let base = unfiltered(url).to_string();
+    let kept = base.split_once('?').map(|(_, query)| format!("{query}&")).unwrap_or_default();
     let follow = ["q", "line", "offset"].iter().all(|name| url.get(name).is_none());
     html! {
         div.log tabindex="0" role="group" aria-label="Output" data-follow[follow] {
             @for NumberedLine { number, text, styled } in &view.lines.items {
                 div id={ "L" (number) } {
-                    a href={ "?line=" (number) "#L" (number) } tabindex=[(!search.is_active()).then_some(-1)] { (number) }
+                    a href={ "?" (kept) "line=" (number) "#L" (number) } tabindex=[(!search.is_active()).then_some(-1)] { (number) }
                     span { @if search.is_active() { (search.highlight(text)) } @else { (styled) } }
                 }
             }

@@ -78,7 +78,13 @@ fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
 
 #[test]
 fn estimates_the_critical_path_without_a_profile() {
-    let actions = set([ran('a', 0, 2), ran('b', 0, 4), ran('c', 2, 5), ran('d', 4, 9)]);
+    let actions = set([
+        ran('a', 0, 2),
+        ran('b', 0, 4),
+        ran('c', 2, 5),
+        ran('d', 4, 9),
+        miss(ran('e', 10, 10)),
+    ]);
     let timeline = Timeline::new(&Summary::default(), &actions, &Profile::default()).unwrap();
     assert!(timeline.critical_path_estimated);
     assert_eq!(path(&timeline), ["//:b", "//:d"]);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use axum::response::IntoResponse;
 use bbb_events::Profile;
-use bbb_html::{Asset, Column, Table, asset, format, meter, section, section_with, stacked_bar};
+use bbb_html::{
+    Asset, Column, Table, asset, empty, format, meter, section, section_with, stacked_bar,
+};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
 use serde::Serialize;
@@ -52,7 +54,13 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     frame::answer(&visit, &build, Tab::Timing, &view, |page| {
         let page = if timeline.bars > 0 { page.asset(SCRIPT) } else { page };
         page.body(html! { section {
-            @if timeline.bars > 0 { (chart(&build, &timeline)) } @else { (frame::no_actions(&visit, &build)) }
+            @if timeline.bars > 0 {
+                (chart(&build, &timeline))
+            } @else if build.summary.action_count() > 0 {
+                (empty("No action has run", "The timeline shows finished runs. Cache hits take no slot."))
+            } @else {
+                (frame::no_actions(&visit, &build))
+            }
             @for note in view.notes { p.muted { (note) } }
         } })
         .body(tables(&visit, &build, &view))

@@ -52,11 +52,13 @@ fn stem(path: &str) -> &str {
 
 /// Guesses the path without a profile: each action waited for the one that ended last before it.
 pub(super) fn estimate(actions: &ActionSet) -> Vec<usize> {
+    // Lookups take next to no time, so all of them would seem to wait for each other.
+    let last_run = |end: usize| actions.all[..end].iter().rposition(|action| action.outcome.ran());
     let predecessor = |&index: &usize| {
         let start_us = actions.all[index].start_us;
-        actions.all[..index].partition_point(|action| action.end_us() <= start_us).checked_sub(1)
+        last_run(actions.all[..index].partition_point(|action| action.end_us() <= start_us))
     };
-    let last = actions.all.len().checked_sub(1);
+    let last = last_run(actions.all.len());
     let mut path: Vec<_> =
         std::iter::successors(last, predecessor).take(MAX_ESTIMATED_STEPS).collect();
     path.reverse();

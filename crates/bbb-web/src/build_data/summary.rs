@@ -92,6 +92,11 @@ impl Summary {
         self.actions.hits + self.actions.misses()
     }
 
+    pub(crate) fn action_rows(&self) -> u64 {
+        let totals = &self.actions;
+        totals.hits + totals.miss_rows + totals.executed + totals.merged + totals.uploaded
+    }
+
     pub(crate) fn hit_rate(&self) -> String {
         format::percent(self.actions.hits, self.action_count())
     }
