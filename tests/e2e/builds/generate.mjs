@@ -15,7 +15,8 @@ const ACTIONS_TABLE = 1 << 3;
 const STAGES = [["GenProto", "pb.cc", 0.1, 2e5], ["CppCompile", "o", 0.85, 4e5], ["CppLink", "so", 0.93, 6e5], ["TestRunner", "log", 1, 12e5]];
 
 const [folder, count] = process.argv.slice(2);
-const start = (Date.now() - 4 * 3600e3) * 1000;
+// The build ends a few minutes ago, so that its pages no longer refresh.
+const start = (Date.now() - 5 * count - 180e3) * 1000;
 const slots = Array(128).fill(start);
 
 function action(number, [mnemonic, suffix, , typical]) {
