@@ -4,13 +4,18 @@ mod attention;
 mod nodes;
 mod overview;
 mod queue;
+mod refusals;
 mod state;
+
+use std::sync::Arc;
 
 use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.get("/", overview::page);
-    routes.get("/index", overview::page);
+    let refusals = Arc::default();
+    let overview = move |visit| overview::page(visit, Arc::clone(&refusals));
+    routes.get("/", overview.clone());
+    routes.get("/index", overview);
     routes.get("/queue", queue::page);
     routes.get("/nodes", nodes::list);
     routes.get("/nodes/{name}", nodes::page);

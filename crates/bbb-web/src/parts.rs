@@ -234,6 +234,7 @@ pub(crate) fn action_status(row: &ActionRow) -> (Tone, &'static str) {
     match (row.status, row.outcome) {
         (CANCELLED, _) => (Tone::Neutral, "Cancelled"),
         (DEADLINE_EXCEEDED, _) => (Tone::Bad, "Timed out"),
+        _ if found_no_worker(row) => (Tone::Bad, "No worker"),
         _ if row.failed() => (Tone::Bad, "Failed"),
         (_, Outcome::Hit) => (Tone::Good, "Cached"),
         (_, Outcome::Miss) => (Tone::Neutral, "Not cached"),
@@ -242,6 +243,12 @@ pub(crate) fn action_status(row: &ActionRow) -> (Tone, &'static str) {
         (_, Outcome::Uploaded) => (Tone::Good, "Ran locally"),
         (_, Outcome::Unknown) => (Tone::Neutral, "Unknown"),
     }
+}
+
+/// Whether the scheduler refused the action because no worker matched it.
+pub(crate) fn found_no_worker(row: &ActionRow) -> bool {
+    const FAILED_PRECONDITION: u64 = 9;
+    row.status == FAILED_PRECONDITION && row.attempts == 0
 }
 
 pub(crate) fn miss_label(reason: MissReason) -> &'static str {

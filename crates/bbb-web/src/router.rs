@@ -45,8 +45,12 @@ const HEADERS: [(&str, &str); 6] = [
 
 /// Serves all pages.
 pub fn router(site: Site) -> axum::Router {
-    let permits = Semaphore::new(MAX_CONCURRENT_PAGES);
-    let server = Arc::new(Server { site: Arc::new(site), routes: all_routes(), permits });
+    let server = Arc::new(Server {
+        site: Arc::new(site),
+        routes: all_routes(),
+        permits: Semaphore::new(MAX_CONCURRENT_PAGES),
+        essential_permits: Semaphore::new(MAX_CONCURRENT_PAGES),
+    });
     axum::Router::new().fallback(move |request: Request| async move { server.serve(request).await })
 }
 
@@ -58,8 +62,8 @@ fn all_routes() -> Routes {
         bbb_html::SITE_JS,
         bbb_html::ICON,
     ]);
-    session::routes(&mut routes);
-    crate::cluster::routes(&mut routes);
+    routes.essential(session::routes);
+    routes.essential(crate::cluster::routes);
     crate::history::routes(&mut routes);
     crate::build::routes(&mut routes);
     crate::target::routes(&mut routes);
@@ -74,6 +78,7 @@ struct Server {
     site: Arc<Site>,
     routes: Routes,
     permits: Semaphore,
+    essential_permits: Semaphore,
 }
 
 impl Server {
@@ -131,7 +136,8 @@ impl Server {
                 |_| Error::bad_request(format!("A form may have {MAX_FORM_BYTES} bytes."));
             visit.body = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_large)?;
         }
-        let permit = timeout(MAX_WAIT, self.permits.acquire()).await;
+        let permits = if route.is_essential { &self.essential_permits } else { &self.permits };
+        let permit = timeout(MAX_WAIT, permits.acquire()).await;
         let _permit = permit.map_err(|_| busy("Too many pages are loading"))?;
         match (unmet_secret, route.audience) {
             (None, _) | (_, Audience::Anyone) => route.handler.handle(visit.clone()).await,

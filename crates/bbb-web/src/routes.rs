@@ -37,6 +37,8 @@ pub(crate) struct Route {
     /// A path in which `{name}` stands for one segment.
     pub(crate) pattern: &'static str,
     pub(crate) audience: Audience,
+    /// Whether an operator needs it while the bucket is down and other pages hang.
+    pub(crate) is_essential: bool,
     pub(crate) handler: Box<dyn Handler>,
 }
 
@@ -59,6 +61,13 @@ impl Routes {
         self.add(Method::GET, pattern, Audience::Guests, handler);
     }
 
+    /// Marks the routes that `add` adds as essential.
+    pub(crate) fn essential(&mut self, add: fn(&mut Self)) {
+        let first = self.routes.len();
+        add(self);
+        self.routes[first..].iter_mut().for_each(|route| route.is_essential = true);
+    }
+
     pub(crate) fn asset(&mut self, asset: Asset) {
         self.assets.push(asset);
     }
@@ -70,7 +79,13 @@ impl Routes {
         audience: Audience,
         handler: impl Handler,
     ) {
-        self.routes.push(Route { method, pattern, audience, handler: Box::new(handler) });
+        self.routes.push(Route {
+            method,
+            pattern,
+            audience,
+            is_essential: false,
+            handler: Box::new(handler),
+        });
     }
 
     /// The pages that a reader can open without knowing an id.

@@ -74,6 +74,22 @@ await check("a nondeterministic action is found after two runs", async () => {
   await shows("//pages:random");
 });
 
+await check("a flaky test shows both logs", async () => {
+  await until(async () => (await json("/tests/flaky")).count);
+  assert.deepEqual((await json("/tests/flaky")).tests.map(({ target }) => target), ["//:flaky_test"]);
+  const logs = await json("/tests/flaky/logs?label=//:flaky_test");
+  assert.match(logs.failed_log, /connection refused/);
+  assert.doesNotMatch(logs.passed_log, /connection refused/);
+});
+
+await check("the builds have a price, and the example queries find them", async () => {
+  assert.ok((await json("/cost")).total.cost > 0);
+  for (const { sql } of (await json("/data/tools")).examples) {
+    // A query that reaches its time limit on a loaded machine is sent again.
+    await until(async () => (await json(`/data?q=${encodeURIComponent(sql)}`)).answer?.rows.length);
+  }
+});
+
 await check("the history filters as people type", async () => {
   const found = async (query) => (await json(`/i?${query}`)).builds.map(({ id }) => id);
   assert.deepEqual(await found("user=+DEV1+"), [ids.broken, ids.changed]);

@@ -1,5 +1,7 @@
 //! The front page: what needs attention, what runs, the builds of the last hour, and the nodes.
 
+use std::sync::Arc;
+
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::{Figures, Page, command, empty, format, section, section_with};
 use bbb_index::BuildFilter;
@@ -8,6 +10,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
+use super::refusals::Refusals;
 use super::state::{MAX_WAIT, State};
 use super::{attention, nodes};
 use crate::parts::{BuildSummary, builds_table};
@@ -49,15 +52,18 @@ struct Totals {
     truncated: bool,
 }
 
-pub(super) async fn page(visit: Visit) -> Answer {
+pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
     let site = &visit.site;
-    let (state, actions, history) = tokio::join!(
+    let (state, actions, history, refused) = tokio::join!(
         State::read(site),
         live::list(site, MAX_ROWS),
-        timeout(MAX_WAIT, history(site))
+        timeout(MAX_WAIT, history(site)),
+        timeout(MAX_WAIT, refusals.notice(&site.index))
     );
+    let mut attention = attention::of_cluster(&state);
+    attention.extend(refused.unwrap_or_default());
     let overview = Overview {
-        attention: attention::of_cluster(&state),
+        attention,
         notices: site.notices(),
         state,
         actions,
@@ -149,6 +155,9 @@ fn first_build(view: &Overview) -> Markup {
         p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
         (command(&view.bazelrc))
         p.muted { "Buck2, BuildStream, Pants, moon and reclient need only the first address." }
+        @if view.state.total(|node| node.slots.into()) == 0 {
+            p.muted { "So far this is only a cache. To run actions too, start a node with " code { "--worker_slots=8" } "." }
+        }
     }
 }
 
