@@ -111,8 +111,9 @@ await check("the search box takes ids, digests, labels, commits and links", asyn
     ["pages:random", "/t?label=//pages:random"],
     [commit, `/i?commit=${commit}`],
   ]) {
-    assert.equal((await get(`${OPEN}/search?q=nothing${encodeURIComponent(typed)}`)).url, OPEN + path);
+    assert.equal((await get(`${OPEN}/search?q=${encodeURIComponent(typed)}`)).url, OPEN + path);
   }
+  noteKeys("/search", await json("/search?q=dev1"));
   await page.goto(`${OPEN}/nodes`);
   await page.keyboard.type("/node-2\n");
   await page.waitForURL(`${OPEN}/nodes/node-2`);
@@ -168,7 +169,7 @@ await check("an unknown page names those that exist", async () => {
 
 const builds = Object.values(ids).map((id) => `/i/${id}`);
 const actions = [compile, broken, random, report];
-const others = [targetPath(REPORT), tree, `/i/${ids.passed}/vs/${ids.changed}`, `/search?q=${encodeURIComponent(MARKUP)}`];
+const others = [targetPath(REPORT), tree, `/i/${ids.passed}/vs/${ids.changed}`, `/search?q=nothing${encodeURIComponent(MARKUP)}`];
 const { problems, pages } = await crawl(["/", ...builds, ...actions, ...others]);
 await check("every link leads to a page with escaped text, a policy and a JSON form", () => assert.deepEqual(problems, []));
 await check("the JSON keys are as documented", () => assert.deepEqual(brokenPromises(), []));
