@@ -90,7 +90,7 @@ async fn run(
     let tables = snapshot.session.run(move |db| check(db, &statement)).await?;
     let mut notes = Vec::new();
     for &table in &tables {
-        notes.extend(copy_latest(&snapshot, table, MAX_COPIED_BYTES / tables.len()).await?);
+        notes.extend(copy_latest(&snapshot, table, MAX_COPIED_BYTES / tables.len(), limit).await?);
     }
     let answer = snapshot.session.run(move |db| {
         // The statement keeps running if the client goes away.
@@ -148,13 +148,14 @@ async fn copy_latest(
     snapshot: &Snapshot,
     table: Table,
     max_bytes: usize,
+    limit: Duration,
 ) -> Result<Option<String>> {
     let started = Instant::now();
     let name = table.name();
     let mut bytes = 0;
     let mut count = 0;
     for part in snapshot.session.run(move |db| parts::find(db, table, None, None)).await? {
-        if bytes >= max_bytes || started.elapsed() > TIME_LIMIT {
+        if bytes >= max_bytes || started.elapsed() > limit {
             return Ok(Some(format!(
                 "The query saw only the latest {count} rows of {name}. Use DuckDB on the Parquet files for all of them."
             )));

@@ -1,4 +1,6 @@
 //! Tests of the journal, the compactor and the index together, on a store in memory.
+//!
+//! The clock is paused, so no timeout depends on the load of the machine.
 
 mod compaction;
 mod forgetting;

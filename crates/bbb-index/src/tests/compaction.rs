@@ -44,17 +44,17 @@ async fn interrupt_at_every_request(resumes: bool) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn survives_a_crash_at_every_request() {
     interrupt_at_every_request(false).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn survives_a_second_compactor_overtaking_at_every_request() {
     interrupt_at_every_request(true).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ignores_a_segment_that_is_written_again_after_its_deletion() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -67,7 +67,7 @@ async fn ignores_a_segment_that_is_written_again_after_its_deletion() {
     rig.assert_actions(0..3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn does_not_copy_a_row_group_that_arrives_damaged() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -79,7 +79,7 @@ async fn does_not_copy_a_row_group_that_arrives_damaged() {
     rig.assert_actions(0..6).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn extends_a_file_that_takes_several_upload_parts() {
     let rig = Rig::new();
     let mut noise = vec![0; 11 << 20];
@@ -106,7 +106,7 @@ async fn extends_a_file_that_takes_several_upload_parts() {
     assert!(read == rows);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn expires_whole_days_from_files_journal_and_index() {
     let rig = Rig::new();
     rig.write([invocation("a", "ci", 0), invocation("c", "ci", 2)]).await;

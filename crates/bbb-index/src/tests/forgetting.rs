@@ -43,7 +43,7 @@ async fn traces(rig: &Rig, text: &str) -> Vec<&'static str> {
 
 const EVERYWHERE: [&str; 4] = ["blocks", "index", "journal", "rows"];
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn forgets_a_build_and_its_late_rows() {
     let rig = Rig::new();
     let peer = rig.peer();
@@ -65,7 +65,7 @@ async fn forgets_a_build_and_its_late_rows() {
     peer.assert_actions(0..6).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn forgets_a_name_and_keeps_the_builds() {
     let rig = Rig::new();
     let peer = rig.peer();
@@ -91,7 +91,7 @@ async fn forgets_a_name_and_keeps_the_builds() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scrubs_a_file_that_a_slow_compactor_brings_back() {
     let rig = Rig::new();
     rig.write([actions("a", 0..3), actions("unwanted", 0..3)].concat()).await;

@@ -53,7 +53,7 @@ proptest! {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reads_a_segment_of_a_newer_release_and_leaves_it_alone() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -91,14 +91,14 @@ async fn with_foreign_file(schema: u32) -> Rig {
     rig
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn upgrades_a_file_of_an_older_release() {
     let rig = with_foreign_file(schema_version() - 1).await;
     rig.compact().await;
     rig.assert_actions(0..6).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn does_not_rewrite_a_file_of_a_newer_release() {
     let rig = with_foreign_file(schema_version() + 1).await;
     let pass = Compactor::new(rig.store.clone()).pass(HOURLY, MUCH_LATER).await;
@@ -106,7 +106,7 @@ async fn does_not_rewrite_a_file_of_a_newer_release() {
     rig.assert_actions(0..6).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reports_a_damaged_day_and_serves_the_others() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;

@@ -26,6 +26,8 @@ pub(super) struct Gate {
     pub(super) stop_at: Option<usize>,
     pub(super) reached: Notify,
     pub(super) resume: Notify,
+    /// No request is ever answered.
+    pub(super) hangs: bool,
     /// Writes are carried out and then reported as failed.
     pub(super) loses_answers: AtomicBool,
     /// The first row group of each file arrives damaged.
@@ -40,7 +42,7 @@ impl Gate {
     }
 
     async fn pass<T>(self: Arc<Self>, request: T) -> T {
-        if Some(self.requests.fetch_add(1, SeqCst)) == self.stop_at {
+        if Some(self.requests.fetch_add(1, SeqCst)) == self.stop_at || self.hangs {
             self.reached.notify_one();
             self.resume.notified().await;
         }

@@ -9,7 +9,7 @@ use bbb_lifecycle::TaskGroup;
 use super::{gate::Gate, rig::*};
 use crate::{BuildFilter, Compactor, Error, Index, IndexSettings};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn finds_rows_across_row_groups_and_the_journal() {
     let rig = Rig::new();
     let id = |number: u64| if number % 500 < 2 { "a" } else { "b" };
@@ -44,7 +44,7 @@ async fn finds_rows_across_row_groups_and_the_journal() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lists_builds_by_each_filter() {
     let rig = Rig::new();
     let failed = InvocationRow {
@@ -96,7 +96,7 @@ async fn lists_builds_by_each_filter() {
     assert!(matches!(rig.index.builds(&all(), Some("x"), 1).await, Err(Error::Query(_))));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn synthesises_a_build_across_midnight_until_its_events_arrive() {
     let rig = Rig::new();
     rig.write([action("a", 0), action("a", DAY_US as u64)]).await;
@@ -111,7 +111,7 @@ async fn synthesises_a_build_across_midnight_until_its_events_arrive() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn follows_a_file_that_was_replaced_since_the_last_listing() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -122,7 +122,7 @@ async fn follows_a_file_that_was_replaced_since_the_last_listing() {
     assert_eq!(rig.index.actions_of("a").await.unwrap(), actions("a", 0..6));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rebuilds_after_any_of_its_files_is_deleted() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -135,7 +135,7 @@ async fn rebuilds_after_any_of_its_files_is_deleted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -154,7 +154,7 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leaves_out_old_days_that_do_not_fit_and_says_so() {
     let rig = Rig::on(Arc::default(), 0);
     rig.write([invocation("a", "ci", 0), invocation("b", "ci", 1), invocation("c", "ci", 80_000)])

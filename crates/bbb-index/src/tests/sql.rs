@@ -13,7 +13,7 @@ async fn ask(rig: &Rig, text: &str) -> Result<SqlAnswer, Error> {
     rig.synced().await.sql_within(text, Duration::from_secs(600)).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn answers_from_builds_files_and_journal() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
@@ -30,7 +30,7 @@ async fn answers_from_builds_files_and_journal() {
     assert_eq!((endless.rows.len(), endless.truncated), (1000, true));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refuses_writes_and_large_questions() {
     let rig = Rig::new();
     let other = rig.folder.path().join("other");

@@ -58,9 +58,9 @@ async fn stores_or_counts_every_row_across_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn flushes_at_shutdown_unless_the_store_hangs() {
-    for (stop_at, stored) in [(None, 1), (Some(0), 0)] {
+    for (hangs, stored) in [(false, 1), (true, 0)] {
         let rig = Rig::new();
-        let (_, recorder, _) = start(&rig, Gate { stop_at, ..Gate::default() }, 1 << 20);
+        let (_, recorder, _) = start(&rig, Gate { hangs, ..Gate::default() }, 1 << 20);
         recorder.record(action("a", 0));
         assert_eq!(rig.tasks.shut_down(4 * SECOND).await, 0);
         assert_eq!(rig.segments().await.len(), stored);
