@@ -41,15 +41,23 @@ const MAX_KNOWN_SECRETS: usize = 64;
 const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
 
 #[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
-static BUILT_IN: LazyLock<[(SecretPattern, &str); 3]> = LazyLock::new(|| {
+static BUILT_IN: LazyLock<[(SecretPattern, &str); 4]> = LazyLock::new(|| {
     let tokens = concat!(
         r"\b(?:gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
         r"|A[KS]IA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)",
         r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*",
     );
-    let header = r#"(?i)(?:authorization|api-key|-token)"?: *"?(?P<secret>[^\r\n'"]+)"#;
+    // Must not match `//svc/authorization:lib` or `authorization::Check`.
+    let header = concat!(
+        r#"(?i)(?:^|[\s'"=\[])[\w-]*(?:authorization|api-key|-token)"?:"#,
+        r#"(?: +"?|"|bearer |basic )(?P<secret>[^\r\n'"]+)"#,
+    );
+    let argument = concat!(
+        r"(?i)--[\w-]*(?:password|passwd|token|secret|api[_-]?key) +(?:--\w+_arg[= ])?",
+        r"(?P<secret>'[^'\n]*'|[^\s-]\S*)",
+    );
     // Without a mask, a repository has the same URL with and without credentials.
-    [(r#"://(?P<secret>[^/\s"]+@)"#, ""), (header, MASK), (tokens, MASK)]
+    [(r#"://(?P<secret>[^/\s"]+@)"#, ""), (header, MASK), (argument, MASK), (tokens, MASK)]
         .map(|(pattern, mask)| (pattern.parse().expect("a valid pattern"), mask))
 });
 
@@ -63,6 +71,13 @@ pub struct Redaction {
     pub keep_env: Vec<String>,
     /// The node's own secrets.
     pub secrets: Vec<String>,
+}
+
+impl Redaction {
+    /// Returns text from outside of an event stream without its secrets, or `None` if it has none.
+    pub fn text(self: &Arc<Self>, text: &str) -> Option<String> {
+        Redactor::new(self).text("", text)
+    }
 }
 
 /// A regular expression. Its group named `secret` is removed, or else the whole match.
@@ -123,6 +138,7 @@ impl Redactor {
             Payload::CommandLine(line) => self.command_line(line),
             Payload::OptionsParsed(options) => {
                 options.explicit.iter_mut().for_each(|option| self.option(option));
+                self.arguments(options.explicit.iter_mut(), "--test_arg=");
             }
             Payload::Metadata(list) | Payload::WorkspaceStatus(list) => {
                 for pair in list.pairs.iter_mut().filter(|pair| is_secret_name(&pair.key)) {
@@ -131,15 +147,7 @@ impl Redactor {
                 }
             }
             Payload::Action(action) if action.success => action.command.clear(),
-            Payload::Action(action) => {
-                for index in 1..action.command.len() {
-                    let flag = &action.command[index - 1];
-                    let takes_next = flag.starts_with("--") && !flag.contains('=');
-                    if takes_next && is_secret_name(flag) {
-                        action.command[index] = MASK.into();
-                    }
-                }
-            }
+            Payload::Action(action) => self.arguments(action.command.iter_mut(), ""),
             _ => {}
         }
     }
@@ -177,9 +185,25 @@ impl Redactor {
                 self.option(&mut option);
                 flag.value = option.split_once('=').unwrap_or_default().1.to_owned();
             }
+            let test_args = list.flags.iter_mut().filter(|flag| flag.name == "test_arg");
+            self.arguments(test_args.map(|flag| &mut flag.value), "");
         }
         if line.label != "canonical" {
             line.sections.clear();
+        }
+    }
+
+    /// Redacts the argument after one like `--password`, among the words that start with `prefix`.
+    fn arguments<'a>(&mut self, words: impl Iterator<Item = &'a mut String>, prefix: &str) {
+        let mut is_secret = false;
+        for word in words {
+            let Some(argument) = word.strip_prefix(prefix) else { continue };
+            if argument.starts_with("--") {
+                is_secret = !argument.contains('=') && is_secret_name(argument);
+            } else if std::mem::take(&mut is_secret) {
+                self.learn(argument);
+                word.replace_range(prefix.len().., MASK);
+            }
         }
     }
 

@@ -1,7 +1,10 @@
 //! An action as it may be shown.
 
+use std::sync::Arc;
+
 use bbb_cas::Cas;
 use bbb_digest::Digest;
+use bbb_events::Redaction;
 use serde::Serialize;
 
 use crate::json;
@@ -54,10 +57,14 @@ impl ActionView {
 ///
 /// # Errors
 /// See [`Error`].
-pub async fn load_action(cas: &dyn Cas, digest: Digest) -> Result<ActionView, Error> {
+pub async fn load_action(
+    cas: &dyn Cas,
+    rules: &Arc<Redaction>,
+    digest: Digest,
+) -> Result<ActionView, Error> {
     let action = read_action(cas, digest).await?;
     let command = read_command(cas, action.command).await?;
-    let masker = Masker::new(&[&command]);
+    let masker = Masker::new(&[&command], rules);
     let variable = |name: &str, value: &str| Variable {
         name: name.to_owned(),
         value: masker.value(name, value),

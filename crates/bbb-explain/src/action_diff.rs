@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use std::sync::Arc;
+
 use bbb_cas::Cas;
 use bbb_digest::Digest;
+use bbb_events::Redaction;
 use bbb_reapi::{Action, Command};
 use serde::Serialize;
 
@@ -67,12 +70,13 @@ impl ValueChange {
 /// If an action or command cannot be read. Missing inputs only make the result less detailed.
 pub async fn diff_actions(
     cas: &dyn Cas,
+    rules: &Arc<Redaction>,
     before: Digest,
     after: Digest,
 ) -> Result<ActionDiff, Error> {
     let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
     let sides = [&old, &new];
-    let masker = Masker::new(&[&old.command, &new.command]);
+    let masker = Masker::new(&[&old.command, &new.command], rules);
     let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
     let mut arguments = diff_off_reactor(arguments).await?;
     if arguments.is_empty() && old.command.arguments != new.command.arguments {

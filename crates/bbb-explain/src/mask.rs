@@ -1,7 +1,8 @@
 //! Hides values that look like secrets. This guards against showing them by accident: the CAS has them in clear.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
+use bbb_events::Redaction;
 use bbb_reapi::Command;
 use regex::Regex;
 
@@ -28,13 +29,14 @@ static SECRET_IN_TEXT: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!(r"({before}){value}|(://)[^/ \n\x00]+(@)")).expect("a valid pattern")
 });
 
-/// Masks the text of some commands.
+/// Masks the text of some commands, by the rules here and those for build events.
 pub(crate) struct Masker<'a> {
     secrets: Vec<&'a str>,
+    rules: &'a Arc<Redaction>,
 }
 
 impl<'a> Masker<'a> {
-    pub(crate) fn new(commands: &[&'a Command]) -> Self {
+    pub(crate) fn new(commands: &[&'a Command], rules: &'a Arc<Redaction>) -> Self {
         let variables = commands.iter().flat_map(|command| &command.environment);
         let secrets =
             variables.filter(|(name, value)| is_secret(name) && value.len() >= MIN_SEARCHED_BYTES);
@@ -42,12 +44,16 @@ impl<'a> Masker<'a> {
             secrets.map(|(_, value)| value.as_str()).take(MAX_SEARCHED).collect();
         // A secret may contain a shorter one.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-        Self { secrets }
+        Self { secrets, rules }
     }
 
     /// The value of a variable or platform property.
     pub(crate) fn value(&self, name: &str, value: &str) -> String {
-        if is_secret(name) || bbb_platform::redacted(name, value) != value {
+        if is_secret(name)
+            || bbb_platform::redacted(name, value) != value
+            || self.rules.text(&format!("{name}={value}")).is_some()
+            || self.rules.text(value).is_some()
+        {
             return MASK.to_owned();
         }
         self.text(value)
@@ -55,7 +61,10 @@ impl<'a> Masker<'a> {
 
     pub(crate) fn arguments(&self, arguments: &[String]) -> Vec<String> {
         // A secret can be the argument after its option. No argument contains NUL.
-        self.text(&arguments.join("\0")).split('\0').map(str::to_owned).collect()
+        self.text(&arguments.join("\0"))
+            .split('\0')
+            .map(|argument| self.rules.text(argument).unwrap_or_else(|| argument.to_owned()))
+            .collect()
     }
 
     fn text(&self, text: &str) -> String {

@@ -128,7 +128,14 @@ fn masks_secrets_in_variables_and_arguments() {
         ..Default::default()
     };
     let command = Command::decode(&command.encode_to_vec()).unwrap();
-    let masker = Masker::new(&[&command]);
+    let patterns = vec!["corp-[0-9]+".parse().unwrap()];
+    let rules = Arc::new(bbb_events::Redaction { patterns, ..Default::default() });
+    let masker = Masker::new(&[&command], &rules);
+    for (name, value) in
+        [("GITHUB_PAT", "abcdefghij"), ("A", "corp-1"), ("B", &format!("ghp_{}", "a".repeat(36)))]
+    {
+        assert_eq!(masker.value(name, value), "<redacted>", "{name}");
+    }
     assert_eq!(masker.value("Npm_Auth", "planted"), "<redacted>");
     assert_eq!(masker.value("PATH", "/bin"), "/bin");
     for (arguments, expected) in [
@@ -136,8 +143,9 @@ fn masks_secrets_in_variables_and_arguments() {
         ("--api-key=x|next", "--api-key=<redacted>|next"),
         ("--password|x|next", "--password|<redacted>|next"),
         ("GH_TOKEN='x y' make", "GH_TOKEN=<redacted> make"),
-        ("-H|Authorization: Basic eA==", "-H|Authorization: Basic <redacted>"),
-        ("https://ci:x@host/a", "https://<redacted>@host/a"),
+        ("-H|Authorization: Basic eA==", "-H|Authorization: <redacted>"),
+        ("https://ci:x@host/a", "https://host/a"),
+        ("echo corp-1", "echo <redacted>"),
         ("cc|-c|token.c|-o|token|key.o", "cc|-c|token.c|-o|token|key.o"),
     ] {
         let arguments: Vec<_> = arguments.split('|').map(String::from).collect();

@@ -1,7 +1,10 @@
 //! The answer to "why was it not cached?".
 
+use std::sync::Arc;
+
 use bbb_cas::Cas;
 use bbb_digest::Digest;
+use bbb_events::Redaction;
 use bbb_facts::{ActionRow, MissReason, Outcome};
 use serde::Serialize;
 
@@ -29,6 +32,7 @@ pub struct Explanation {
 /// [`Error::Unavailable`] if the store fails.
 pub async fn explain(
     cas: &dyn Cas,
+    rules: &Arc<Redaction>,
     row: &ActionRow,
     history: &[ActionRow],
 ) -> Result<Explanation, Error> {
@@ -69,7 +73,7 @@ pub async fn explain(
             )
         });
     };
-    let Some(diff) = if_readable(diff_actions(cas, before, after).await)? else {
+    let Some(diff) = if_readable(diff_actions(cas, rules, before, after).await)? else {
         let reason = if row.previous.is_empty() { MissReason::Unknown } else { row.miss_reason };
         let cause =
             if reason == MissReason::Unknown { "The action changed." } else { reason.doc() };
@@ -96,13 +100,14 @@ pub async fn explain(
 /// As [`diff_actions`].
 pub async fn explain_against(
     cas: &dyn Cas,
+    rules: &Arc<Redaction>,
     before: Digest,
     after: Digest,
 ) -> Result<Explanation, Error> {
     if before == after {
         return Ok(plain(MissReason::Unknown, "Both are the same action.", None));
     }
-    let diff = diff_actions(cas, before, after).await?;
+    let diff = diff_actions(cas, rules, before, after).await?;
     let (reason, sentence) = summary(&diff);
     Ok(Explanation { reason, sentence, earlier: None, diff: Some(diff) })
 }

@@ -11,7 +11,6 @@ use bbb_reapi::{
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
     requested_function, required_digest,
 };
-use bbb_record::ActionRequest;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
@@ -58,7 +57,7 @@ async fn look_up(
         .map_err(|error| error.into_status())?;
     let instance = context.instance(&request.instance_name)?;
     let stores = context.instances.get(&instance);
-    let tracked = ActionRequest::new(instance, action, metadata);
+    let tracked = context.tracker.request(instance, action, metadata);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
     let unknown = || not_found(format!("no cached result for action {action}"));
@@ -127,7 +126,7 @@ async fn store(
         .map_err(|error| error.within("action_result").into_status())?;
     let instance = context.instance(&request.instance_name)?;
     let stores = context.instances.get(&instance);
-    let tracked = ActionRequest::new(instance, action, metadata);
+    let tracked = context.tracker.request(instance, action, metadata);
     let response = context.reply(&result).await?;
     let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;

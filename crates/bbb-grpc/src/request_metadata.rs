@@ -12,9 +12,12 @@ const BASE64: engines::GeneralPurpose = engines::GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
+/// The name from before version 2 of the API, which Pants 2.17 sends.
+const OLD_HEADER: &str = "google.devtools.remoteexecution.v1test.requestmetadata-bin";
+
 /// Parses the header. A missing or malformed header gives the default.
 pub(crate) fn of(headers: &HeaderMap) -> RequestMetadata {
-    let header = headers.get(REQUEST_METADATA_HEADER);
+    let header = headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_HEADER));
     let bytes = header.and_then(|header| BASE64.decode(header.as_bytes()).ok());
     bytes.map(|bytes| RequestMetadata::decode(&bytes)).unwrap_or_default()
 }

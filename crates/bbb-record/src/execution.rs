@@ -206,11 +206,12 @@ impl Executions {
         }
     }
 
-    /// Records the executions whose end this node will not see.
+    /// Records the executions whose end this node will not see. They get no status and no exit code,
+    /// because their clients may resume them at other nodes.
     pub(crate) fn abandon_detached(&self) {
         let detached = std::mem::take(&mut lock(&self.unfinished).detached);
         for (id, (_, execution)) in detached {
-            self.finish(id, *execution, Timestamp::now(), Ending::cancelled());
+            self.finish(id, *execution, Timestamp::now(), Ending { status: 0, result: None });
         }
     }
 

@@ -3,6 +3,7 @@
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.
 
+mod anonymous;
 mod comparison;
 mod execution;
 mod history;

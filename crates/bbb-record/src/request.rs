@@ -18,7 +18,7 @@ pub struct ActionRequest {
 
 impl ActionRequest {
     /// A request that arrives now.
-    pub fn new(instance: InstanceName, action: Digest, metadata: RequestMetadata) -> Self {
+    pub(crate) fn new(instance: InstanceName, action: Digest, metadata: RequestMetadata) -> Self {
         Self { key: ActionKey { instance, action }, metadata, arrived: Timestamp::now() }
     }
 

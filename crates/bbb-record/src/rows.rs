@@ -106,7 +106,12 @@ impl ActionRows {
     pub(crate) fn record_run(&self, key: ActionKey, mut row: ActionRow, cause: Cause) {
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
-        if let (MissReason::Unknown, Some(previous)) = (cause.reason, cause.previous) {
+        // A client that names neither itself nor a target seldom uploads the action with its result.
+        let is_readable =
+            row.outcome == Outcome::Executed || !row.tool.is_empty() || !row.target.is_empty();
+        if let (MissReason::Unknown, Some(previous)) = (cause.reason, cause.previous)
+            && is_readable
+        {
             let mut unexplained = lock(&self.unexplained);
             if unexplained.len() < MAX_UNEXPLAINED {
                 return unexplained.push((key, previous, row));

@@ -2,14 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bbb_cas::{ActionResult, Instances};
 use bbb_digest::{Digest, InstanceName};
 use bbb_facts::Recorder;
 use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_reapi::RequestMetadata;
 use bbb_scheduler::{ActionKey, Dispatch};
 
+use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
 use crate::request::ActionRequest;
@@ -31,6 +33,7 @@ struct Recording {
     rows: Arc<ActionRows>,
     executions: Arc<Executions>,
     transfers: Transfers,
+    anonymous: AnonymousInvocations,
 }
 
 impl Tracker {
@@ -39,7 +42,12 @@ impl Tracker {
         let recording = recorder.is_on().then(|| {
             let rows = Arc::new(ActionRows::new(recorder, memory_bytes));
             let executions = Arc::new(Executions::new(Arc::clone(&rows)));
-            Arc::new(Recording { rows, executions, transfers: Transfers::default() })
+            Arc::new(Recording {
+                rows,
+                executions,
+                transfers: Transfers::default(),
+                anonymous: AnonymousInvocations::default(),
+            })
         });
         Self { dispatch: Some(dispatch), recording }
     }
@@ -57,6 +65,22 @@ impl Tracker {
     /// Whether anything is recorded.
     pub fn is_on(&self) -> bool {
         self.recording.is_some()
+    }
+
+    /// A request that arrives now. If it is recorded and has no invocation id, it gets one that ends in `-auto`.
+    pub fn request(
+        &self,
+        instance: InstanceName,
+        action: Digest,
+        mut metadata: RequestMetadata,
+    ) -> ActionRequest {
+        if let Some(recording) = &self.recording
+            && metadata.invocation.is_empty()
+        {
+            metadata.invocation =
+                recording.anonymous.id(instance.as_str(), &metadata.tool, Instant::now());
+        }
+        ActionRequest::new(instance, action, metadata)
     }
 
     /// Records a cache hit, or a miss if there is no result.

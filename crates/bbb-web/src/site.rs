@@ -23,6 +23,8 @@ pub struct Site {
     pub node_name: String,
     /// Who may read.
     pub access: Access,
+    /// The rules that mask secrets in commands.
+    pub redaction: Arc<bbb_events::Redaction>,
     /// How build tools connect.
     pub endpoint: Endpoint,
     /// The cluster as this node sees it.

@@ -52,12 +52,17 @@ impl BuildEvents {
             cluster,
         });
         let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.cleaning);
-        let redaction = Redaction {
-            patterns: settings.events.redact.clone(),
-            keep_env: settings.events.keep_env.clone(),
-            secrets: settings.required_header.iter().map(|header| header.value.clone()).collect(),
-        };
+        let redaction = redaction(settings);
         Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
+    }
+}
+
+/// What the flags add to the built-in rules for secrets.
+pub(crate) fn redaction(settings: &Settings) -> Redaction {
+    Redaction {
+        patterns: settings.events.redact.clone(),
+        keep_env: settings.events.keep_env.clone(),
+        secrets: settings.required_header.iter().map(|header| header.value.clone()).collect(),
     }
 }
 

@@ -59,15 +59,15 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let function = requested_function(batch.digest_function, example);
             let function = function.map_err(|error| error.into_status())?;
             let cas = context.stores(&batch.instance_name)?.cas;
-            let bytes = total_bytes(&batch);
-            check_batch("requests", bytes)?;
-            meter.count(&batch.instance_name, Transfer::Write, batch.requests.len(), bytes);
+            check_batch("requests", total_bytes(&batch))?;
             let responses = stream::iter(batch.requests)
                 .map(|update| store(&context, &cas, function, update))
                 .buffered(CONCURRENT_BLOBS)
                 .collect()
                 .await;
             let mut response = reapi::BatchUpdateBlobsResponse { responses };
+            let (blobs, bytes) = stored(&response);
+            meter.count(&batch.instance_name, Transfer::Write, blobs, bytes);
             // Clients reject an oversized reply. The details only repeat the status messages, so
             // drop them.
             if response.encoded_len() > MAX_REPLY_BYTES {
@@ -77,6 +77,16 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             context.reply(&response).await
         })
         .await
+}
+
+/// The number and size of the blobs that were accepted.
+fn stored(response: &reapi::BatchUpdateBlobsResponse) -> (usize, u64) {
+    let accepted = response
+        .responses
+        .iter()
+        .filter(|one| one.status.as_ref().is_some_and(|status| status.code == 0));
+    let sizes = accepted.filter_map(|one| Some(one.digest.as_ref()?.size_bytes.unsigned_abs()));
+    (sizes.clone().count(), sizes.sum())
 }
 
 /// The size of all blobs, each counted compressed or uncompressed, whichever is larger.

@@ -11,7 +11,7 @@ use bbb_reapi::{
     proto::{longrunning::Operation, reapi::ExecuteRequest},
     requested_function, required_digest,
 };
-use bbb_record::{ActionRequest, Admitted, PendingExecution, Tracker, describe};
+use bbb_record::{Admitted, PendingExecution, Tracker, describe};
 use bbb_scheduler::{ActionKey, Demand, InputPart, Platform, Submission};
 use bytes::Bytes;
 use tonic::Status;
@@ -48,7 +48,7 @@ impl Admission<'_> {
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores = self.instances.get(&instance);
-        let tracked = ActionRequest::new(instance.clone(), digest, metadata);
+        let tracked = self.tracker.request(instance.clone(), digest, metadata);
         let hints = Hints {
             stdout: request.inline_stdout,
             stderr: request.inline_stderr,

@@ -36,7 +36,13 @@ impl Subject {
         let stored = Stored::of(visit)?;
         let at: Option<i64> = visit.parsed("at")?;
         let build = visit.url.get("build");
-        let action = match bbb_explain::load_action(&*stored.stores.cas, stored.digest).await {
+        let action = match bbb_explain::load_action(
+            &*stored.stores.cas,
+            &visit.site.redaction,
+            stored.digest,
+        )
+        .await
+        {
             Err(bbb_explain::Error::Missing(_)) => None,
             loaded => Some(loaded?),
         };

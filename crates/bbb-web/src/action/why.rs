@@ -30,9 +30,12 @@ pub(super) async fn page(visit: Visit) -> Answer {
                 bbb_explain::parse_digest(digest.function().name(), other).ok_or_else(|| {
                     Error::bad_request(format!("against={other} is not a hash/size."))
                 })?;
-            bbb_explain::explain_against(cas, other, digest).await?
+            bbb_explain::explain_against(cas, &visit.site.redaction, other, digest).await?
         }
-        (None, Some(run)) => bbb_explain::explain(cas, run, &history(&visit, run).await?).await?,
+        (None, Some(run)) => {
+            bbb_explain::explain(cas, &visit.site.redaction, run, &history(&visit, run).await?)
+                .await?
+        }
         (None, None) => Explanation {
             reason: MissReason::Unknown,
             sentence: "No finished request for this action is recorded yet.".to_owned(),

@@ -66,7 +66,8 @@ pub(super) async fn answer(visit: Visit) -> Answer {
         let mut reason = run.miss_reason;
         if report.explained.len() < MAX_EXPLAINED {
             let cas = visit.stores(&run.instance)?.cas;
-            let explanation = explain(&*cas, &run, &history(&visit, &run).await?).await?;
+            let explanation =
+                explain(&*cas, &visit.site.redaction, &run, &history(&visit, &run).await?).await?;
             reason = explanation.reason;
             report.explained.push(Explained { run, explanation });
         }

@@ -186,7 +186,8 @@ fn of_log(build: &Invocation, log: &Screen) -> Failure {
 async fn read_blobs(visit: &Visit, build: &Invocation, log: &Screen, failure: &mut Failure) {
     if let Some(action) = &failure.recorded
         && let Ok(stores) = visit.stores(&action.instance)
-        && let Ok(stored) = bbb_explain::load_action(&*stores.cas, action.digest).await
+        && let Ok(stored) =
+            bbb_explain::load_action(&*stores.cas, &visit.site.redaction, action.digest).await
     {
         failure.command = Some(shell_line(&stored.arguments));
     }

@@ -70,7 +70,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     inputs.download(&cas, &root, &command).await?;
 
     let folder = root.join(command.working_directory.as_str());
-    let line = load_action(&cas, args.action).await?.command_line();
+    let line = load_action(&cas, &Default::default(), args.action).await?.command_line();
     let _ = writeln!(
         io::stderr(),
         "Input files: {}\nFolder:      {}\nCommand:     {}",

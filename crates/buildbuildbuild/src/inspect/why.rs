@@ -29,7 +29,9 @@ pub async fn run(Args { what, against, instance, server }: Args) -> anyhow::Resu
         let after = digest::parse(&what)
             .map_err(|error| anyhow::anyhow!("--against needs two digests: {what}: {error}"))?;
         let cas = RemoteCas { connection, instance: instance.unwrap_or_default() };
-        return Ok(bbb_explain::explain_against(&cas, before, after).await?.to_string());
+        return Ok(bbb_explain::explain_against(&cas, &Default::default(), before, after)
+            .await?
+            .to_string());
     }
     let query =
         [("q", Some(what.as_str())), ("instance", instance.as_ref().map(InstanceName::as_str))];

@@ -21,6 +21,7 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
         finish(step.in_build("third").start(&node).await).await;
         Step { skip_cache_lookup: true, ..step.in_build("again") }.build(&node).await;
     }
+    Step::new("anonymous").in_build("").build(&node).await;
     let mover = steady.in_build("mover");
     mover.download(&node, mover.upload(&node, vec![1; 1234]).await).await;
     node.terminate();
@@ -36,6 +37,8 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
         ["again", "executed", 2, 16, 1, 1, 1, 0],
     ]);
     assert_rows(&node, sql, expected).await;
+    let sql = "select outcome from actions where invocation like '%-auto' order by ts";
+    assert_rows(&node, sql, json!([["miss"], ["executed"]])).await;
     let sql = "select target, paths, first_digests != second_digests from conflicts";
     assert_rows(&node, sql, json!([["//:random", "random", 1]])).await;
     let sql = "select op, requests, bytes from transfers where invocation = 'mover' order by op";
