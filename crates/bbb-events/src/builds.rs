@@ -131,15 +131,15 @@ impl Builds {
         &self,
         id: &str,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let chunks = self.list(&BuildKey::new(id)).await?.map(|listing| listing.chunks);
-        let start = (self.fetch(chunks.unwrap_or_default()), LogCursor::default());
-        let parts = stream::try_unfold(start, |(mut objects, mut cursor)| async {
-            if cursor.object.is_empty() {
-                let Some(object) = objects.try_next().await? else { return Ok(None) };
-                cursor.object = object;
+        let key = BuildKey::new(id);
+        let objects = self.fetch_after(&key, 0).await?;
+        let cursor =
+            LogCursor { builds: self.clone(), key, objects, object: Bytes::new(), last_event: 0 };
+        let parts = stream::try_unfold(cursor, |mut cursor| async {
+            if !cursor.fill().await? {
+                return Ok(None);
             }
-            let (text, cursor) = spawn_blocking(move || (cursor.next_text(), cursor)).await?;
-            Ok(Some((Bytes::from(text), (objects, cursor))))
+            Ok(Some(spawn_blocking(move || (Bytes::from(cursor.next_text()), cursor)).await?))
         });
         Ok(parts.boxed())
     }
@@ -185,6 +185,16 @@ impl Builds {
             async move { store.get(&chunk.meta.location).await }
         };
         stream::iter(chunks).map(get).buffered(CONCURRENT_REQUESTS).boxed()
+    }
+
+    /// The contents of the chunks that have events after `sequence`.
+    async fn fetch_after(
+        &self,
+        key: &BuildKey,
+        sequence: u64,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        let chunks = self.list(key).await?.into_iter().flat_map(|listing| listing.chunks);
+        Ok(self.fetch(chunks.filter(|chunk| chunk.last > sequence).collect()))
     }
 
     /// Locks the model of a build, so that concurrent readers share one load.
@@ -277,14 +287,33 @@ impl fmt::Debug for Builds {
 }
 
 /// A position in the stored console output.
-#[derive(Default)]
 struct LogCursor {
+    builds: Builds,
+    key: BuildKey,
+    objects: BoxStream<'static, Result<Bytes, Error>>,
     /// The unread part of the current object.
     object: Bytes,
     last_event: u64,
 }
 
 impl LogCursor {
+    /// Fetches the next object if the current one is used up. Returns `false` at the end.
+    async fn fill(&mut self) -> Result<bool, Error> {
+        let mut relists = 0;
+        while self.object.is_empty() {
+            match self.objects.try_next().await {
+                Ok(Some(object)) => self.object = object,
+                Ok(None) => return Ok(false),
+                Err(error) if error.is_not_found() && relists < MAX_RELISTS => {
+                    relists += 1;
+                    self.objects = self.builds.fetch_after(&self.key, self.last_event).await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+
     /// The output in the next chunk of the object.
     fn next_text(&mut self) -> String {
         let mut text = String::new();

@@ -34,8 +34,8 @@ const CONCURRENT_JOBS: usize = 4;
 /// When a running build gets its row. By then its options and workspace status are usually stored.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// How long due jobs continue when the node stops.
-const STOP_GRACE: Duration = Duration::from_millis(500);
+/// How long due jobs continue when the node stops. Rows of a job that is cut short are lost.
+const STOP_GRACE: Duration = Duration::from_secs(8);
 
 /// A handle to the background work.
 #[derive(Clone)]

@@ -31,6 +31,7 @@ fn removes_secrets_from_output() {
         ("DB_PASSWORD=\"a\\\" b\" run --api-key=c d", "DB_PASSWORD=# run --api-key=# d"),
         ("curl -H 'Authorization: Bearer abc' url", "curl -H 'Authorization: #' url"),
         ("TOKEN=open-sesame:more", "TOKEN=#"),
+        ("login --password abc --verbose", "login --password # --verbose"),
         ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
         (&format!("use ghp_{}.", "a".repeat(36)), "use #."),
     ] {
@@ -40,8 +41,12 @@ fn removes_secrets_from_output() {
 
 #[test]
 fn leaves_ordinary_output_alone() {
-    for text in ["if (token==x) author=me", "@repo//pkg:a http://host/@b", "--use_auth=true -DA=b"]
-    {
+    for text in [
+        "if (token==x) author=me",
+        "//svc/authorization:lib auth-token:test //:api-key: authorization::Check",
+        "@repo//pkg:a http://host/@b",
+        "--use_auth=true -DA=b",
+    ] {
         assert_eq!(redactor().text("stderr", text), None);
     }
 }
@@ -64,6 +69,14 @@ fn a_secret_from_an_option_is_removed_from_output_but_not_from_labels() {
     option(redactor, "--client_env=DB_PASSWORD=postgres");
     assert_eq!(redactor.text("stderr", "as postgres").unwrap(), "as <redacted>");
     assert_eq!(redactor.text("label", "//postgres:client"), None);
+}
+
+#[test]
+fn removes_the_argument_after_a_secret_flag() {
+    let mut words =
+        ["--test_arg=--token", "--jobs=2", "--test_arg=a", "--test_arg=b"].map(String::from);
+    redactor().arguments(words.iter_mut(), "--test_arg=");
+    assert_eq!(words[1..], ["--jobs=2", "--test_arg=<redacted>", "--test_arg=b"]);
 }
 
 proptest! {

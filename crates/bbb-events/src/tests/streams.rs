@@ -75,6 +75,23 @@ async fn another_node_shows_whatever_was_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_log_download_continues_when_its_chunks_are_merged() {
+    let store = memory();
+    let node = Node::start(&store, None);
+    let requests = encoded(script::build(4));
+    for part in requests[..24].chunks(1) {
+        node.send(part).await;
+    }
+    let mut log = node.builds.full_log(ID).await.unwrap();
+    let mut parts: Vec<_> = log.by_ref().take(3).try_collect().await.unwrap();
+    node.send(&requests[24..]).await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(keys(&*store).await.len(), 3);
+    parts.extend(log.try_collect::<Vec<_>>().await.unwrap());
+    assert_eq!(parts.concat(), b"0\n1\n2\n3\n");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_end_of_a_stream_is_acknowledged_without_delay() {
     let started = Instant::now();
     let acks = Node::start(&memory(), None).open(&encoded(script::build(0))).next().await;

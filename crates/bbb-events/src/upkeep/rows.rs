@@ -14,6 +14,23 @@ const MAX_LIST_BYTES: usize = 8 << 10;
 /// be quadratic in the number of events.
 const MAX_COUNTED: usize = 5_000_000;
 
+/// Options that describe the invocation or its terminal, not how it builds.
+const INCIDENTAL_OPTIONS: [&str; 13] = [
+    "binary_path",
+    "build_metadata",
+    "build_request_id",
+    "client_cwd",
+    "command_wait_time",
+    "emacs",
+    "extract_data_time",
+    "invocation_id",
+    "isatty",
+    "rc_source",
+    "restart_reason",
+    "startup_time",
+    "terminal_columns",
+];
+
 /// The row of a running build.
 pub(super) fn running(snapshot: &Snapshot) -> InvocationRow {
     let row = invocation(&snapshot.build, time(snapshot.received_ms));
@@ -36,7 +53,7 @@ pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = Fact
         let rows = test.attempts.iter().map(move |entry| attempt(build, test, entry));
         rows.map(move |row| TestRow { ts, inputs_hash, ..row }.into())
     });
-    targets.chain(tests)
+    tests.chain(targets)
 }
 
 fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
@@ -58,7 +75,7 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         tool_version: build.version.clone(),
         command: build.command.clone(),
         pattern: joined(&build.patterns, " "),
-        flags: joined(&build.explicit_options, "\n"),
+        flags: flags(build),
         status: match build.outcome {
             Outcome::Running => BuildStatus::Running,
             Outcome::Passed => BuildStatus::Passed,
@@ -99,6 +116,18 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         *total = total.saturating_add(runner.count);
     }
     row
+}
+
+/// The options in effect, those from rc files too, one on each line.
+fn flags(build: &Build) -> String {
+    let flags: Vec<_> = (build.options.iter())
+        .filter(|option| !option.startup && !INCIDENTAL_OPTIONS.contains(&&*option.name))
+        .map(|option| match option.value.as_str() {
+            "" => format!("--{}", option.name),
+            value => format!("--{}={value}", option.name),
+        })
+        .collect();
+    joined(if flags.is_empty() { &build.explicit_options } else { &flags }, "\n")
 }
 
 fn targets(build: &Build) -> impl Iterator<Item = &Target> {
