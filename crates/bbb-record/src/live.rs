@@ -145,13 +145,13 @@ fn live_action(state: &OperationState) -> LiveAction {
     };
     match &state.stage {
         Stage::Queued(QueuePosition { slots: 0, .. }) => {
-            live.waiting = "No worker matches its pool and properties".into()
+            live.waiting = "No worker matches its pool and properties".into();
         }
         Stage::Queued(QueuePosition { ahead: 0, .. }) => {
-            live.waiting = "Next for a free slot".into()
+            live.waiting = "Next for a free slot".into();
         }
         Stage::Queued(QueuePosition { ahead, .. }) => {
-            live.waiting = format!("Waits for a slot, with about {ahead} ahead")
+            live.waiting = format!("Waits for a slot, with about {ahead} ahead");
         }
         Stage::Executing { worker, progress, attempt, attempt_id, .. } => {
             live.worker = worker.to_string();

@@ -146,7 +146,7 @@ impl ActionRows {
         match compare_stored(&*instances.get(&key.instance).cas, previous, key.action).await {
             Ok(reason) => row.miss_reason = reason,
             Err(Error::Missing(digest)) if digest == key.action => {
-                self.opaque.insert(row.shape, ())
+                self.opaque.insert(row.shape, ());
             }
             // The row keeps the reason "not known".
             Err(_) => {}
