@@ -78,6 +78,8 @@ pub fn bytes(size: u64) -> String {
 
 /// The first eight characters of a hash or an id.
 pub fn short(id: &str) -> &str {
+    // The ids of Pants are `pants_run_TIME_RANDOM`.
+    let id = id.strip_prefix("pants_run_").and_then(|rest| rest.rsplit('_').next()).unwrap_or(id);
     id.char_indices().nth(8).map_or(id, |(end, _)| &id[..end])
 }
 

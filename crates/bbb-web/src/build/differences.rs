@@ -125,7 +125,7 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
         });
         match counterpart {
             Some(before) if before.outcome == Outcome::Hit => {
-                changes.lost_hits.push(Pair { before, after })
+                changes.lost_hits.push(Pair { before, after });
             }
             Some(before) => changes.ran_again.push(Pair { before, after }),
             None => changes.added.push(after),

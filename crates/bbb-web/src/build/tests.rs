@@ -56,6 +56,14 @@ fn lists_a_lookup_only_if_nothing_ran_for_it() {
 }
 
 #[test]
+fn a_local_run_without_times_lasts_from_its_lookup_to_its_upload() {
+    let upload = ActionRow { outcome: Outcome::Uploaded, ..ran('a', 7, 7) };
+    let lookup = ActionRow { ts: Timestamp(2 * SECOND), ..miss(upload.clone()) };
+    let actions = set([lookup, upload]);
+    assert_eq!((actions.all[0].exec_start_us, actions.all[0].busy_us()), (2 * SECOND, 5_000_000));
+}
+
+#[test]
 fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
     let actions = set([ran('a', 100, 103), ran('x', 100, 103), ran('b', 103, 105)]);
     let steps =

@@ -1,6 +1,6 @@
 //! The actions of one build, in a form small enough to keep hundreds of thousands in memory.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
@@ -73,6 +73,15 @@ impl Action {
     /// Enough of the hash to tell the actions of one build apart.
     pub(crate) fn short_hash(&self) -> String {
         self.digest.hex().as_str()[..12].to_owned()
+    }
+
+    /// The length of the action's bar: the run time, or the total of a local run that reports none.
+    pub(crate) fn busy_us(&self) -> u64 {
+        if self.outcome == Outcome::Uploaded && self.exec_us == 0 {
+            self.total_us
+        } else {
+            self.exec_us
+        }
     }
 
     pub(crate) fn end_us(&self) -> i64 {
@@ -163,6 +172,7 @@ impl ActionSet {
     /// Drops each failed lookup whose action ran afterwards, so that an action is listed once.
     pub(crate) fn new(mut all: Vec<Action>) -> Self {
         let rows = all.len() as u64;
+        start_local_runs_at_their_lookup(&mut all);
         let ran = all.iter().filter(|action| action.outcome.ran());
         let ran: HashSet<_> = ran.map(|action| action.digest).collect();
         all.retain(|action| action.outcome != Outcome::Miss || !ran.contains(&action.digest));
@@ -174,6 +184,23 @@ impl ActionSet {
     pub(crate) fn memory_bytes(&self) -> usize {
         let text = |action: &Action| action.output.len() + action.target.len();
         size_of_val(&*self.all) + self.all.iter().map(text).sum::<usize>()
+    }
+}
+
+/// Many clients upload a result without its times. The run lies between lookup and upload.
+fn start_local_runs_at_their_lookup(actions: &mut [Action]) {
+    let is_untimed = |action: &Action| action.outcome == Outcome::Uploaded && action.exec_us == 0;
+    if !actions.iter().any(is_untimed) {
+        return;
+    }
+    let lookups = actions.iter().filter(|action| action.outcome == Outcome::Miss);
+    let lookups: HashMap<_, _> = lookups.map(|lookup| (lookup.digest, lookup.start_us)).collect();
+    for action in actions.iter_mut().filter(|action| is_untimed(action)) {
+        let lookup_us = lookups.get(&action.digest).copied().unwrap_or(i64::MAX);
+        let start_us = action.start_us.min(lookup_us);
+        action.total_us = action.end_us().abs_diff(start_us);
+        action.start_us = start_us;
+        action.exec_start_us = start_us;
     }
 }
 

@@ -163,7 +163,8 @@ impl Timeline {
     }
 
     fn add_workers(&mut self, chart: &mut Chart, actions: &ActionSet, origins: Origins) {
-        let ran = || actions.all.iter().filter(|action| action.outcome.ran() && action.exec_us > 0);
+        let ran =
+            || actions.all.iter().filter(|action| action.outcome.ran() && action.busy_us() > 0);
         let by_mnemonic = group_by(ran().filter(|action| !action.mnemonic.is_empty()), |action| {
             &*action.mnemonic
         });
@@ -190,7 +191,7 @@ impl Timeline {
         for (worker, actions) in by_worker {
             let bars = actions.iter().map(|action| Bar {
                 start_us: action.exec_start_us.saturating_sub(origins.cluster_us),
-                duration_us: action.exec_us,
+                duration_us: action.busy_us(),
                 kind: kind(action),
                 name: describe(action),
                 hash: action.short_hash(),
@@ -224,7 +225,7 @@ impl Step {
 
 impl Usage {
     fn of(name: &str, actions: &[&Action]) -> Self {
-        let exec_us = actions.iter().map(|action| action.exec_us).fold(0, u64::saturating_add);
+        let exec_us = actions.iter().map(|action| action.busy_us()).fold(0, u64::saturating_add);
         Self { name: name.to_owned(), actions: actions.len() as u64, exec_us }
     }
 }
