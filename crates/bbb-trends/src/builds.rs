@@ -126,26 +126,35 @@ impl Build<'_> {
     }
 }
 
-/// Whether a scan reads commit, version and flags, which are most of a row's bytes.
+/// What a scan is for, which decides what it reads.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Inputs {
-    Read,
-    Skip,
+pub(crate) enum Purpose {
+    /// Only the usage on the scanned days, so that it adds up to their total.
+    Cost,
+    /// Also what a build did before the first midnight.
+    Times,
+    /// Also commit, version and flags, which are most of a row's bytes.
+    Causes,
 }
 
 /// Visits the builds that ended on `days`, oldest first. Holds the sums of two days at a time.
 pub(crate) fn scan(
     db: &Connection,
     days: Range<i64>,
-    inputs: Inputs,
+    purpose: Purpose,
     mut visit: impl FnMut(&Build<'_>),
 ) -> Result<()> {
-    let more = if inputs == Inputs::Read { ", commit_sha, tool_version, flags" } else { "" };
+    let more = if purpose == Purpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
     let mut select = db.prepare_cached(&format!(
         "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us {more}
          FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
     ))?;
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
+    if purpose != Purpose::Cost {
+        BUILDS.on_day(db, days.start - 1, |id, usage| {
+            drop(day_before.insert(id.to_owned(), usage))
+        })?;
+    }
     for day in days {
         let mut this_day = HashMap::with_capacity(day_before.capacity());
         BUILDS.on_day(db, day, |id, usage| drop(this_day.insert(id.to_owned(), usage)))?;
@@ -154,7 +163,7 @@ pub(crate) fn scan(
             let text = |at: usize| -> Result<&str> {
                 Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or(""))
             };
-            let input = |at| if inputs == Inputs::Read { text(at) } else { Ok("") };
+            let input = |at| if purpose == Purpose::Causes { text(at) } else { Ok("") };
             let time =
                 |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
             let id = text(0)?;

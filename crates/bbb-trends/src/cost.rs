@@ -8,7 +8,7 @@ use bbb_index::rollup::{self, Merge, Usage};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Dimension, Inputs};
+use crate::builds::{self, Dimension, Purpose};
 use crate::period::{Day, Period};
 use crate::price::{Prices, Resources};
 use crate::top::{Groups, MAX_ROWS, Top, scaled};
@@ -177,7 +177,7 @@ fn by_build(
     mut visit: impl FnMut(&str, Resources),
 ) -> Result<()> {
     let mut groups = Groups::<rollup::BuildUsage>::default();
-    builds::scan(db, period.range(), Inputs::Skip, |build| {
+    builds::scan(db, period.range(), Purpose::Cost, |build| {
         groups.update(build.get(by), |group| group.merge(&build.cluster));
     })?;
     let mut named = rollup::BuildUsage::default();

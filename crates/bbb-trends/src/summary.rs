@@ -4,7 +4,7 @@ use bbb_index::rollup::TESTS;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Inputs, Selection};
+use crate::builds::{self, Purpose, Selection};
 use crate::capacity::{self, Pool, Wait};
 use crate::cost::{Measured, Spending};
 use crate::flaky::{self, FlakyTest};
@@ -61,7 +61,7 @@ pub fn report(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Repor
     let mut detector = Detector::default();
     let mut week = |period: Period| -> Result<Week> {
         let mut sums = TimeSums::default();
-        builds::scan(db, period.range(), Inputs::Skip, |build| {
+        builds::scan(db, period.range(), Purpose::Times, |build| {
             if all.admits(build) {
                 sums.add(build);
                 detector.add(build);

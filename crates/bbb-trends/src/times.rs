@@ -5,7 +5,7 @@ use bbb_index::rollup::Histogram;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Build, Dimension, Inputs, Selection, Waits};
+use crate::builds::{self, Build, Dimension, Purpose, Selection, Waits};
 use crate::period::{Day, Period};
 use crate::slowdown::{self, Change, Detector};
 use crate::top::{Groups, MAX_ROWS, Top};
@@ -81,7 +81,7 @@ pub fn report(
         period.steps().iter().map(|days| (Day(days.start), TimeSums::default())).collect();
     let mut groups = Groups::<TimeSums>::default();
     let mut detector = Detector::default();
-    builds::scan(db, period.range(), Inputs::Skip, |build| {
+    builds::scan(db, period.range(), Purpose::Times, |build| {
         if selection.admits(build) {
             total.add(build);
             steps[period.step_of(build.day)].1.add(build);

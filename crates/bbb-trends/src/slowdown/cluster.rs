@@ -45,7 +45,10 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     let all = [MNEMONICS.total(db, window[0].clone())?, MNEMONICS.total(db, window[1].clone())?];
     causes.extend(workers(db, window, &all)?);
     causes.extend(match longest_target(evidence, wall_us) {
-        None => busiest_target(db, window, &all, evidence)?,
+        // This reads all targets, which is not worth it if the cluster is at fault.
+        None if !causes.iter().any(|cause| cause.kind.is_infrastructure()) => {
+            busiest_target(db, window, &all, evidence)?
+        }
         found => found,
     });
     causes.extend(misses(evidence));

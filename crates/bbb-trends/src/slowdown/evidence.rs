@@ -5,7 +5,7 @@ use rusqlite::{Connection, Result};
 
 use super::detect::Window;
 use super::statistics::{Baseline, Moments, log_time, separation};
-use crate::builds::{self, Build, Inputs, Selection, Waits};
+use crate::builds::{self, Build, Purpose, Selection, Waits};
 use crate::top::Groups;
 
 /// Bounds the memory for the builds that have each flag: 4 bytes for each of these.
@@ -43,7 +43,7 @@ pub(super) struct Evidence {
 impl Evidence {
     pub(super) fn gather(db: &Connection, selection: &Selection, window: &Window) -> Result<Self> {
         let mut evidence = Self::default();
-        builds::scan(db, window[0].start..window[1].end, Inputs::Read, |build| {
+        builds::scan(db, window[0].start..window[1].end, Purpose::Causes, |build| {
             if selection.admits(build) {
                 evidence.add(usize::from(window[1].contains(&build.day)), build);
             }

@@ -85,10 +85,10 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
     ];
     let report = ask(rows, |db, period| {
         let selection = Selection(vec![(Dimension::User, "DEV1".into())]);
-        times::report(db, period, &selection, Dimension::User, None)
+        times::report(db, period.last(1), &selection, Dimension::User, None)
     })
     .await;
-    assert_eq!((report.total.builds, report.series[1].times.p50_us), (1, 110 * SECOND));
+    assert_eq!((report.total.builds, report.series[0].times.p50_us), (1, 110 * SECOND));
     assert_eq!(report.total.mean.parts().map(|us| us / SECOND), [10, 0, 30, 0, 5, 65]);
 }
 
