@@ -94,7 +94,7 @@ impl<S: Summary> Compactor<S> {
                         tracing::warn!(%error, "Failed to compact recorded rows; they stay in the journal");
                     }
                     Err(error) => {
-                        tracing::info!(%error, "Compaction of recorded rows is postponed")
+                        tracing::info!(%error, "Compaction of recorded rows is postponed");
                     }
                 }
             }
@@ -290,7 +290,7 @@ impl<S: Summary> Compactor<S> {
                     contained.insert(segment);
                 }
                 Err(error) => {
-                    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal")
+                    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
                 }
             }
             // A long backlog takes several passes.

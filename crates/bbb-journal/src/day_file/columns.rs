@@ -190,7 +190,7 @@ impl GroupLayout {
             ColumnType::Text => {
                 let reader = ColumnReaderImpl::<ByteArrayType>::new(descriptor, pages);
                 read_column(reader, selected, |row, text| {
-                    visit(row, text.as_utf8().map_or(Value::Null, Value::Text))
+                    visit(row, text.as_utf8().map_or(Value::Null, Value::Text));
                 })
             }
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::ExternalEntries;
+use bbb_storage::{ExternalEntries, Reservation};
 
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 
@@ -40,16 +40,18 @@ impl DiskUsage {
 
     async fn run(self, disk: Arc<dyn ExternalEntries>) {
         let mut reservation = None;
-        let mut reserved = 0;
         loop {
+            let reserved = reservation.as_ref().map_or(0, Reservation::bytes);
             let started = Instant::now();
             let usage = self.clone();
             let bytes = tokio::task::spawn_blocking(move || usage.trim()).await.unwrap_or(reserved);
             let pause = MIN_PAUSE.max(started.elapsed() * PAUSE_PER_SCAN);
-            if bytes != reserved {
-                drop(reservation.take());
-                reservation = disk.reserve(bytes).await.ok();
-                reserved = if reservation.is_some() { bytes } else { 0 };
+            // If the store has no space now, the next scan asks again.
+            match &mut reservation {
+                Some(held) if bytes > reserved => _ = held.grow(bytes - reserved).await,
+                Some(held) => held.give_back(reserved - bytes),
+                None if bytes > 0 => reservation = disk.reserve(bytes).await.ok(),
+                None => {}
             }
             tokio::time::sleep(pause).await;
         }
