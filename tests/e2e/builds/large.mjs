@@ -38,6 +38,8 @@ await check("its actions are filtered, sorted and paged", async () => {
 
 const browser = await launch();
 const page = await newTab(browser, { viewport: { width: 1920, height: 1080 } });
+// The first navigation includes the start of the browser.
+await page.goto(`${OPEN}/i/large`);
 await page.goto(`${OPEN}/i/large/timing`);
 const painted = await until(() => page.evaluate(() => performance.getEntriesByName("timeline-painted")[0]?.startTime));
 report(`timeline: painted ${Math.round(painted)} ms after the start of navigation`);

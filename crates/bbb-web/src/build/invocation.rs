@@ -7,7 +7,7 @@ use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::Url;
 use serde::Serialize;
 
-use crate::build_data::action_set::{ActionSet, Converter, MAX_ROWS};
+use crate::build_data::action_set::{ActionSet, Converter};
 use crate::build_data::memo::{Version, blocking};
 use crate::build_data::summary::Summary;
 use crate::error::{Error, Result};
@@ -53,8 +53,9 @@ impl Invocation {
             None if normalized != id => Self::load_exact(site, &normalized).await?,
             found => found,
         };
-        if let Some(build) = found.as_mut().filter(|build| build.summary.action_rows() > MAX_ROWS) {
-            build.warnings.push(format!("Lists and charts cover only {MAX_ROWS} of its requests."));
+        let max_rows = site.build_memos.max_rows;
+        if let Some(build) = found.as_mut().filter(|build| build.summary.action_rows() > max_rows) {
+            build.warnings.push(format!("Lists and charts cover only {max_rows} of its requests."));
         }
         Ok(found)
     }
@@ -133,7 +134,7 @@ impl Invocation {
             return Ok(Arc::default());
         }
         let read = async {
-            let mut converter = Converter::default();
+            let mut converter = Converter::new(site.build_memos.max_rows);
             let actions = site.index.map_actions_of(self.id(), move |row| converter.convert(row));
             let actions = actions.await.map_err(Error::unavailable)?;
             blocking(|| ActionSet::new(actions)).await

@@ -79,6 +79,9 @@ pub(super) fn action(action: &Action) -> Label {
         _ if action.status == DEADLINE_EXCEEDED => Label(Tone::Bad, "Timed out"),
         _ if action.failed => Label(Tone::Bad, "Failed"),
         Outcome::Hit => Label(Tone::Good, "Cached"),
+        Outcome::Executed | Outcome::Merged if action.exit_code.is_none() => {
+            Label(Tone::Neutral, "End unknown")
+        }
         Outcome::Executed => Label(Tone::Good, "Executed"),
         Outcome::Merged => Label(Tone::Good, "Merged"),
         Outcome::Uploaded => Label(Tone::Good, "Ran locally"),

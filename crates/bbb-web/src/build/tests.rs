@@ -38,13 +38,20 @@ fn miss(row: ActionRow) -> ActionRow {
 }
 
 fn set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
-    let mut converter = Converter::default();
+    let mut converter = Converter::new(N as u64);
     ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into())
 }
 
 fn path(timeline: &Timeline) -> Vec<&str> {
     let actions = timeline.critical_path.iter().map(|step| step.action.as_ref());
     actions.map(|action| action.map_or("", |action| &action.target)).collect()
+}
+
+#[test]
+fn converts_no_rows_beyond_the_limit() {
+    let mut converter = Converter::new(1);
+    assert!(converter.convert(hit('a')).is_some());
+    assert!(converter.convert(hit('b')).is_none());
 }
 
 #[test]

@@ -7,9 +7,6 @@ use bbb_digest::{Digest, Function};
 use bbb_facts::{ActionRow, MissReason, Outcome, QueueCause};
 use serde::{Serialize, Serializer};
 
-/// The most rows of one build that are loaded. A miss takes two: the lookup and the run.
-pub(crate) const MAX_ROWS: u64 = 1_000_000;
-
 /// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Action {
@@ -98,19 +95,19 @@ impl Action {
 const CANCELLED: u64 = 1;
 
 /// Converts rows, and stores each repeated name once.
-#[derive(Default)]
 pub(crate) struct Converter {
     names: HashSet<Arc<str>>,
-    rows: u64,
+    rows_left: u64,
 }
 
 impl Converter {
-    /// `None` beyond [`MAX_ROWS`], and for a digest function that this release does not know.
+    pub(crate) fn new(max_rows: u64) -> Self {
+        Self { names: HashSet::new(), rows_left: max_rows }
+    }
+
+    /// `None` beyond `max_rows`, and for a digest function that this release does not know.
     pub(crate) fn convert(&mut self, row: ActionRow) -> Option<Action> {
-        self.rows += 1;
-        if self.rows > MAX_ROWS {
-            return None;
-        }
+        self.rows_left = self.rows_left.checked_sub(1)?;
         let function = Function::from_name(&row.digest_function)?;
         let digest = |text: &str| bbb_explain::parse_digest(function.name(), text);
         let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();

@@ -13,6 +13,11 @@ use super::action_set::ActionSet;
 use super::timeline::Timeline;
 use crate::error::{Error, Result};
 
+/// A build may load one row for this many bytes of the cache, within the next two bounds.
+const CACHE_BYTES_PER_ROW: u64 = 32;
+/// Enough for 100,000 misses, each of which has a row for its lookup and one for its run.
+const MIN_ROW_LIMIT: u64 = 200_000;
+const MAX_ROW_LIMIT: u64 = 2_000_000;
 /// The most values of one kind that are kept.
 const MAX_ENTRIES: usize = 64;
 /// The most values of one kind that are computed at a time.
@@ -27,6 +32,8 @@ pub struct BuildMemos {
     pub(crate) actions: Memo<ActionSet>,
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
+    /// The most action rows of one build that are loaded.
+    pub(crate) max_rows: u64,
 }
 
 impl BuildMemos {
@@ -37,6 +44,7 @@ impl BuildMemos {
             actions: Memo::new(2 * quarter, ActionSet::memory_bytes),
             timelines: Memo::new(quarter, Timeline::memory_bytes),
             logs: Memo::new(quarter, Screen::memory_bytes),
+            max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),
         }
     }
 }
