@@ -163,7 +163,7 @@ fn busiest_target(
         return Ok(None);
     }
     let add = |sums: &mut [u64; 2], day, usage: Usage| {
-        sums[usize::from(window[1].contains(&day))].merge(&usage.exec_us)
+        sums[usize::from(window[1].contains(&day))].merge(&usage.exec_us);
     };
     let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
     let mut best = Top::new(1);
