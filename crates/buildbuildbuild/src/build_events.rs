@@ -51,7 +51,7 @@ impl BuildEvents {
             instances: Arc::clone(instances),
             cluster,
         });
-        let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.cleaning);
+        let upkeep = Upkeep::start(builds.clone(), host, retention(settings), &groups.event_upkeep);
         let redaction = redaction(settings);
         Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
     }

@@ -16,6 +16,8 @@ pub(crate) struct Groups {
     pub(crate) assets: TaskGroup,
     pub(crate) scheduler: TaskGroup,
     pub(crate) cleaning: TaskGroup,
+    /// Summarizes and expires stored build events.
+    pub(crate) event_upkeep: TaskGroup,
     pub(crate) tiers: TaskGroup,
     /// The journal, its compaction and the index. They stop after all that records rows.
     pub(crate) insight: TaskGroup,
@@ -37,6 +39,7 @@ impl Groups {
             assets: TaskGroup::new("assets"),
             scheduler: TaskGroup::new("scheduler"),
             cleaning: TaskGroup::new("cleaning"),
+            event_upkeep: TaskGroup::new("event upkeep"),
             tiers: TaskGroup::new("tiers"),
             insight: TaskGroup::new("insight"),
             peers: TaskGroup::new("peers"),
@@ -46,23 +49,45 @@ impl Groups {
         }
     }
 
-    /// All of them, in the order in which they stop.
-    pub(crate) const fn in_order(&self) -> [&TaskGroup; 14] {
+    /// Waits for a panic that must stop the node, and names the task.
+    pub(crate) async fn failed(&self) -> String {
+        futures::future::select_all(self.essential().map(|group| Box::pin(group.failed()))).await.0
+    }
+
+    /// The groups that builds depend on. A panic in another one is logged and stops only that group: all nodes read
+    /// the same recorded data, so one bad row could otherwise stop the whole cluster.
+    const fn essential(&self) -> [&TaskGroup; 12] {
         [
             &self.meeting,
             &self.worker,
             &self.log_readers,
             &self.services,
-            &self.recording,
             &self.assets,
             &self.scheduler,
             &self.cleaning,
             &self.tiers,
-            &self.insight,
             &self.peers,
             &self.gossip,
             &self.bucket,
             &self.disk,
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_in_recording_does_not_stop_the_node() {
+        let groups = Groups::new();
+        for group in [&groups.recording, &groups.event_upkeep, &groups.insight, &groups.disk] {
+            assert_eq!(groups.failed().now_or_never(), None);
+            group.spawn("bad", async { panic!("on purpose") });
+            group.failed().await;
+        }
+        assert_eq!(groups.failed().await, "task disk/bad panicked");
     }
 }

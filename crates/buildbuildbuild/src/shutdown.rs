@@ -43,13 +43,12 @@ impl Shutdown<'_> {
     /// # Errors
     /// If a failed task caused the stop.
     pub(crate) async fn run(self, mut signals: Signals) -> anyhow::Result<()> {
-        let failures = self.groups.in_order().map(|group| Box::pin(group.failed()));
         let outcome = tokio::select! {
             signal = signals.next() => {
                 tracing::info!(signal, timeout = ?self.drain_timeout, "Draining; a second signal stops the node at once");
                 Ok(())
             }
-            (failure, ..) = futures::future::select_all(failures) => {
+            failure = self.groups.failed() => {
                 Err(anyhow::anyhow!("a background task of the node failed: {failure}"))
             }
         };
@@ -118,7 +117,13 @@ impl Shutdown<'_> {
         tracing::info!("Closing the port");
         groups.services.shut_down(STOP_GRACE).await;
         groups.recording.shut_down(STOP_GRACE).await;
-        for group in [&groups.assets, &groups.scheduler, &groups.cleaning, &groups.tiers] {
+        for group in [
+            &groups.assets,
+            &groups.scheduler,
+            &groups.cleaning,
+            &groups.event_upkeep,
+            &groups.tiers,
+        ] {
             group.shut_down(time_left(deadline).max(CUT_GRACE)).await;
         }
         if let Some(membership) = self.membership {
