@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::{TOTALS, insert, json_column, to_json, values_of};
 
+/// The gRPC status of an execution that its client gave up.
+const CANCELLED: u64 = 1;
+
 /// One invocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
@@ -31,7 +34,7 @@ pub struct ActionTotals {
     pub merged: u64,
     /// Rows with the outcome `uploaded`.
     pub uploaded: u64,
-    /// Rows whose execution or command failed.
+    /// Rows whose execution or command failed. A cancellation is no failure.
     pub failed: u64,
     /// Time in the queue.
     pub queue_us: u64,
@@ -61,7 +64,7 @@ impl ActionTotals {
             executed: is(Outcome::Executed),
             merged: is(Outcome::Merged),
             uploaded: is(Outcome::Uploaded),
-            failed: row.failed().into(),
+            failed: (row.failed() && row.status != CANCELLED).into(),
             queue_us: row.queue_us,
             fetch_us: row.fetch_us,
             exec_us: row.exec_us,

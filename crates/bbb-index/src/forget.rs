@@ -4,11 +4,15 @@ use bbb_facts::Timestamp;
 use bbb_journal::{Day, Subject, Tombstone, Tombstones};
 
 use crate::{
+    database::to_json,
     error::{Error, Result},
     index::Index,
     parts,
     summary::Compactor,
 };
+
+/// How far the clock of a client may be ahead, for its stored builds to count as started.
+const MAX_CLOCK_LEAD_US: i64 = 86_400_000_000;
 
 impl Index {
     /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
@@ -40,6 +44,12 @@ impl Index {
     /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
     /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
     pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
+        let now = Timestamp::now().0;
+        let ids = to_json(&builds)?;
+        let sql = "SELECT coalesce(max(started), 0) FROM builds WHERE invocation IN (SELECT value FROM json_each(?))";
+        let last_start: i64 =
+            self.read(move |db| db.query_row(sql, [ids], |row| row.get(0))).await?;
+        let written = Timestamp(last_start.clamp(now, now + MAX_CLOCK_LEAD_US));
         let spans =
             self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());
         let spans: Vec<_> = spans.await?;
@@ -47,11 +57,11 @@ impl Index {
         let new = days().min().zip(days().max());
         let new = new.map(|(first, last)| Tombstone {
             subject,
-            written: Timestamp::now(),
+            written,
             days: match subject {
                 Subject::Build(_) => first..=last,
                 // The name can also be in the branches of other users' builds.
-                Subject::User(_) => Day::default()..=last.max(Day::of(Timestamp::now())),
+                Subject::User(_) => Day::default()..=last.max(Day::of(written)),
             },
         });
         // The index hides what an earlier request has forgotten, but that request may have failed halfway.

@@ -37,6 +37,9 @@ const KEYS_PER_PAGE: usize = 1000;
 /// How far back such a round looks, for slow writes and clocks. Segments that are later still wait for a full listing.
 const TAIL_OVERLAP_US: i64 = 30_000_000;
 
+/// How often days that did not fit are tried again. Compaction makes the index smaller.
+const RETRY_OLD_DAYS_EVERY: Duration = Duration::from_secs(3600);
+
 /// What pages should tell their readers about the index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Status {
@@ -81,6 +84,7 @@ pub(crate) struct Updater {
     listing_expires: Instant,
     tail_listed: Timestamp,
     first_day: Day,
+    shrunk: Instant,
 }
 
 impl Updater {
@@ -103,6 +107,7 @@ impl Updater {
             listing_expires: Instant::now(),
             tail_listed: Timestamp::default(),
             first_day: Day::default(),
+            shrunk: Instant::now(),
         }
     }
 
@@ -206,6 +211,9 @@ impl Updater {
         self.listing_expires =
             Instant::now() + IDLE_ROUND_EVERY.min(REUSE_LISTING_PER_PAGE * pages as u32);
         self.tombstones = Arc::new(tombstones);
+        if self.shrunk.elapsed() > RETRY_OLD_DAYS_EVERY {
+            self.first_day = Day::default();
+        }
         self.damaged.clear();
         self.listed.clear();
         for file in files {
@@ -265,6 +273,7 @@ impl Updater {
         {
             self.unload(oldest).await?;
             self.first_day = Day(oldest.0 + 1);
+            self.shrunk = Instant::now();
         }
         Ok(())
     }

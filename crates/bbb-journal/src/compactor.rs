@@ -136,19 +136,23 @@ impl<S: Summary> Compactor<S> {
         segments.retain(|&segment| {
             tables_of(segment).any(|table| tombstone.affects(table, segment.day))
         });
+        let mut outcome = Ok(());
         for segment in segments {
             match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
                 Err(Error::Changed(_)) => {}
+                Err(Error::Damaged(cause)) => {
+                    outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())))
+                }
                 other => other?,
             }
         }
         let files = DayFile::list(&self.store).await?;
-        match self.scrub_files(&files, &tombstones, tombstone.written).await {
+        outcome.and(match self.scrub_files(&files, &tombstones, tombstone.written).await {
             Err(Error::Changed(_)) => {
                 self.scrub_files(&files, &tombstones, tombstone.written).await
             }
             other => other,
-        }
+        })
     }
 
     /// Writes rows of any tables straight to the files of a day that has none yet.
@@ -308,16 +312,25 @@ impl<S: Summary> Compactor<S> {
         tombstones: &Arc<Tombstones>,
         since: Timestamp,
     ) -> Result<()> {
+        let mut outcome = Ok(());
         for &DayFile { table, day, .. } in files {
-            if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day))
-                && let Some(current) = DayFile::find(&self.store, table, day).await?
-                && let old = current.footer(&self.store).await?
-                && !old.has_applied(tombstones)
-            {
-                self.write(table, day, Some(&old), &[], tombstones).await?;
+            if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day)) {
+                match self.scrub_file(table, day, tombstones).await {
+                    Err(error @ Error::Unavailable(_)) => return Err(error),
+                    other => outcome = outcome.and(other),
+                }
             }
         }
-        Ok(())
+        outcome
+    }
+
+    async fn scrub_file(&self, table: Table, day: Day, tombstones: &Arc<Tombstones>) -> Result<()> {
+        let Some(current) = DayFile::find(&self.store, table, day).await? else { return Ok(()) };
+        let old = current.footer(&self.store).await?;
+        if old.has_applied(tombstones) {
+            return Ok(());
+        }
+        self.write(table, day, Some(&old), &[], tombstones).await
     }
 
     async fn scrub_segment(&self, segment: Segment, tombstones: Arc<Tombstones>) -> Result<()> {

@@ -74,7 +74,8 @@ async fn forgets_a_name_and_keeps_the_builds() {
     rig.write([invocation("a", "dev1", 0), invocation("b", "dev2", 1)]).await;
     rig.write([InvocationRow { branch: "dev1/fix".into(), ..invocation("e", "ci", 9) }]).await;
     rig.compact().await;
-    rig.write([invocation("c", "dev1", 2)]).await;
+    let fast_clock = Timestamp(Timestamp::now().0 + DAY_US / 2);
+    rig.write([InvocationRow { started: fast_clock, ..invocation("c", "dev1", 2) }]).await;
     assert_eq!(traces(&peer, "dev1").await, EVERYWHERE);
 
     assert!(forget(&rig, Subject::user("DEV1")).await);

@@ -78,14 +78,17 @@ impl DiskUsage {
     }
 }
 
-/// Deletes `paths` from the first until the rest fits. Returns the size of the rest.
+/// Deletes `paths` from the first until the rest fits, and any that is too large by itself. Returns the size of the rest.
 fn keep_last(paths: &[PathBuf], max_bytes: u64) -> u64 {
     let mut bytes = 0;
     let mut kept = 0;
+    let mut is_full = false;
     for path in paths.iter().rev() {
-        bytes += size(path);
-        if bytes <= max_bytes {
-            kept = bytes;
+        let size = size(path);
+        bytes += size;
+        is_full |= size <= max_bytes && kept + size > max_bytes;
+        if size <= max_bytes && !is_full {
+            kept += size;
         } else if let Err(error) = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)) {
             tracing::debug!(path = %path.display(), %error, "Failed to delete recorded data");
         }
@@ -132,6 +135,9 @@ mod tests {
             ("v1/inv/z/events", false),
             ("v1/inv/b/events", true),
             ("v1/inv/a/events", true),
+            ("v1/inv/huge/1", false),
+            ("v1/inv/huge/2", false),
+            ("v1/inv/huge/3", false),
             ("v1/tables/actions/dt=2026-01-02/day.parquet", true),
             ("v1/tables/actions/dt=2026-01-02/day.parquet#1", false),
             ("v1/tables/tests/dt=2026-01-01/day.parquet", false),
