@@ -53,22 +53,26 @@ impl TargetIndex {
 
     /// Takes only the result from an event that has no space, so that no entry stays pending.
     pub(super) fn apply_status(&self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
-        match (payload, id) {
+        let (id, status) = match (payload, id) {
             (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {
-                let known = self.targets.get(&(id.label, id.aspect));
-                let target = known.map(|&index| &mut build.targets[index]);
-                if let Some(target) = target.filter(|target| target.status == TargetStatus::Pending)
-                {
-                    target.status = convert::target_status(completed.success);
-                }
+                (id, convert::target_status(completed.success))
+            }
+            (Payload::Aborted(aborted), Some(Kind::TargetCompleted(id))) => {
+                (id, aborted_status(aborted.reason()))
             }
             (Payload::TestSummary(summary), Some(Kind::TestSummary(id))) => {
                 let configuration = id.configuration.unwrap_or_default().id;
                 if let Some(&index) = self.tests.get(&(id.label, configuration)) {
                     build.tests[index].status = convert::test_status(summary.status());
                 }
+                return;
             }
-            _ => {}
+            _ => return,
+        };
+        if let Some(&index) = self.targets.get(&(id.label, id.aspect))
+            && build.targets[index].status == TargetStatus::Pending
+        {
+            build.targets[index].status = status;
         }
     }
 
@@ -98,7 +102,7 @@ impl TargetIndex {
 
     fn abort(&mut self, build: &mut Build, id: Option<Kind>, aborted: proto::Aborted) {
         let reason = aborted.reason();
-        let is_own_failure = matches!(reason, Reason::LoadingFailure | Reason::AnalysisFailure);
+        let status = aborted_status(reason);
         let is_crash = matches!(
             reason,
             Reason::TimeOut
@@ -109,8 +113,7 @@ impl TargetIndex {
         let label = match id {
             Some(Kind::TargetConfigured(id) | Kind::TargetCompleted(id)) => {
                 let target = self.target(build, id);
-                target.status =
-                    if is_own_failure { TargetStatus::Failed } else { TargetStatus::Skipped };
+                target.status = status;
                 target.failure.clone_from(&aborted.description);
                 target.label.clone()
             }
@@ -124,7 +127,7 @@ impl TargetIndex {
         };
         // Bazel repeats the reason for every event that it announced and will not send.
         let label = if is_crash { String::new() } else { label };
-        if is_crash || is_own_failure && !label.is_empty() {
+        if is_crash || status == TargetStatus::Failed && !label.is_empty() {
             let reason = reason.as_str_name().to_lowercase();
             let problem = Problem { label, reason, message: aborted.description };
             if build.problems.len() < MAX_PROBLEMS && !build.problems.contains(&problem) {
@@ -169,5 +172,12 @@ impl TargetIndex {
         let test = &mut build.tests[index];
         test.timeout_ms = timeout_ms;
         test
+    }
+}
+
+fn aborted_status(reason: Reason) -> TargetStatus {
+    match reason {
+        Reason::LoadingFailure | Reason::AnalysisFailure => TargetStatus::Failed,
+        _ => TargetStatus::Skipped,
     }
 }
