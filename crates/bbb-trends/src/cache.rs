@@ -101,8 +101,8 @@ pub struct Evictions {
     pub largest_unread: Vec<(u64, String)>,
 }
 
-/// The cache during `period`. `targets` lists only labels that contain `filter`.
-pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
+/// The cache during `period`. `targets` lists only labels that contain `filter`, and none without one.
+pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<Report> {
     let mut total = Usage::default();
     let mut series = Vec::new();
     for days in period.steps() {
@@ -125,9 +125,12 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         total: Lookups::of("", &total),
         series,
         mnemonics: ranking(db, &rollup::MNEMONICS, period, |_| true)?,
-        targets: ranking(db, &rollup::TARGETS, period, |name| {
-            !name.is_empty() && contains(name, filter)
-        })?,
+        targets: match filter {
+            Some(filter) => ranking(db, &rollup::TARGETS, period, |name| {
+                !name.is_empty() && contains(name, filter)
+            })?,
+            None => Vec::new(),
+        },
         nondeterministic: nondeterministic.into_vec(),
         rerun_after_eviction: Misses {
             reason: MissReason::Evicted,

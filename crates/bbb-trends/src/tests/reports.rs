@@ -166,7 +166,7 @@ async fn counts_a_miss_once_and_prices_evictions_in_run_time() {
         }
         .into(),
     ];
-    let report = ask(rows, |db, period| cache::report(db, period, ":X")).await;
+    let report = ask(rows, |db, period| cache::report(db, period, Some(":X"))).await;
     assert_eq!((report.targets[0].hits, report.targets[0].misses), (1, 1));
     assert_eq!(report.rerun_after_eviction.run_us, 9 * SECOND);
     assert_eq!((report.evictions[0].bytes, report.evictions[0].unread_bytes), (14, 7));

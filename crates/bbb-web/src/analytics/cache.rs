@@ -18,8 +18,11 @@ const MAIN_CAUSES: usize = 2;
 
 pub(super) async fn page(visit: Visit, view: fn(&Visit, &Report) -> Markup) -> Answer {
     let period = layout::period(&visit)?;
-    let filter = layout::filter(&visit);
-    let report = visit.site.index.read(move |db| cache::report(db, period, &filter)).await?;
+    // Ranking the targets is most of the work.
+    let shows_targets = visit.wants_json || visit.url.path().contains("/targets");
+    let filter = shows_targets.then(|| layout::filter(&visit));
+    let report =
+        visit.site.index.read(move |db| cache::report(db, period, filter.as_deref())).await?;
     visit.answer(&report, |report| {
         layout::page(&visit, Nav::Cache, period).body(view(&visit, report))
     })
