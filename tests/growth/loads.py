@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import json
 import socket
 import tarfile
 import threading
@@ -11,10 +12,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-import grpc
 from buildstream._protos.build.bazel.remote.asset.v1 import remote_asset_pb2, remote_asset_pb2_grpc
 from buildstream._protos.google.bytestream import bytestream_pb2, bytestream_pb2_grpc
-from node import DEADLINE_S, Node, Refused, digest, reapi, services
+from http2 import PREFACE, open_calls
+from node import DEADLINE_S, Node, Refused, digest, reapi
 
 MIB = 1 << 20
 
@@ -112,14 +113,14 @@ def queue(node: Node, count: int) -> None:
     action = node.action("sleep 3000").SerializeToString()
     actions = node.put(action + reapi.Action(salt=salt).SerializeToString() for salt in numbered(count))
     node.begin()
-    with ExitStack() as channels:
-        calls = []
-        for at in range(0, count, 1000):
-            channel = grpc.insecure_channel(node.address, [("grpc.use_local_subchannel_pool", 1)])
-            execution = services.ExecutionStub(channels.enter_context(channel))
-            batch = [execution.Execute(reapi.ExecuteRequest(action_digest=one)) for one in actions[at : at + 1000]]
-            assert not any(next(call).done for call in batch)
-            calls += batch
+    host, port = node.address.split(":")
+    with ExitStack() as sockets:
+        for at in range(0, count, 500):
+            connection = sockets.enter_context(socket.create_connection((host, int(port)), timeout=DEADLINE_S))
+            requests = [reapi.ExecuteRequest(action_digest=one).SerializeToString() for one in actions[at : at + 500]]
+            open_calls(connection, "/build.bazel.remote.execution.v2.Execution/Execute", requests)
+        work = json.load(urllib.request.urlopen(f"http://{node.address}/cluster", timeout=DEADLINE_S))["work"]
+        assert work["queued"] + work["executing"] == count, work
 
 
 def connections(node: Node, count: int) -> None:
@@ -130,7 +131,7 @@ def connections(node: Node, count: int) -> None:
         for at in range(count):
             connection = sockets.enter_context(socket.create_connection((host, int(port)), timeout=30))
             if at % 2:
-                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
+                connection.sendall(PREFACE)
         assert urllib.request.urlopen(f"http://{node.address}/healthz", timeout=DEADLINE_S).status == 200
         node.put([b"a new client is served"])
 
