@@ -355,7 +355,7 @@ fn deadline_for_first(deadline: Instant, uris: &[AssetUri]) -> Instant {
     now + deadline.saturating_duration_since(now) / urls
 }
 
-/// Whether `record` can satisfy `fetch`.
+/// Classifies `record` by how far it can satisfy `fetch` at `now`.
 fn standing(record: &Record, fetch: &Fetch, now: SystemTime) -> Standing {
     record.standing(now, fetch.oldest, fetch.qualifiers.integrity().is_some())
 }

@@ -41,7 +41,7 @@ pub enum Failure {
     #[error(transparent)]
     Invalid(#[from] Invalid),
     /// This node has no `git` executable.
-    #[error("this node lacks the program git")]
+    #[error("cannot fetch a repository: this node lacks the program git; install it")]
     NoGit,
     /// The store failed.
     #[error(transparent)]

@@ -14,7 +14,8 @@ pub(super) fn free_bytes(dir: &Path) -> u64 {
     usable.map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Removes a few files below `blobs` if the file system is full. The order of use is not known yet.
+/// Removes a few files below `blobs` if the file system is full. They are arbitrary, because the
+/// LRU order is not loaded yet.
 pub(super) fn make_room_to_start(blobs: &Path) {
     // Some file systems report no sizes at all.
     if !rustix::fs::statvfs(blobs).is_ok_and(|stat| stat.f_blocks > 0) {

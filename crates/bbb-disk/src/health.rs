@@ -14,7 +14,7 @@ use super::{Disk, free_space::free_bytes};
 /// How long the disk counts as failing after its last write error.
 const FAILING_FOR: Duration = Duration::from_secs(30);
 
-/// A file system with this many free bytes does not count as full, whatever did not fit.
+/// A file system with this many free bytes does not count as full, even if a larger write failed.
 const USABLE_BYTES: u64 = 16 << 20;
 
 /// The condition of the file system below a store. Each message names the folder and what to do.
@@ -42,7 +42,7 @@ impl DiskHealth {
 /// The last problem of each kind.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Problems {
-    /// The free bytes that end the state of being full.
+    /// Set while the file system counts as full: the free bytes that it needs to recover.
     needed_bytes: Option<u64>,
     last_error: Option<(Instant, String)>,
 }

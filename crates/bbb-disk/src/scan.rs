@@ -34,7 +34,7 @@ impl Disk {
                 .map_err(|error| Error::unavailable("emptying the trash", error))
         });
         if let Err(error) = emptied.await {
-            tracing::warn!(%error, "Failed to delete temporary files of the previous run");
+            tracing::warn!(%error, "Failed to delete temporary files of the previous run; they still take space in --cache_dir");
         }
         match self.scan(opened_at, &stop).await {
             Ok(true) => {

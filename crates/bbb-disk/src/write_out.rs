@@ -176,7 +176,7 @@ impl Disk {
                 () = due => {}
             }
             if let Err(error) = self.sync().await {
-                tracing::error!(%error, "Failed to sync the disk store");
+                tracing::error!(%error, "Failed to sync the disk store; a power loss could lose recent writes");
             }
         }
     }
@@ -222,7 +222,7 @@ impl Disk {
         drop(ledger);
         self.report_failing(error);
         tracing::error!(dir = %self.dir().display(), %error, blobs,
-            "The file system failed to write to its device; recent blobs are hashed again before use");
+            "The file system failed to write to its device; recent blobs are hashed again before use. Check the kernel log");
     }
 
     /// Runs `syncfs` unless round `needed` has finished. Returns the last finished round.

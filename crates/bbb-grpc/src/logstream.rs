@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::status::IntoStatus as _;
 
-/// The service.
+/// Creates logs. Each has a name for readers, and a name with a token for its writer.
 #[derive(Clone, Debug)]
 pub struct LogStreams {
     logs: Arc<dyn Logs>,

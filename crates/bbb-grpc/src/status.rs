@@ -220,7 +220,7 @@ pub fn ok_message() -> rpc::Status {
 
 /// Converts a call's status, with its details, for use inside a response.
 pub fn to_message(status: &Status) -> rpc::Status {
-    // The details of a status are an encoded message of the same type.
+    // `Status::details` holds a whole encoded `google.rpc.Status`.
     let details = rpc::Status::decode(status.details()).unwrap_or_default().details;
     rpc::Status { code: status.code() as i32, message: status.message().to_owned(), details }
 }

@@ -65,6 +65,7 @@ impl LocalLogs {
             None => Ok(Err(LogError::Unknown)),
         };
         let committed = blocking("appending to a log", append).await??;
+        // Wakes the readers.
         growing.status.send_modify(|_| {});
         if is_last {
             self.finish(&log.log, &growing).await?;

@@ -31,7 +31,7 @@ pub struct Budget(u64);
 #[derive(Debug, thiserror::Error)]
 pub enum Incomplete {
     /// The budget ran out.
-    #[error("the folder has more entries than the removal budget")]
+    #[error("the folder has too many entries to remove in one step")]
     Over,
     /// An entry could not be removed, and the removal stopped there.
     #[error(transparent)]

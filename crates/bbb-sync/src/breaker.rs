@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::{Backoff, lock};
 
-/// How long the circuit stays open after consecutive failures.
+/// How long the circuit stays open after a failure. Consecutive failures lengthen the time.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The breaker of one server.

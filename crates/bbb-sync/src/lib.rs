@@ -1,4 +1,4 @@
-//! Building blocks for code that shares resources between tasks and outlives failures.
+//! Building blocks for code that shares resources between tasks and retries or reports failures.
 //!
 //! | to | use |
 //! |---|---|

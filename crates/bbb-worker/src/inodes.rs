@@ -17,7 +17,7 @@ const MIN_REPLICA_BYTES: u64 = 128 << 10;
 pub(crate) enum Inode {
     /// The store's file.
     Stored,
-    /// The cached replica with this number.
+    /// The replica with this number: a cached copy of the blob with an inode of its own.
     Replica(usize),
     /// A new file.
     Copy,
@@ -30,7 +30,7 @@ pub(crate) enum Inode {
 pub(crate) struct UsedInodes(Box<[u64]>);
 
 impl UsedInodes {
-    /// The inodes that `layer` uses when it is staged above nothing.
+    /// The inodes that `layer` uses when it is staged without a base below it.
     pub(crate) fn of(layer: &Layer) -> Self {
         let mut used = Vec::with_capacity(layer.blobs.len());
         for blob in &layer.blobs {

@@ -1,4 +1,5 @@
-//! Work statistics for `/cluster`, `/metrics` and the load advertised to peers.
+//! The node's handle on its scheduler, standalone or in a cluster. It supplies the `Dispatch`, and
+//! statistics for `/cluster`, `/metrics` and the load advertised to peers.
 //!
 //! Only the scheduling node reports cluster-wide numbers, so that sums over nodes are correct.
 

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Size limit of the bundle. A system bundle is about 200 KiB.
+/// The bundle is truncated at this size. A system bundle is about 200 KiB.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// Concatenates the certificates of both variables into one file for git. Returns false if neither
@@ -30,7 +30,7 @@ fn write(file: &Option<OsString>, folders: &Option<OsString>, into: &Path) -> io
     }
     let mut all = File::create(into)?;
     let mut left = MAX_BYTES;
-    // Skip directories and dangling links, as our own client does.
+    // Skip directories and dangling links, as this crate's HTTP client does.
     for path in paths.iter().filter(|path| path.is_file()) {
         left -= io::copy(&mut File::open(path)?.take(left), &mut all)?;
         all.write_all(b"\n")?;

@@ -1,7 +1,8 @@
 //! Recognizes a bucket folder by an empty file with a random name in `meta/id`.
 //!
-//! The name tells the bucket from another one at the same path, such as one that a node created below the mount
-//! point while the share was missing. Device and inode numbers cannot do that, because they change with a remount.
+//! The name distinguishes the bucket from another one at the same path, such as one that a node created below the mount
+//! point while the network file system was not mounted. Device and inode numbers cannot do that,
+//! because they change with a remount.
 
 use std::{
     fs::{self, File},

@@ -37,7 +37,7 @@ use crate::{
 /// How many shards there are.
 const SHARDS: u16 = 256;
 
-/// How many shards share a list and a window.
+/// How many shards share one announcement of expired keys and one deletion window.
 const GROUP: u16 = 16;
 
 const GROUPS: u16 = SHARDS / GROUP;
@@ -54,7 +54,7 @@ const MAX_PUBLISHES: usize = 3;
 /// The read limit for the progress object.
 const MAX_PROGRESS_BYTES: u64 = 256;
 
-/// How long to wait after a fault, and while a node with a longer lifetime is registered.
+/// How long to wait after a fault, and while a node with a longer `--expire_after` is registered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The timeout for releasing the lease at shutdown.
@@ -115,6 +115,7 @@ pub(super) struct Collector {
 }
 
 impl Collector {
+    /// `honours` says whether the bucket supports conditional writes, which the lease then uses.
     pub(super) fn new(context: Arc<Context>, honours: bool, tasks: &TaskGroup) -> Self {
         let lease = Lease::new(Arc::clone(&context.store), &context.keys, honours);
         let progress_key = context.keys.meta("collector");

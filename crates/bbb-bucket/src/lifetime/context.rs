@@ -33,7 +33,8 @@ impl Context {
         }
     }
 
-    /// An object's stage by the last clock reading and the last known policy.
+    /// An object's stage of expiry (fresh, aging, dead or deletable), by the last clock reading and
+    /// the last known policy.
     pub(super) fn stage(&self, kind: Kind, meta: &ObjectMeta) -> Stage {
         self.registry.policy().stage(kind, self.clock.age(meta.last_modified.into()))
     }
@@ -46,7 +47,7 @@ impl Context {
     ) -> Result<Stage, Failure> {
         self.clock.check().await?;
         if self.stage(kind, meta) >= Stage::Dead {
-            // A node with a longer lifetime may have started and promised the object.
+            // A node with a longer `--expire_after` may have started and reported the object as present.
             self.registry.refresh().await?;
         }
         Ok(self.stage(kind, meta))

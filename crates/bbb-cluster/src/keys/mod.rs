@@ -1,8 +1,9 @@
 //! A cluster's secret keys and the keys derived from them.
 //!
 //! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the
-//! cluster name and its keys: the first seals, and any can open. A cluster without a key uses the
-//! same code with a public constant as its secret, which protects only against accidents.
+//! cluster name and its keys: the first encrypts what this node sends, and any can decrypt.
+//! An *open* cluster is one without a key. It uses the same code with a public constant as its
+//! secret, which protects only against accidents.
 //!
 //! Derivation uses HKDF-SHA256 (RFC 5869) over a protocol salt, a purpose and the cluster name. No
 //! two purposes share a key, and clusters with different names cannot communicate even with equal
@@ -143,7 +144,7 @@ fn check_count(keys: &[SecretKey]) -> Result<(), KeyError> {
     }
 }
 
-/// The keys of one cluster. The first seals, and any can open. Cheap to clone.
+/// The keys of one cluster. The first encrypts, and any can decrypt. Cheap to clone.
 #[derive(Clone)]
 pub struct KeyRing(Arc<Ring>);
 
@@ -203,7 +204,7 @@ impl KeyRing {
         self.0.tag
     }
 
-    /// All keys, the one that seals first. There is at least one.
+    /// All keys, starting with the one that encrypts. There is at least one.
     pub(crate) fn roots(&self) -> &[RootKey] {
         &self.0.keys
     }

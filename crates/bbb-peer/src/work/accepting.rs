@@ -1,4 +1,6 @@
-//! Drives the [`Table`]. One task owns the table and the stream to the scheduler, and receives
+//! Drives the [`Table`] of the operations that this node accepted from its clients.
+//!
+//! One task owns the table and the stream to the scheduler, and receives
 //! requests from `dispatch.rs`.
 //!
 //! The task supplies the clock, operation ids, watches and the scheduler's identity. It reopens a
@@ -93,8 +95,8 @@ enum Event {
     Received(Option<FromScheduler>),
 }
 
-/// A lookup at the accepting node. Yields its response, and whether that node may still submit the
-/// operation.
+/// A lookup at the peer that accepted an operation.
+/// Yields its response, and whether that node may still submit the operation.
 type Lookup = Pin<Box<dyn Future<Output = (OperationId, Option<Found>, bool)> + Send>>;
 
 /// The state of the task.

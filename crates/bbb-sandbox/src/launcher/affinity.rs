@@ -14,7 +14,7 @@ pub(crate) struct Affinity {
 }
 
 impl Affinity {
-    /// Chooses `thousandths` of CPUs, rounded up, where the `running` actions reserve least.
+    /// Chooses `thousandths / 1000` CPUs, rounded up: those least reserved by the `running` actions.
     /// `None` if this process cannot read its own mask.
     pub(crate) fn choose<'a>(
         thousandths: u32,

@@ -1,11 +1,11 @@
-//! Keeps prefetching from inverting priorities.
+//! Keeps prefetching from inverting priorities. As in REAPI, a lower number is more urgent.
 //!
 //! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So when an operation has to
 //! wait, less urgent prefetched tasks are recalled ("displaced") from every worker that could run it, and those workers
 //! prefetch nothing less urgent until it has a slot.
 //!
-//! Two exceptions prevent starvation: a task that was granted out of turn for its age stays, and so does one that was
-//! displaced [`MAX_DISPLACEMENTS`] times.
+//! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited long
+//! stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ impl Core {
         self.pools_of(worker).filter_map(Pool::most_urgent).any(|other| other < operation.priority)
     }
 
-    /// Displaces tasks from a pool's workers if its most urgent waiting priority has risen above `before`.
+    /// Displaces tasks from a pool's workers if an operation more urgent than `before` now waits.
     pub(super) fn displace_for(&mut self, pool: PoolId, before: Option<i32>) {
         let Some(priority) = self.pools.get(&pool).and_then(Pool::most_urgent) else { return };
         if before.is_some_and(|before| before <= priority) {
@@ -61,7 +61,7 @@ impl Core {
         }
     }
 
-    /// Protects a task that was just prefetched ahead of more urgent work, which only happens for its age.
+    /// Protects a task that was just prefetched ahead of more urgent work, because it had waited long.
     pub(super) fn note_out_of_turn(&mut self, id: WorkerId, lease: Lease, seq: Seq) {
         if self.workers.get(&id).is_some_and(|worker| worker.waits(lease))
             && self.is_outranked(id, seq)

@@ -173,7 +173,7 @@ impl Removals {
             run_blocking(move || {
                 for path in left {
                     if let Err(error) = remove_tree(&path) {
-                        tracing::warn!(path = %path.display(), %error, "Failed to remove a leftover staged tree");
+                        tracing::warn!(path = %path.display(), %error, "Failed to remove a leftover folder of action inputs; it still takes disk space");
                     }
                 }
             })

@@ -51,7 +51,7 @@ pub struct Settings {
     pub platform: Vec<(String, String)>,
     /// How actions are isolated.
     pub sandbox: SandboxChoice,
-    /// Whether actions see the network without asking.
+    /// Whether actions have network access by default.
     pub sandbox_network: bool,
     /// Folders of the host that actions see, read-only, besides the system's; absolute.
     pub sandbox_folders: Vec<PathBuf>,
@@ -63,7 +63,7 @@ pub struct Settings {
     pub action_timeout: Duration,
     /// How long shutdown waits for running actions.
     pub drain_timeout: Duration,
-    /// How long recorded rows are kept; zero if this node records none.
+    /// How long the history of builds and actions is kept; zero if this node records none.
     pub insight_keep: Duration,
     /// Whether clients may write action results.
     pub client_results: bool,
@@ -77,7 +77,7 @@ pub struct Settings {
     pub bucket: Option<BucketFlags>,
     /// The cluster settings. `None` on a standalone node.
     pub cluster: Option<ClusterFlags>,
-    /// TLS for clients; none serves them in plain text.
+    /// TLS for clients; with `None` they connect in plain text.
     pub tls: Option<TlsFlags>,
     /// The web pages.
     pub pages: PagesFlags,
@@ -317,7 +317,7 @@ fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, Refusal>
     time.map(Some).map_err(|right| Refusal::value("distrust_results_before", text, right))
 }
 
-/// An `--action_timeout` that is given alone is the limit too.
+/// Without `--max_action_timeout`, the maximum is an explicit `--action_timeout`, or else a day.
 fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
     let given = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
     let default = given.unwrap_or(24 * HOUR);

@@ -89,7 +89,7 @@ impl Journal {
                     }
                     _ => tracing::error!(
                         name,
-                        "Damaged instance file in the write-back journal; its entries are not \
+                        "Damaged instance name in the write-back journal; its pending writes are not \
                      uploaded"
                     ),
                 }

@@ -123,7 +123,7 @@ impl Queue {
         if pending.blobs + pending.results > 0 {
             tracing::warn!(
                 ?pending,
-                "Stopping with pending write-backs; they resume at the next start"
+                "Stopping with pending write-backs; they resume at the next start with this --cache_dir"
             );
         }
     }
