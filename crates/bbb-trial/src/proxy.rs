@@ -8,7 +8,8 @@
 //!   all connections, `full=507` rejects writes, and `for_s=60` clears the faults after that time.
 //! - `GET /faults` shows the active faults.
 //! - `GET /counts` returns `name value` lines: requests by kind, responses by status, faults and
-//!   bytes in each direction. `DELETE /counts` also resets them.
+//!   bytes in each direction. `DELETE /counts` also resets them. Requests for recorded data count
+//!   as `insight` instead of their kind.
 //!
 //! Other requests are forwarded with their original Host header, which signatures cover. Faults are
 //! seeded, but with parallel requests a seed does not reproduce which request fails.
@@ -132,7 +133,9 @@ impl Forwarder {
 
     async fn answer(&self, request: Request<Incoming>, reset: &AtomicBool) -> Result<Answer, Cut> {
         let kind = Kind::of(request.method(), request.uri(), request.headers());
-        self.state.count(kind.name(), 1);
+        // A listing has its prefix in the query, percent-encoded.
+        let is_insight = request.uri().to_string().replace("%2F", "/").contains("insight/v1/");
+        self.state.count(if is_insight { "insight" } else { kind.name() }, 1);
         let latency = self.state.faults().latency;
         if !latency.is_zero() {
             time::sleep(latency).await;
