@@ -63,7 +63,7 @@ impl Bucket {
         }
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
         self.existence.forget_all();
-        tracing::warn!(bucket = %self, "Bucket version object not found; returning UNAVAILABLE instead of cache misses");
+        tracing::warn!(bucket = %self, "Bucket version object not found; returning UNAVAILABLE instead of cache misses. If the bucket was emptied on purpose, restart a node");
         let what = format!(
             "{self} has lost meta/{VERSION_NAME}; if it was emptied on purpose, restart a node"
         );

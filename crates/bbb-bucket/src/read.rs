@@ -172,7 +172,7 @@ impl BlobObject {
                 return Ok(());
             }
             DamageAction::GiveUp => {
-                tracing::warn!(key = %self.key, %damage, "Bytes from the bucket were corrupted differently on each read; giving up");
+                tracing::warn!(key = %self.key, %damage, "Bytes from the bucket were corrupted differently on each read; giving up. Check the network and any proxy before the bucket");
             }
             DamageAction::Quarantine => self.bucket.quarantine(&self.key, damage, meta).await,
         }

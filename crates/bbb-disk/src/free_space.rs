@@ -23,7 +23,10 @@ pub(super) fn make_room_to_start(blobs: &Path) {
     }
     let freed_bytes = remove_files(blobs, START_BYTES.saturating_sub(free_bytes(blobs)));
     if freed_bytes > 0 {
-        tracing::warn!(freed_bytes, "The file system is full; evicted blobs in order to start");
+        tracing::warn!(
+            freed_bytes,
+            "The file system is full; evicted blobs in order to start. Free space or lower --cache_size"
+        );
     }
 }
 

@@ -38,7 +38,7 @@ impl Disk {
                     let pause = match self.scrub_slot(slot, unchecked_only).await {
                         Ok(bytes) => Duration::from_secs_f64(bytes as f64 / speed as f64),
                         Err(error) => {
-                            tracing::warn!(%error, "Failed to scrub a file");
+                            tracing::warn!(%error, "Failed to scrub a file; the next pass tries again");
                             has_seen_all = false;
                             Duration::from_secs(1)
                         }

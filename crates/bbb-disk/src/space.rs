@@ -239,7 +239,7 @@ impl Disk {
         let removed = if is_back { Ok(()) } else { fs::remove_file(&path) };
         match removed {
             Err(error) if !is_absent(&error) => {
-                tracing::error!(path = %path.display(), %error, "Failed to delete an evicted file");
+                tracing::error!(path = %path.display(), %error, "Failed to delete an evicted file; it still takes space. Check that --cache_dir is writable");
             }
             _ => {}
         }
@@ -250,7 +250,10 @@ impl Disk {
     fn evict_external(&self, leave: RemoveCallback, bytes: u64) {
         // A panic in another component's callback must not stop eviction.
         if panic::catch_unwind(AssertUnwindSafe(leave)).is_err() {
-            tracing::error!(bytes, "The removal callback of an external cache entry panicked");
+            tracing::error!(
+                bytes,
+                "The removal callback of an external cache entry panicked; its files may still take space. Please report this bug"
+            );
         }
         self.index().release_evicted(bytes);
     }
@@ -269,7 +272,9 @@ impl Disk {
             match self.evict_batch(target).await {
                 Ok(Evicted::Less) => self.eviction_wanted.notify_one(),
                 Ok(Evicted::Enough | Evicted::Nothing) => {}
-                Err(error) => tracing::error!(%error, "Background eviction failed"),
+                Err(error) => {
+                    tracing::error!(%error, "Background eviction failed; later writes start it again")
+                }
             }
         }
     }

@@ -173,7 +173,7 @@ impl Disk {
         seen: Option<&fs::Metadata>,
         error: &io::Error,
     ) {
-        tracing::warn!(path = %self.path(key).display(), %error, "Failed to read a stored file");
+        tracing::warn!(path = %self.path(key).display(), %error, "Failed to read a stored file; dropping it from the local cache");
         self.drop_damaged(key, seen);
     }
 
@@ -199,9 +199,11 @@ impl Disk {
             fs::remove_file(&path)
         };
         match removed {
-            Ok(()) => tracing::warn!(path = %path.display(), "Deleted a damaged file"),
+            Ok(()) => {
+                tracing::warn!(path = %path.display(), "Deleted a damaged file; if this repeats, check the disk of --cache_dir")
+            }
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file");
+                tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file; check the disk and the permissions of --cache_dir");
                 // The file looks intact from outside, so neither this process nor the next may go by its metadata.
                 self.write_out_failed(&error);
             }

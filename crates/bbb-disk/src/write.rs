@@ -222,7 +222,7 @@ impl Disk {
         if attempts >= ATTEMPTS || self.evict_for_full_disk(size_bytes).await? == Evicted::Nothing {
             return Err(self.report_full(size_bytes));
         }
-        tracing::warn!(%error, "File system filled up below --cache_size; evicted more entries");
+        tracing::warn!(%error, "File system filled up below --cache_size; evicted more entries. Free space or lower --cache_size");
         Ok(())
     }
 

@@ -176,7 +176,7 @@ impl Disk {
                 () = due => {}
             }
             if let Err(error) = self.sync().await {
-                tracing::error!(%error, "Failed to sync the disk store; a power loss could lose recent writes");
+                tracing::error!(%error, "Failed to sync the disk store; a power loss could lose recent writes. Check the disk of --cache_dir");
             }
         }
     }

@@ -120,7 +120,7 @@ impl TaskGroup {
             tracing::warn!(
                 group = self.name,
                 left = self.len(),
-                "Tasks still running after the shutdown grace period"
+                "Tasks still running after the shutdown grace period; no longer waiting for them"
             );
         }
         self.len()

@@ -204,7 +204,7 @@ impl LocalLogs {
         while stop.until_requested(ticks.tick()).await.is_some() {
             for (log, growing) in self.abandoned() {
                 if let Err(error) = self.finish(&log, &growing).await {
-                    tracing::warn!(%log, %error, "Failed to store an abandoned log");
+                    tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry");
                 }
             }
             self.flush().await;

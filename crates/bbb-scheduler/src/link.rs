@@ -104,7 +104,10 @@ impl WorkerLink {
             // Reports about leases always fit, because capacity is granted again only after the
             // previous lease's last report was read.
             Err(TrySendError::Full(report)) => {
-                tracing::warn!(?report, "The scheduler is not reading this worker's reports");
+                tracing::warn!(
+                    ?report,
+                    "The scheduler is not reading this worker's reports; dropping a report"
+                );
                 false
             }
         }

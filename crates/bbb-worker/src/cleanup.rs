@@ -317,7 +317,7 @@ impl Emptier {
             folders.into_iter().for_each(|used| emptier.empty_one(used));
         });
         if emptied.await.is_err() {
-            tracing::error!("removal of folders panicked");
+            tracing::error!("removal of folders panicked; please report this bug");
         }
     }
 
@@ -349,7 +349,7 @@ impl Emptier {
 async fn remove_all(mut folders: mpsc::Receiver<Used>) {
     while let Some(used) = folders.recv().await {
         if tokio::task::spawn_blocking(move || remove(&used)).await.is_err() {
-            tracing::error!("removal of a large folder panicked");
+            tracing::error!("removal of a large folder panicked; please report this bug");
         }
     }
 }
@@ -361,7 +361,7 @@ fn remove(used: &Used) {
 }
 
 fn cannot_remove(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder");
+    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder; it still takes space in --cache_dir");
 }
 
 /// A reference that keeps a folder from being cleaned up.

@@ -51,7 +51,7 @@ impl KeptRoots {
             {
                 tracing::warn!(
                     error = with_causes(&error),
-                    "Failed to account for some kept exec roots"
+                    "Failed to account for some kept exec roots; disk use may exceed --cache_size"
                 );
             }
         });
@@ -107,7 +107,7 @@ impl KeptRoots {
         let roots = Arc::downgrade(self);
         Box::new(move || {
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root");
+                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; delete it by hand to free its space");
             }
             let gone = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
             drop(gone);

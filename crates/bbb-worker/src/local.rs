@@ -358,7 +358,7 @@ impl Executor for Local {
         match &outcome {
             Outcome::Decided(_) => tracing::debug!(%operation, %action, "Task finished"),
             Outcome::Failed(reason) => {
-                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker");
+                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker; the scheduler may retry it");
             }
         }
         outcome

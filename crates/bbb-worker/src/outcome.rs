@@ -277,7 +277,7 @@ async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_cas::Error::Incomplete(_)) => Err(Error::fault("cache the result", error)),
         Err(error) => {
-            tracing::warn!(%action, error = with_causes(&error), "Failed to cache the result");
+            tracing::warn!(%action, error = with_causes(&error), "Failed to cache the result; the client gets it, but the next build runs the action again");
             Ok(())
         }
     }

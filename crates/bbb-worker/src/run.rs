@@ -143,7 +143,7 @@ impl Prepared {
         mount_point: PathBuf,
     ) -> Result<Ran, Error> {
         let action = self.lease.task.submission.key.action;
-        tracing::warn!(%action, %excess, "Killing an action that writes too much");
+        tracing::warn!(%action, %excess, "Killing an action that writes too much; if it needs the space, raise --cache_size or free the disk");
         if !excess.is_actions_fault() {
             return Err(match excess.full {
                 Some(_) => Error::RanOutOfSpace(excess.to_string()),

@@ -68,7 +68,7 @@ pub(crate) fn redaction(settings: &Settings) -> Redaction {
 
 fn spool(settings: &Settings) -> anyhow::Result<Spool> {
     let files = LocalFileSystem::new_with_prefix(&settings.cache_dir)
-        .context("cannot use the folder for spooled build events (--cache_dir)")?;
+        .context("cannot use the folder for spooled build events (--cache_dir); check its permissions and free space")?;
     let files = files.with_fsync(true).with_automatic_cleanup(true);
     Ok(Spool {
         objects: Arc::new(PrefixStore::new(files, SPOOL_FOLDER)),

@@ -49,7 +49,7 @@ impl Insight {
         tasks: &TaskGroup,
     ) -> anyhow::Result<Self> {
         let objects = objects(bucket, disk)
-            .context("cannot use the folder for recorded rows (--cache_dir)")?;
+            .context("cannot use the folder for recorded rows (--cache_dir); check its permissions and free space")?;
         let store = Store::new(Arc::clone(&objects));
         let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
         let (recorder, receiver) = Recorder::new(&settings.node_name, half);

@@ -40,5 +40,5 @@ impl BoundPort {
 }
 
 fn failure(address: SocketAddr) -> String {
-    format!("cannot listen on {address} (--listen, --port)")
+    format!("cannot listen on {address} (--listen, --port); use a free port and a local address")
 }

@@ -90,7 +90,7 @@ impl Membership {
         let ring = ring(flags)?;
         let tls = NodeTls::new(&ring).context("cannot generate the node's certificates")?;
         let socket = UdpSocket::bind(flags.bind).await.with_context(|| {
-            format!("cannot listen on {} for gossip (--bind_host, --bind_port)", flags.bind)
+            format!("cannot listen on {} for gossip (--bind_host, --bind_port); use a free port and a local address", flags.bind)
         })?;
         let bound = socket.local_addr().context("cannot get the address of the gossip socket")?;
         let me = MemberId {

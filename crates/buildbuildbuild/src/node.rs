@@ -112,7 +112,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         &groups.tiers,
         groups.log_readers.stop(),
     )
-    .context("cannot create the log folder (--cache_dir)")?;
+    .context("cannot create the log folder (--cache_dir); check its permissions and free space")?;
     let build_events = BuildEvents::start(
         &settings,
         &insight,
@@ -324,8 +324,9 @@ async fn open_disk(
     // Opening blocks on disk I/O, but does not wait for the index to load.
     let disk = tokio::task::spawn_blocking(move || Disk::open(disk_settings, &tasks)).await?;
     let disk = disk.context("cannot open the store (--cache_dir)")?;
-    remember_default_cache_size(&settings.cache_dir)
-        .context("cannot write to the store's folder (--cache_dir)")?;
+    remember_default_cache_size(&settings.cache_dir).context(
+        "cannot write to the store's folder (--cache_dir); check its permissions and free space",
+    )?;
     Ok(disk)
 }
 
@@ -382,7 +383,9 @@ async fn start_worker(
 ) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
     // The sandbox opens its folders once, at its start.
-    std::fs::create_dir_all(&folder).context("cannot create the worker's folder (--cache_dir)")?;
+    std::fs::create_dir_all(&folder).context(
+        "cannot create the worker's folder (--cache_dir); check its permissions and free space",
+    )?;
     let mut config = bbb_sandbox::Config::new(folder.clone());
     config.mode = match settings.sandbox {
         SandboxChoice::Auto => Mode::Auto,
@@ -411,7 +414,7 @@ async fn start_worker(
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
         .with_linked_inputs(move |instance| storage.local_files(instance))
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
-        .context("cannot create a folder for staged trees (--cache_dir)")?
+        .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?
         .with_live_logs(Arc::clone(&logs.local));
     let staging_choice = local.staging_choice().clone();
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };

@@ -38,8 +38,9 @@ pub(crate) async fn start(
     let router = bbb_web::router(site(node, node.settings.client_address(bound), load));
     let Some(address) = flags.listen else { return Ok(Some(router)) };
     let listener = TcpListener::bind(address).await;
-    let listener =
-        listener.with_context(|| format!("cannot listen on {address} (--pages_listen)"))?;
+    let listener = listener.with_context(|| {
+        format!("cannot listen on {address} (--pages_listen); use a free port and a local address")
+    })?;
     let mut port = Port::new(WINDOW_BYTES, Services::only_site(router));
     if let Some(tls) = tls {
         port = port.with_client_tls(tls);

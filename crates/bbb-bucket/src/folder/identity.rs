@@ -66,7 +66,7 @@ impl Identity {
         }
         let error = FolderGone(self.marker.clone());
         if !self.was_missing.swap(true, Relaxed) {
-            tracing::error!(%error, "Bucket folder disappeared; calls that need it return UNAVAILABLE");
+            tracing::error!(%error, "Bucket folder disappeared; calls that need it return UNAVAILABLE. Mount it again");
         }
         Err(failed(error.into()))
     }

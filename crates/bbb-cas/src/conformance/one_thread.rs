@@ -11,7 +11,7 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
 /// Occupies the blocking thread until the sender is dropped. Queued work then runs in FIFO order.
 #[must_use]
 pub fn occupy_thread() -> mpsc::Sender<()> {
-    let (clear_immutable_flags, held) = mpsc::channel();
+    let (release, held) = mpsc::channel();
     tokio::task::spawn_blocking(move || held.recv());
-    clear_immutable_flags
+    release
 }

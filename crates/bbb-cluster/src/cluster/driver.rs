@@ -139,6 +139,6 @@ impl<E: Envelope> Driver<E> {
 }
 
 async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "Failed to receive gossip");
+    tracing::warn!(%error, "Failed to receive gossip; retrying");
     time::sleep(RECEIVE_PAUSE).await;
 }

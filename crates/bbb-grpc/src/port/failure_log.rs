@@ -30,7 +30,7 @@ impl ConnectionLog {
     /// Logs a failure of `accept`.
     pub(super) fn accept(&self, error: &io::Error) {
         if let Some(left_out) = self.accept.admit() {
-            tracing::warn!(%error, left_out, "Failed to accept a connection");
+            tracing::warn!(%error, left_out, "Failed to accept a connection; retrying");
         }
     }
 

@@ -77,7 +77,7 @@ pub enum TlsError {
     #[error("{0}: is encrypted; write it without a pass phrase (openssl pkey -in OLD -out NEW)")]
     Encrypted(TlsFile),
     /// The key does not match the certificate.
-    #[error("{0}: is not the key of the certificate in {1}")]
+    #[error("{0}: is not the key of the certificate in {1}; give a matching pair")]
     OtherKey(TlsFile, TlsFile),
     /// The certificate has expired.
     #[error("{0}: its certificate expired {1} ago; renew it")]

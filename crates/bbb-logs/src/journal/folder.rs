@@ -46,7 +46,7 @@ impl JournalFolder {
         let left = Arc::clone(&journals);
         tasks.spawn("log journal accounting", async move {
             if let Some(Err(error)) = stop.until_requested(left.register_existing()).await {
-                tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size");
+                tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size");
             }
         });
         Ok(journals)

@@ -88,7 +88,7 @@ impl JournalReader {
                 Ok(part.map(|part| (part.offset, part.bytes)))
             }
             Err(error) => {
-                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry");
+                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output");
                 Ok(None)
             }
         }

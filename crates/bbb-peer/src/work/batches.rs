@@ -80,7 +80,7 @@ pub(super) async fn unpack<W: StreamItem>(
         let said = match W::take(message) {
             Ok(said) => said,
             Err(garbled) => {
-                tracing::warn!(error = %garbled, "Malformed message from a peer; closing the stream");
+                tracing::warn!(error = %garbled, "Malformed message from a peer; closing the stream. Check that all nodes run the same version");
                 return;
             }
         };

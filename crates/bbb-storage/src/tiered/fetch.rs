@@ -230,7 +230,7 @@ impl Fetch {
         };
         downloaded.map_err(|error| match error {
             Error::Mismatch { found, .. } => {
-                tracing::warn!(%digest, found, backing = %request.backing_store, "Blob from the backing store does not match its digest");
+                tracing::warn!(%digest, found, backing = %request.backing_store, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
                 let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
                 Error::unavailable(format!("fetching {digest}: it is damaged"), source)
             }
@@ -334,7 +334,9 @@ impl Fetch {
             Error::Full { .. } => {
                 tracing::debug!(%digest, %error, "Fetched blob does not fit in the local cache");
             }
-            error => tracing::warn!(%digest, %error, "Failed to store a blob in the local cache"),
+            error => {
+                tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir")
+            }
         }
         End::NoSpace
     }

@@ -258,7 +258,7 @@ fn checked(
 }
 
 fn damaged(digest: Digest, found: String) -> Error {
-    tracing::warn!(%digest, found, "Blob from the backing store does not match its digest");
+    tracing::warn!(%digest, found, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
     let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
     Error::unavailable(format!("reading {digest}: it is damaged"), source)
 }

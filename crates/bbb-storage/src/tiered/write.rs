@@ -270,7 +270,7 @@ impl TieredCas {
         match &kept {
             Ok(()) => {}
             Err(error @ Error::Unavailable { .. }) => {
-                tracing::warn!(%digest, %error, "Failed to store a blob in the local cache");
+                tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
             }
             // The cache is full, or the input is bad, which the backing store also reports.
             Err(error) => tracing::debug!(%digest, %error, "Blob not stored in the local cache"),

@@ -140,7 +140,7 @@ impl PinnedBase {
 impl Parts {
     fn remove(self) {
         if let Err(error) = remove_tree(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "Failed to remove a staged tree");
+            tracing::warn!(path = %self.path.display(), %error, "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir");
         }
     }
 }
@@ -200,6 +200,6 @@ impl Removals {
 
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
     if tokio::task::spawn_blocking(work).await.is_err() {
-        tracing::error!("removal of staged trees panicked");
+        tracing::error!("removal of staged trees panicked; please report this bug");
     }
 }

@@ -253,7 +253,10 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
         _ = stopped => end.outcome = Some(Outcome::Failed("task was stopped".into())),
     }
     if time::timeout(LINGER, gone.recv()).await.is_err() {
-        tracing::warn!(?id, "Timed out waiting for a finished task to release its resources");
+        tracing::warn!(
+            ?id,
+            "Timed out waiting for a finished task to release its resources; reporting its end anyway"
+        );
     }
 }
 

@@ -228,7 +228,7 @@ impl Discovery for BucketList {
     async fn run(&self, meeting: Meeting) {
         if meeting.me().gossip.ip().is_unspecified() {
             tracing::warn!(
-                "this node advertises no address; other nodes cannot discover it through the bucket"
+                "this node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"
             );
         }
         let mut written = None;

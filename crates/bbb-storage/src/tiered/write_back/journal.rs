@@ -168,7 +168,7 @@ impl Journal {
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %path.display(), %error, "Failed to remove a write-back journal file");
+            tracing::error!(path = %path.display(), %error, "Failed to remove a write-back journal file; the next start may upload it again. Check that --cache_dir is writable");
         }
     }
 

@@ -300,7 +300,7 @@ impl Queue {
             match restored {
                 Ok(()) => return Ok(Some(Box::new(files.pin(*digest, false).await?))),
                 Err(error) => {
-                    tracing::warn!(%digest, %error, "Failed to restore a pending write-back to the local cache");
+                    tracing::warn!(%digest, %error, "Failed to restore a pending write-back to the local cache; it stays queued for upload");
                 }
             }
         }
@@ -311,7 +311,7 @@ impl Queue {
         match reserved {
             Ok(room) => Ok(Some(Box::new(room))),
             Err(error) => {
-                tracing::warn!(%digest, %error, "A pending write-back does not fit in --cache_size");
+                tracing::warn!(%digest, %error, "A pending write-back does not fit in --cache_size; disk use may exceed the limit until it is uploaded");
                 Ok(None)
             }
         }

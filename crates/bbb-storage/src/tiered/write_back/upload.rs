@@ -147,7 +147,7 @@ impl Queue {
             Outcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
             Outcome::Dropped(error) => {
                 let Entry { kind, digest, .. } = entry;
-                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded");
+                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it");
                 self.state().backlog.dropped += 1;
                 self.remove(entry).await;
             }
@@ -206,7 +206,7 @@ impl Queue {
         let Entry { kind, digest, .. } = entry;
         let Some(failures) = self.state().backlog.fail(entry, is_own_failure, Instant::now())
         else {
-            tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads");
+            tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying");
             return Health::Down;
         };
         if failures == SET_ASIDE_AFTER {
