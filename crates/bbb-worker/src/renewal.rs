@@ -97,6 +97,8 @@ pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Incompl
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(CWD, folder, flags, Mode::empty())?;
     let new = InodeState::of(&folder)?;
+    // The kernel creates this directory when it mounts an overlay.
+    let had_overlay = rustix::fs::statat(&folder, "work/work", AtFlags::SYMLINK_NOFOLLOW).is_ok();
     let mut parts = Parts::default();
     for entry in Dir::read_from(&folder)? {
         let entry = entry?;
@@ -107,6 +109,14 @@ pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Incompl
         match Part::ALL.into_iter().find(|part| part.name().as_bytes() == name.to_bytes()) {
             Some(part) if is_as_new(folder.as_fd(), part, name, &new, budget)? => parts.add(part),
             _ => remove_at(folder.as_fd(), name, budget)?,
+        }
+    }
+    if had_overlay {
+        // The next action probably needs an overlay too, and then does not wait for these.
+        for part in [Part::Upper, Part::Work] {
+            if rustix::fs::mkdirat(&folder, part.name(), Mode::from_raw_mode(0o777)).is_ok() {
+                parts.add(part);
+            }
         }
     }
     Ok(parts)
@@ -252,6 +262,15 @@ mod tests {
         let before = fs::metadata(folder.path().join("root")).unwrap().ino();
         assert_eq!(renewed(&folder), without(&[]));
         assert_eq!(fs::metadata(folder.path().join("root")).unwrap().ino(), before);
+    }
+
+    #[test]
+    fn overlay_directories_are_made_ahead_only_after_an_overlay() {
+        let folder = made();
+        fs::create_dir(folder.path().join("work/work")).unwrap();
+        fs::write(folder.path().join("upper/x"), "x").unwrap();
+        assert_eq!(renewed(&folder), Part::ALL);
+        assert_eq!(renewed(&folder), without(&[]));
     }
 
     #[test]
