@@ -257,7 +257,8 @@ impl Services {
             request.map(tonic::body::Body::new)
         });
         let replies = self.replies.clone();
-        let service = service.map_response(move |response| counted(response.into_response(), &replies));
+        let service =
+            service.map_response(move |response| counted(response.into_response(), &replies));
         self.router = self.router.route_service(&format!("/{}/{{*method}}", S::NAME), service);
         if let Some(health) = &mut self.grpc_health {
             health.services.push(S::NAME);

@@ -153,11 +153,6 @@ pub fn out_of_range(what: impl Into<String>) -> Status {
     Status::new(Code::OutOfRange, cut(what.into()))
 }
 
-/// ALREADY_EXISTS.
-pub fn already_exists(what: impl Into<String>) -> Status {
-    Status::new(Code::AlreadyExists, cut(what.into()))
-}
-
 /// FAILED_PRECONDITION: the call is not possible in the current state.
 pub fn failed_precondition(what: impl Into<String>) -> Status {
     Status::new(Code::FailedPrecondition, cut(what.into()))

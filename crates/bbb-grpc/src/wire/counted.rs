@@ -45,7 +45,8 @@ impl http_body::Body for CountedBody {
             }
             let frame = ready!(Pin::new(&mut self.body).poll_frame(context)?);
             let data = frame.as_ref().and_then(Frame::data_ref);
-            let Some(data) = data.filter(|data| data.len() as u64 > SMALL_REPLY_BYTES).cloned() else {
+            let Some(data) = data.filter(|data| data.len() as u64 > SMALL_REPLY_BYTES).cloned()
+            else {
                 return Poll::Ready(frame.map(Ok));
             };
             let budget = self.budget.clone();

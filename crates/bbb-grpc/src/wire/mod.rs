@@ -18,8 +18,8 @@ mod rope;
 
 pub use call::{Request, Requests, Wire};
 pub(crate) use counted::counted;
-pub use gzip::inflated;
 pub use fields::{Fields, Value, WireError};
 pub use frames::{FrameError, Frames};
+pub use gzip::inflated;
 pub use reply::{Message, Response, digest_field, digest_len, refuse, streaming, unary};
 pub use rope::Rope;

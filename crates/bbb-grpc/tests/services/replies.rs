@@ -94,3 +94,20 @@ async fn action_results_and_inlined_blobs_count_against_memory() {
     assert_counted(&router, "ActionCache/UpdateActionResult", update).await;
     assert_counted(&router, "ActionCache/GetActionResult", get).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn operations_count_against_memory() {
+    let (router, memory) = in_process(REQUEST_BYTES);
+    let empty = Some(Digest::empty(FUNCTION).to_proto());
+    let action = reapi::Action {
+        command_digest: empty.clone(),
+        input_root_digest: empty,
+        ..Default::default()
+    };
+    let action = memory.add(action.encode_to_vec());
+    let result = reapi::ActionResult { stdout_raw: noise(900 << 10), ..Default::default() };
+    ActionCache::put(&*memory, action, result).await.unwrap();
+    let request =
+        reapi::ExecuteRequest { action_digest: Some(action.to_proto()), ..Default::default() };
+    assert_counted(&router, "Execution/Execute", request).await;
+}

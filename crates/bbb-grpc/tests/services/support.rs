@@ -17,8 +17,10 @@ use bbb_cas::{
     Source, SourceContent, Stores, TreeCache, Trees, Wanted, zstd,
 };
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
+use bbb_grpc::execution::{Execution, ExecutionSettings};
 use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
+use bbb_scheduler::{Scheduler, core::Limits};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use tokio::{net::TcpListener, time::timeout};
@@ -213,8 +215,15 @@ pub(crate) fn memories() -> (Memories, Arc<Instances>) {
 pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<Memory>) {
     let (memories, instances) = memories();
     let memory = Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
+    let tasks = TaskGroup::new("services");
+    let timeout = Duration::from_secs(60);
+    let execution = Execution::new(
+        Arc::clone(&instances),
+        Scheduler::start(&tasks, Limits::default()),
+        ExecutionSettings { action_timeout: timeout, max_action_timeout: timeout, enabled: false },
+    );
     let served = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), instances);
-    (served.into_router(TaskGroup::new("services").stop()), memory)
+    (served.with_service(execution.into_server()).into_router(tasks.stop()), memory)
 }
 
 impl Server {
