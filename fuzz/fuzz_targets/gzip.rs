@@ -19,6 +19,8 @@ fuzz_target!(|body: &[u8]| {
     let mut request = Request::new(body.to_vec().into());
     request.headers_mut().insert("grpc-encoding", "gzip".parse().unwrap());
     let budget = Budget::new(BUDGET_BYTES);
-    RUNTIME.block_on(async { inflated(request, &budget).into_body().into_data_stream().count().await });
+    RUNTIME.block_on(async {
+        inflated(request, &budget).into_body().into_data_stream().count().await
+    });
     assert_eq!(budget.free_bytes(), BUDGET_BYTES);
 });
