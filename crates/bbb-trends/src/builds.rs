@@ -152,7 +152,7 @@ pub(crate) fn scan(
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
     if purpose != Purpose::Cost {
         BUILDS.on_day(db, days.start - 1, |id, usage| {
-            drop(day_before.insert(id.to_owned(), usage))
+            day_before.insert(id.to_owned(), usage);
         })?;
     }
     for day in days {

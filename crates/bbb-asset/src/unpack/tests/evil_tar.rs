@@ -133,18 +133,18 @@ fn symlinks_may_reach_the_root_but_not_be_traversed() {
         ["d/", "d/l -> ..", "d/m -> ../d/../d/l", "n -> nowhere"]
     );
     assert_refused(&[symlink("l", "d"), file("l/x", b"")], "l/x", "which is a symbolic link");
-    assert_refused(&[symlink("l", "d"), directory("l")], "l", "before, as a symbolic link");
-    assert_refused(&[symlink("l", "d"), file("l", b"")], "l", "before, as a symbolic link");
+    assert_refused(&[symlink("l", "d"), directory("l")], "l", "already exists as a symbolic link");
+    assert_refused(&[symlink("l", "d"), file("l", b"")], "l", "already exists as a symbolic link");
     assert_refused(&[file("f", b""), file("f/x", b"")], "f/x", "which is a file");
     assert_refused(&[symlink("l", "")], "l", "target is empty");
 }
 
 #[test]
 fn rejects_duplicate_paths() {
-    assert_refused(&[file("f", b"1"), file("f", b"2")], "f", "before, as a file");
-    assert_refused(&[file("f", b"1"), file("./f", b"2")], "./f", "before, as a file");
-    assert_refused(&[directory("d"), file("d", b"2")], "d", "before, as a directory");
-    assert_refused(&[file("d/x", b""), symlink("d", "x")], "d", "before, as a directory");
+    assert_refused(&[file("f", b"1"), file("f", b"2")], "f", "already exists as a file");
+    assert_refused(&[file("f", b"1"), file("./f", b"2")], "./f", "already exists as a file");
+    assert_refused(&[directory("d"), file("d", b"2")], "d", "already exists as a directory");
+    assert_refused(&[file("d/x", b""), symlink("d", "x")], "d", "already exists as a directory");
     assert!(unpacked(&tar(&[directory("d"), file("d/f", b""), directory("d/")])).is_ok());
 }
 

@@ -61,7 +61,7 @@ fn evil_names_and_links_are_refused() {
     assert_refused(&[symlink("l", "/x")], "l", "leaves the archive");
     assert_refused(&[symlink("l", &"x/".repeat(3000))], "l", "too long");
     assert_refused(&[symlink("l", "d"), stored("l/x", b"")], "l/x", "a symbolic link");
-    assert_refused(&[stored("a", b""), stored("a", b"")], "a", "before, as a file");
+    assert_refused(&[stored("a", b""), stored("a", b"")], "a", "already exists as a file");
     assert_refused(&[Zipped { mode: 0o020_644, ..stored("dev", b"") }], "dev", "neither");
     assert_refused(&[Zipped { mode: 0o120_777, ..stored("l/", b"x") }], "l/", "neither");
     assert_refused(&[stored("d/", b"content")], "d/", "has content");
