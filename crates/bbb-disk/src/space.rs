@@ -273,7 +273,7 @@ impl Disk {
                 Ok(Evicted::Less) => self.eviction_wanted.notify_one(),
                 Ok(Evicted::Enough | Evicted::Nothing) => {}
                 Err(error) => {
-                    tracing::error!(%error, "Background eviction failed; later writes start it again")
+                    tracing::error!(%error, "Background eviction failed; later writes start it again");
                 }
             }
         }

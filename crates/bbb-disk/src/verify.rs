@@ -200,7 +200,7 @@ impl Disk {
         };
         match removed {
             Ok(()) => {
-                tracing::warn!(path = %path.display(), "Deleted a damaged file; if this repeats, check the disk of --cache_dir")
+                tracing::warn!(path = %path.display(), "Deleted a damaged file; if this repeats, check the disk of --cache_dir");
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file; check the disk and the permissions of --cache_dir");
