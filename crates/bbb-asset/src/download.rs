@@ -186,7 +186,7 @@ impl Download<'_> {
         let too_large = || {
             let what = format!(
                 "the download is larger than the limit of {limit_bytes} bytes (half of \
-                 --cache_size; fixed with --bucket)"
+                 --cache_size, or a constant if --bucket is set)"
             );
             Trouble::last(Failed::Exhausted, what)
         };

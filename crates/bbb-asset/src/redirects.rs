@@ -31,10 +31,12 @@ pub(crate) struct Trouble {
 }
 
 impl Trouble {
+    /// A permanent failure, which is not retried.
     pub(crate) fn last(failed: Failed, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), again: None }
     }
 
+    /// A transient failure, which may be retried.
     pub(crate) fn passing(failed: Failed, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), again: Some(None) }
     }

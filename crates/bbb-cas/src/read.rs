@@ -1,5 +1,6 @@
-//! Reads a `Blob` of any form as uncompressed bytes. File reads go through the store's `FileGuard`,
-//! and use the fallback source if they fail.
+//! Reads a `Blob` of any form as uncompressed bytes. The store verifies file reads through the
+//! file's `pin` (a `FileGuard`). If a read fails, it continues from the file's fallback, if any:
+//! another source of the same blob.
 
 use std::{
     fs::File,
@@ -85,7 +86,8 @@ impl PinnedFile {
         }
     }
 
-    /// Checks that a copy just made from [`Self::path`] got the right bytes; blocks. Free for a confirmed file.
+    /// Checks that a copy just made from [`Self::path`] got the right bytes; blocks. Reads nothing if the
+    /// store knows that the file is on the device.
     ///
     /// # Errors
     /// As [`Self::diagnose_blocking`].

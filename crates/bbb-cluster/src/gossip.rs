@@ -372,7 +372,7 @@ impl Gossip {
         }
         tracing::info!(
             generation = renewed.id().generation,
-            "the cluster declared this node down; rejoining with a new generation"
+            "The cluster declared this node down; rejoining with a new generation"
         );
         let outcome = self.foca.change_identity(renewed, &mut self.effects);
         log_error("new generation", self.me().gossip, outcome);

@@ -252,7 +252,7 @@ impl Disk {
         if panic::catch_unwind(AssertUnwindSafe(leave)).is_err() {
             tracing::error!(
                 bytes,
-                "The removal callback of an external cache entry panicked; its files may still take space. Please report this bug"
+                "The callback that removes an evicted staged tree or log panicked; its files may still take space. Please report this bug"
             );
         }
         self.index().release_evicted(bytes);

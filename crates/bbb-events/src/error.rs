@@ -13,7 +13,7 @@ pub enum Error {
     #[error("cannot renew the blobs of a build")]
     Renewal(#[source] std::io::Error),
     /// Work on a blocking thread did not finish.
-    #[error("reading the build events was interrupted")]
+    #[error("the task that reads stored build events panicked or was cancelled")]
     Interrupted(#[from] tokio::task::JoinError),
 }
 

@@ -79,7 +79,7 @@ impl ServiceContext {
             return Ok(());
         }
         let what = format!(
-            "{} bytes exceed the limit of {} bytes for a blob (half of --cache_size; fixed with --bucket)",
+            "{} bytes exceed the limit of {} bytes for a blob (half of --cache_size, or a constant if --bucket is set)",
             digest.size_bytes(),
             self.max_blob_bytes
         );

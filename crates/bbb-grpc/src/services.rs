@@ -68,8 +68,8 @@ const REPLIES_PART: u64 = 4;
 const GZIP_PART: u64 = 8;
 
 impl Budgets {
-    /// `request_bytes` covers requests and their replies. `upload_bytes` covers uploads between
-    /// messages.
+    /// `request_bytes` covers requests and their replies. `upload_bytes` covers the memory that
+    /// unfinished uploads hold while they wait for their next message.
     pub fn new(request_bytes: u64, upload_bytes: u64) -> Self {
         let reply_bytes = request_bytes / REPLIES_PART;
         let gzip_bytes = request_bytes / GZIP_PART;
@@ -187,7 +187,8 @@ impl Services {
         served
     }
 
-    /// A router for other nodes that serves only blobs.
+    /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
+    /// its local cache.
     pub fn for_nodes_local(
         max_blob_bytes: u64,
         budgets: &Budgets,
@@ -294,7 +295,8 @@ impl Services {
         }
     }
 
-    /// Nests `others` under a prefix such as `/near`. Only the required header of `self` applies.
+    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Only the
+    /// required header of `self` applies.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
@@ -335,7 +337,7 @@ impl Services {
         })
     }
 
-    /// The upload tables, which the caller must drive and sweep.
+    /// The tables of unfinished uploads. The caller must run their background work and expiry.
     pub(crate) fn uploads(&self) -> Vec<Arc<Uploads>> {
         self.uploads.clone()
     }

@@ -94,7 +94,7 @@ impl<S: Summary> Compactor<S> {
                         tracing::warn!(%error, "Failed to compact recorded rows; they stay in the journal");
                     }
                     Err(error) => {
-                        tracing::info!(%error, "Compaction of recorded rows is postponed");
+                        tracing::info!(%error, "Postponed the compaction of recorded rows");
                     }
                 }
             }

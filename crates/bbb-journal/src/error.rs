@@ -9,7 +9,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store failed or did not answer. Try again later.
-    #[error("the store of recorded rows is unavailable: {0}")]
+    #[error("the store of recorded rows (build history) is unavailable: {0}")]
     Unavailable(String),
     /// An object was replaced or deleted after it was listed. List again.
     #[error("{0} changed while it was in use")]

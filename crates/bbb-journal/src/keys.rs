@@ -1,6 +1,7 @@
 //! The values by which rows are looked up, and the filters that tell which parts may hold them.
 //!
 //! A *part* is the unit of reading: a row group of a day file, or one table's rows in a segment.
+//! A *segment* is an object of new rows; a *day file* is a table's compacted rows of one day.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -26,14 +27,15 @@ pub enum Key {
     Invocation(String),
     /// The hash of an action or of an evicted entry, without a size.
     Hash(String),
-    /// The shape of an action.
+    /// The shape of an action: a hash of its instance, target, mnemonic and output paths, which
+    /// stays the same when its inputs change.
     Shape(i64),
     /// The label of a target.
     Target(String),
 }
 
 impl Key {
-    /// Modulo the number of pages of a filter, the page that is responsible for this key.
+    /// Selects the filter page for this key: take the result modulo the number of pages.
     pub fn page_selector(&self) -> u32 {
         crc32fast::hash(&self.bytes())
     }

@@ -1,4 +1,4 @@
-//! The hook through which a simulation controls tasks. A real node sets no host.
+//! The hook through which a simulation controls tasks. A real node sets no `TaskHost`.
 
 use std::{cell::RefCell, pin::Pin, rc::Rc};
 

@@ -70,7 +70,9 @@ impl SharedAssets {
             Asset::Blob => FETCH_BLOB,
             Asset::Directory => FETCH_DIRECTORY,
         };
+        // The owner waits for an external server, so a timeout must not open its circuit breaker.
         let permits = peer.enter(WaitsFor::Outside).ok()?;
+        // `fetched` is the extra time allowed for forwarding.
         let within = timeout.saturating_add(self.connections.bounds().fetched);
         match peer.call(permits, path, request, within).await {
             Ok(answer) => {

@@ -22,7 +22,7 @@ pub enum Error {
     #[error("the sandbox launcher failed to start")]
     Start(#[from] StartError),
     /// The launcher or the action's init died; the command may have run, and is dead now.
-    #[error("sandbox was lost while the command ran")]
+    #[error("the sandbox's launcher or init process died while the command ran")]
     Lost,
     /// The kernel killed a process of the action, and not for the action's own limit. The outputs cannot be trusted.
     #[error("the machine ran out of memory and killed a process of the action")]

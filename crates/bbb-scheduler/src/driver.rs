@@ -312,7 +312,7 @@ impl Driver {
         let (link, end) = WorkerLink::pair(places);
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
-        tracing::info!(worker = offer.name, slots = offer.slots, holds = held, "worker attached");
+        tracing::info!(worker = offer.name, slots = offer.slots, holds = held, "Worker attached");
         self.core
             .join_worker(now, id, offer, holdings)
             .map_err(|full| DispatchError::Full(full.0))?;

@@ -85,7 +85,7 @@ pub enum Failure {
     #[error("the operation was cancelled: {0}")]
     Cancelled(Arc<str>),
     /// The operation exceeded the maximum queue time.
-    #[error("no slot became free for the operation in {} hours", .0.as_secs() / 3600)]
+    #[error("no worker slot became free for the operation in {} hours: add workers or retry later", .0.as_secs() / 3600)]
     Starved(std::time::Duration),
 }
 

@@ -1,6 +1,6 @@
-//! The refusal of a value that a person typed.
+//! The error for user input that cannot be parsed.
 
-/// A date, period, wait or price that cannot be read. The message says what is expected.
+/// A date, period, queue time or price that cannot be parsed. The message says what is expected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidInput(pub(crate) String);

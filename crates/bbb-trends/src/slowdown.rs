@@ -45,7 +45,7 @@ pub(crate) fn explain(db: &Connection, selection: &Selection, window: &Window) -
     if like_for_like {
         causes.extend(cluster::causes(db, window, &evidence)?);
         causes.extend(inputs::setting(&evidence));
-        // Some commit is always the first after a fault of the cluster.
+        // If the cluster explains the slowdown, the first commit after it is a coincidence.
         if !causes.iter().any(|cause| cause.kind.is_infrastructure()) {
             causes.extend(inputs::commit(&evidence));
         }

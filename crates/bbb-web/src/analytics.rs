@@ -1,4 +1,4 @@
-//! The pages about weeks of builds. `bbb-trends` computes what they show.
+//! The pages that show trends across many builds. `bbb-trends` computes what they show.
 
 mod cache;
 mod capacity;

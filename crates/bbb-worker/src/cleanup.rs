@@ -317,7 +317,7 @@ impl Emptier {
             folders.into_iter().for_each(|used| emptier.empty_one(used));
         });
         if emptied.await.is_err() {
-            tracing::error!("removal of folders panicked; please report this bug");
+            tracing::error!("Removal of folders panicked; please report this bug");
         }
     }
 
@@ -349,7 +349,7 @@ impl Emptier {
 async fn remove_all(mut folders: mpsc::Receiver<Used>) {
     while let Some(used) = folders.recv().await {
         if tokio::task::spawn_blocking(move || remove(&used)).await.is_err() {
-            tracing::error!("removal of a large folder panicked; please report this bug");
+            tracing::error!("Removal of a large folder panicked; please report this bug");
         }
     }
 }

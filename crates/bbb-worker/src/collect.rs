@@ -8,7 +8,7 @@
 //!   symlink that dangles or leaves the input root is accepted unchecked.
 //! - Symlinks among an output's parents are followed as long as they stay inside the root.
 //!
-//! The exec root is only read through [`View`], which blocks.
+//! The exec root is only read through [`View`], whose calls do blocking I/O.
 
 use std::{
     ffi::OsStr,

@@ -158,7 +158,7 @@ impl Membership {
             ways.push(("autojoin s3", Box::new(list)));
         }
         for (name, way) in ways {
-            tracing::info!("looks for other nodes by {way}");
+            tracing::info!("Looking for other nodes by {way}");
             let meeting =
                 Meeting::new(self.cluster.view(), self.cluster.candidates(), tasks.stop());
             tasks.spawn(name, async move { way.run(meeting).await });

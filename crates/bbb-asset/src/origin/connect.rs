@@ -79,7 +79,7 @@ impl Origins {
     pub fn from_env(reach: FetchPolicy) -> Self {
         let tls = system_trust().map_err(Arc::new);
         if let Err(error) = &tls {
-            tracing::warn!(%error, "failed to load CA certificates; https fetches will fail");
+            tracing::warn!(%error, "Failed to load CA certificates; https fetches will fail");
         }
         let origins = Self {
             reach: Arc::new(reach),
@@ -107,7 +107,7 @@ impl Origins {
     pub fn through(self, variable: impl Fn(&str) -> Option<String>) -> Self {
         let proxies = Proxies::of_variables(variable);
         for why in proxies.unusable() {
-            tracing::warn!(why, "invalid proxy variable; fetches that need this proxy will fail");
+            tracing::warn!(why, "Invalid proxy variable; fetches that need this proxy will fail");
         }
         Self { proxies: Arc::new(proxies), ..self }
     }

@@ -40,13 +40,13 @@ impl Rivals {
         if rival > me {
             tracing::error!(
                 name = %me.name, rival = %rival.gossip,
-                "another node has this node's name and started later: the cluster counts it as the member and leaves \
+                "Another node has this node's name and started later: the cluster counts it as the member and leaves \
                  this one out. Give each node its own --node_name, or stop one of them",
             );
         } else {
             tracing::warn!(
                 name = %me.name, rival = %rival.gossip,
-                "another node has this node's name and started earlier: the cluster leaves it out. Give each node its \
+                "Another node has this node's name and started earlier: the cluster leaves it out. Give each node its \
                  own --node_name, or stop one of them",
             );
         }

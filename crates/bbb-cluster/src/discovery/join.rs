@@ -100,13 +100,13 @@ impl JoinList {
         match self.resolver.resolve(host).await {
             Ok(addresses) => {
                 if throttle.clear() {
-                    tracing::info!(%host, count = addresses.len(), "a --join host resolves again");
+                    tracing::info!(%host, count = addresses.len(), "A --join host resolves again");
                 }
                 addresses
             }
             Err(error) => {
                 if throttle.admit().is_some() {
-                    tracing::warn!(%host, %error, "cannot resolve a --join host; will retry");
+                    tracing::warn!(%host, %error, "Cannot resolve a --join host; will retry");
                 }
                 Vec::new()
             }

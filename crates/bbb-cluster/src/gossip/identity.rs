@@ -26,9 +26,9 @@ pub(crate) struct Node(MemberId);
 /// Why a [`MemberId`] is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unsound {
-    #[error("a node name has between 1 and {MAX_NAME_BYTES} bytes, all of them printable")]
+    #[error("a node name must have between 1 and {MAX_NAME_BYTES} bytes, all of them printable")]
     Name,
-    #[error("a generation is above 0 and at most {MAX_GENERATION}")]
+    #[error("a node's generation must be between 1 and {MAX_GENERATION}")]
     Generation,
     #[error("cannot advertise {0}: a unicast address and a non-zero port are required")]
     Address(SocketAddr),

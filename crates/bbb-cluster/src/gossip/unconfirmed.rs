@@ -123,8 +123,8 @@ impl UnconfirmedPeers {
                 *last_warning = Some(now);
                 tracing::warn!(
                     %address, %source,
-                    "a node sends gossip but does not answer at its advertised address: check its \
-                     --advertise_host and --advertise_port, and whether a firewall drops UDP",
+                    "A node sends gossip but does not answer at its advertised address, so it cannot join. \
+                     Check its --advertise_host and --advertise_port, and whether a firewall drops UDP",
                 );
             }
             stays

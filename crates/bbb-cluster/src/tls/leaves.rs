@@ -82,7 +82,7 @@ impl LeafResolver {
                 // The old certificate may be valid for half a day more. After that, peers report
                 // it.
                 Err(error) => {
-                    tracing::warn!(%error, "failed to renew the node certificate; using the previous one");
+                    tracing::warn!(%error, "Failed to renew the node certificate; using the previous one");
                 }
             }
         }

@@ -1,4 +1,6 @@
 //! Rate-limited log lines for the acceptor's connection failures.
+//!
+//! The field `left_out` counts the lines of the same kind that were suppressed since the last one.
 
 use std::{io, net::SocketAddr};
 
@@ -44,11 +46,11 @@ impl ConnectionLog {
     /// Logs a plaintext connection to a port that requires TLS.
     pub(super) fn plain(&self, from: SocketAddr) {
         if let Some(left_out) = self.plain.admit() {
-            tracing::info!(%from, left_out, "a client does not use TLS: it has to use grpcs:// or https://");
+            tracing::info!(%from, left_out, "Refused a client that does not use TLS: it has to use grpcs:// or https://");
         }
     }
 
-    /// Logs a connection that could not be identified.
+    /// Logs a connection whose handshake failed.
     pub(super) fn refused(&self, from: SocketAddr, refused: &Refused) {
         let error = with_causes(refused);
         match refused {
@@ -57,7 +59,7 @@ impl ConnectionLog {
             }
             Refused::NoTls => {
                 let Some(left_out) = self.no_tls.admit() else { return };
-                tracing::info!(%from, left_out, "a client uses TLS, for which there is no --tls_cert: it has to use grpc:// or http://");
+                tracing::info!(%from, left_out, "Refused a client that uses TLS, because there is no --tls_cert: it has to use grpc:// or http://");
             }
             Refused::Client(_) => {
                 let Some(left_out) = self.client.admit() else { return };

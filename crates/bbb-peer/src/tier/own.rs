@@ -1,5 +1,8 @@
 //! The backing store for blobs that this node owns: reads from holders' disks, then from the
 //! bucket.
+//!
+//! A *holder* is a node that has the blob in its local cache. Holders report that to the digest's
+//! owners in *hints*. A digest has several owners, in order of preference.
 
 use std::fmt;
 
@@ -21,7 +24,8 @@ pub(super) struct Blobs {
 }
 
 impl Blobs {
-    /// Reads a blob from the hinted holder, or else from holders that other owners know.
+    /// Reads a blob from the holder in this node's hints, or else from holders that the digest's
+    /// other owners name.
     async fn get_from_holders(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
         let InstanceTier { tier, instance, .. } = &self.shared;
         let mut asked: Vec<MemberId> = Vec::new();

@@ -44,6 +44,7 @@ impl Base {
     fn find_v2(own: &str) -> Option<Self> {
         let top = Path::new(MOUNTED);
         let own = cgroupfs::v2_group(own)?;
+        // `empty` moves the group's processes into `LEAF`.
         if is_root(&own) || (is_delegated(&own, top) && empty(&own).is_ok()) {
             return Base::below(&own);
         }
@@ -72,7 +73,7 @@ impl Base {
             return None;
         }
         for name in enabled {
-            // A controller that fails here is absent from the groups, and the probe reports that.
+            // A controller that fails here is absent from the groups; the startup probe reports it.
             enable(&name, &base);
         }
         Some(Base { folders: vec![(base, V2_FILES.to_vec())], is_v2: true })
@@ -95,6 +96,10 @@ impl Base {
 
     /// The steward's main loop: creates and removes groups on request, and removes all when the
     /// socket closes.
+    ///
+    /// A request of one byte creates the next group. The reply passes the group's control files, with
+    /// one `ControlFile` byte for each, or is the single byte 255 if there are none. A request of five
+    /// bytes removes the group whose number is in the last four, and gets no reply.
     pub(super) fn serve(&self, launcher: &OwnedFd) {
         let mut number = 0u32;
         loop {

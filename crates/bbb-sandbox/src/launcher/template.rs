@@ -65,13 +65,15 @@ pub(crate) struct Template {
     pub(crate) notes: Vec<String>,
     /// The host uid of actions.
     pub(crate) host_user: u32,
-    /// The host uid of files that actions may read but do not own.
+    /// The host uid for input files, so that actions can read them but do not own them. `None` if
+    /// the node's folders are not id-mapped.
     pub(crate) input_owner: Option<u32>,
 }
 
 impl Template {
     /// Builds the file system and makes it this process's root.
     pub(crate) fn enter(settings: &Settings) -> Result<Self, Fault> {
+        // Enters new user and mount namespaces as the user that actions run as.
         let assumed = identity::assume(&settings.folders)?;
         rustix::mount::mount_change(
             "/",

@@ -60,6 +60,7 @@ impl Evidence {
         Ok(evidence)
     }
 
+    /// Whether builds became slower after adjusting their times for the kind of build.
     pub(super) fn slower_like_for_like(&self) -> bool {
         separation(self.adjusted).is_some()
     }

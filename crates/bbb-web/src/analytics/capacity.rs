@@ -1,4 +1,6 @@
 //! `/capacity`: queue times, and the slots that would have been enough.
+//!
+//! A *pool* is a named group of workers that an action can ask for.
 
 use bbb_html::chart::{Chart, Grid, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};

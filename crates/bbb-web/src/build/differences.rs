@@ -1,4 +1,7 @@
-//! Finds the differences between two builds.
+//! Finds the differences between two builds, for the comparison page.
+//!
+//! An action's *shape* is a hash of its instance, target, mnemonic and output paths, or 0 if these
+//! are unknown. It pairs actions whose digests differ. A `Label` is a displayed status.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -117,7 +120,7 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
     let mut changes = ActionChanges::default();
     for after in misses {
         let counterpart = by_digest.get(&after.digest).or_else(|| match after.shape {
-            // A lookup without a result has only the names in its request metadata.
+            // A cache miss lists no outputs, so match it by target and mnemonic.
             0 => {
                 by_name.get(&(&after.target, &after.mnemonic)).filter(|_| !after.target.is_empty())
             }
@@ -188,7 +191,7 @@ fn options(build: &Build) -> Values<String> {
     options.into_iter().map(|(name, values)| (name, values.join("\n"))).collect()
 }
 
-/// The worst result of each label over its configurations. A test's result replaces `Built`.
+/// The worst result of each target over its configurations. A test's result replaces `Built`.
 fn verdicts(build: &Build) -> Values<Label> {
     let mut targets: Vec<_> =
         build.targets.iter().map(|target| (&target.label, labels::target(target.status))).collect();

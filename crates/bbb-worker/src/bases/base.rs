@@ -200,6 +200,6 @@ impl Removals {
 
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
     if tokio::task::spawn_blocking(work).await.is_err() {
-        tracing::error!("removal of staged trees panicked; please report this bug");
+        tracing::error!("Removal of staged trees panicked; please report this bug");
     }
 }

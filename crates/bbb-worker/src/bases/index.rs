@@ -1,6 +1,7 @@
 //! The index of cached bases: LRU eviction, and the choice of bases to compare with a tree. Pure.
 //!
-//! The numbers of bases and of their nodes are bounded. An instance sees only its own bases.
+//! The numbers of bases and of their nodes (the entries of their trees) are bounded. An instance
+//! sees only its own bases.
 
 use std::{
     cmp::Reverse,
@@ -16,7 +17,7 @@ use super::similarity::TreeSummary;
 /// The maximum number of bases. Every miss scans them all.
 pub(super) const MAX_BASES: usize = 256;
 
-/// Worst-case memory per node of a base: the pin of a downloaded blob.
+/// Worst-case memory per tree entry of a base: the guard that keeps a downloaded blob from eviction.
 const NODE_BYTES: u64 = 80;
 
 /// How many of the most similar bases are compared with a tree.
@@ -47,7 +48,8 @@ struct Entry<B> {
     nodes: u64,
     tree_summary: TreeSummary,
     used: u64,
-    /// Total entries of the expensive layers above this base since a layer was last refused.
+    /// Total entries staged in expensive layers above this base. Once it exceeds the size of a tree,
+    /// `prefers_layer` asks for a new base and resets it.
     spent: u64,
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct OverlayPlan {
 #[derive(Debug, thiserror::Error)]
 enum BaseError {
     /// The store is full, or there are too many bases.
-    #[error("no space for another staged tree")]
+    #[error("cannot cache another staged tree: the local cache is full or has too many trees")]
     NoSpace,
     #[error(transparent)]
     Failed(#[from] Error),

@@ -228,7 +228,7 @@ impl Discovery for BucketList {
     async fn run(&self, meeting: Meeting) {
         if meeting.me().gossip.ip().is_unspecified() {
             tracing::warn!(
-                "this node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"
+                "This node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"
             );
         }
         let mut written = None;
@@ -241,7 +241,7 @@ impl Discovery for BucketList {
         if let Some(own) = written
             && !matches!(timeout(DEREGISTER_TIMEOUT, self.store.delete(&own)).await, Ok(Ok(())))
         {
-            tracing::info!(%own, "failed to delete this node's member list entry; it will expire");
+            tracing::info!(%own, "Failed to delete this node's member list entry; it will expire");
         }
     }
 }
@@ -268,12 +268,12 @@ async fn with_timeout<T>(
 /// Logs a failure (throttled) or the recovery from one.
 fn report(outcome: Result<(), RequestError>, throttle: &Throttle, what: &str) {
     match outcome {
-        Ok(()) if throttle.clear() => tracing::info!("can {what} again"),
+        Ok(()) if throttle.clear() => tracing::info!("Able to {what} again"),
         Ok(()) => {}
         Err(error) if throttle.admit().is_some() => {
-            tracing::warn!(%error, "cannot {what}; will retry");
+            tracing::warn!(%error, "Failed to {what}; will retry");
         }
-        Err(error) => tracing::debug!(%error, "still cannot {what}"),
+        Err(error) => tracing::debug!(%error, "Still cannot {what}"),
     }
 }
 

@@ -167,17 +167,17 @@ impl TargetState {
         }
         let target = &self.target;
         match reach {
-            Reach::Network => tracing::info!(%target, "announcing this node to its networks"),
+            Reach::Network => tracing::info!(%target, "Announcing this node to its networks"),
             Reach::Loopback => {
-                tracing::info!(%target, "announcing this node to others on this host only");
+                tracing::info!(%target, "Announcing this node to others on this host only");
             }
             Reach::OneHost => tracing::warn!(
                 %target,
-                "announcements reach this host only: give a broadcast address or a multicast group, or use --join"
+                "Announcements reach this host only: give a broadcast address or a multicast group, or use --join"
             ),
             Reach::Unknown => tracing::warn!(
                 %target,
-                "the target is not a broadcast address of this host's networks; announcements \
+                "The target is not a broadcast address of this host's networks; announcements \
                  may reach no node"
             ),
         }
@@ -185,13 +185,13 @@ impl TargetState {
 
     fn warn_cannot_listen(&mut self, error: &io::Error) {
         if self.listen_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "cannot listen for announcements; will retry");
+            tracing::warn!(target = %self.target, %error, "Cannot listen for announcements; will retry");
         }
     }
 
     fn warn_cannot_send(&mut self, error: &io::Error) {
         if self.send_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "cannot announce this node; will retry");
+            tracing::warn!(target = %self.target, %error, "Cannot announce this node; will retry");
         }
     }
 }
