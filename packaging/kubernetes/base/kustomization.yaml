@@ -1,0 +1,14 @@
+# What all nodes share. Use it through one of the folders cache, workers, cluster and cluster-keda.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  - services.yaml
+configMapGenerator:
+  # A changed setting changes the name, which restarts the pods. Add BBB_BUCKET as in ../example.
+  - name: buildbuildbuild
+    literals:
+      - BBB_LISTEN=0.0.0.0
+      - BBB_JOIN=buildbuildbuild-members:7946
+      - BBB_AUTOJOIN_UDP=false
+      - BBB_CACHE_DIR=/var/lib/buildbuildbuild
+      - BBB_LOG_FORMAT=json

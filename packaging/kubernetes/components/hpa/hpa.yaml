@@ -1,0 +1,18 @@
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: buildbuildbuild-workers
+  labels:
+    app.kubernetes.io/name: buildbuildbuild
+spec:
+  scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: buildbuildbuild-workers }
+  minReplicas: 2
+  maxReplicas: 20
+  metrics:
+    - type: Resource
+      resource:
+        name: cpu
+        target: { type: Utilization, averageUtilization: 60 }
+  behavior:
+    # A new worker starts with an empty disk, so keep workers between builds.
+    scaleDown: { stabilizationWindowSeconds: 600 }

@@ -1,0 +1,20 @@
+# Copy this folder, and enter your image and your bucket.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+namespace: buildbuildbuild
+resources:
+  # Or ../cache, ../workers or ../cluster-keda.
+  - ../cluster
+images:
+  - name: buildbuildbuild
+    newName: registry.example.org/buildbuildbuild
+    newTag: "0.1.0"
+configMapGenerator:
+  - name: buildbuildbuild
+    behavior: merge
+    literals:
+      - BBB_BUCKET=s3://builds/main
+      # Leave this out for Amazon S3.
+      - BBB_ENDPOINT=https://s3.example.org
+      - BBB_REGION=us-east-1
+      - BBB_EXPIRE_AFTER=30d
