@@ -12,7 +12,7 @@ genrule(
         echo "interfaces $$(tail -n +3 /proc/net/dev | cut -d: -f1 | xargs)"
         echo "inputs $$(stat -f -c %T .)"
         if [ -e /var/lib/buildbuildbuild ]; then echo "store visible"; else echo "store hidden"; fi
-        if grep -qs BBB_ /etc/default/buildbuildbuild; then echo "settings visible"; else echo "settings hidden"; fi
+        if grep -qs BBB_ /etc/default/buildbuildbuild*; then echo "settings visible"; else echo "settings hidden"; fi
         touch tool && chmod g+s tool && setarch -R true && echo "setgid bits and setarch work"
     } >$@""",
 )
