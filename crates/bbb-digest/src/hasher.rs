@@ -31,7 +31,7 @@ impl Hasher {
             Function::Sha384 => State::Sha384(Box::new(Sha384::new())),
             Function::Sha512 => State::Sha512(Box::new(Sha512::new())),
             Function::Sha256Tree => State::Sha256Tree(Box::default()),
-            Function::Blake3 => State::Blake3(Box::new(blake3::Hasher::new())),
+            Function::Blake3 => State::Blake3(Box::default()),
             Function::GitSha1 => State::Sha1(Sha1::new_with_prefix(format!("blob {size_bytes}\0"))),
         };
         Self { state, function, size_bytes: 0 }

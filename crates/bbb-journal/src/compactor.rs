@@ -141,7 +141,7 @@ impl<S: Summary> Compactor<S> {
             match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
                 Err(Error::Changed(_)) => {}
                 Err(Error::Damaged(cause)) => {
-                    outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())))
+                    outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())));
                 }
                 other => other?,
             }
