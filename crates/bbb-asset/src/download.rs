@@ -16,7 +16,7 @@ use crate::{
     Integrity, Origins, Validators,
     failure::{Failed, Failure},
     origin::Answer,
-    redirects::{Tries, Trouble, follow, refusal},
+    redirects::{AttemptError, Tries, follow, refusal},
     spool::{Spool, SpoolError, Spooled},
 };
 
@@ -69,7 +69,7 @@ pub(crate) async fn download(
                 });
                 return Ok(Downloaded::Bytes(spooled?, validators));
             }
-            Err(trouble) => tries.again(trouble).await?,
+            Err(attempt_error) => tries.again(attempt_error).await?,
         }
     }
 }
@@ -96,7 +96,7 @@ struct Resume {
 }
 
 impl Download<'_> {
-    async fn attempt(&mut self, now: SystemTime) -> Result<AttemptOutcome, Trouble> {
+    async fn attempt(&mut self, now: SystemTime) -> Result<AttemptOutcome, AttemptError> {
         let is_resuming = self.resume.is_some() && self.spool.len() > 0;
         let (location, mut answer) = self.follow(is_resuming).await?;
         let resume = resume(&location, &answer);
@@ -131,7 +131,7 @@ impl Download<'_> {
         if is_encoded(&answer) && self.request.integrity.is_none() {
             let what = "the response has an unrequested Content-Encoding, and there is no checksum to \
                  verify it";
-            return Err(Trouble::last(Failed::Aborted, what));
+            return Err(AttemptError::permanent(Failed::Aborted, what));
         }
         self.resume = resume;
         let validators = validators(&answer, now);
@@ -143,13 +143,13 @@ impl Download<'_> {
     }
 
     /// Makes the next attempt start from the beginning.
-    fn restart(&mut self, why: &str) -> Trouble {
+    fn restart(&mut self, why: &str) -> AttemptError {
         self.resume = None;
-        Trouble::passing(Failed::Aborted, why)
+        AttemptError::transient(Failed::Aborted, why)
     }
 
     /// Follows redirects and returns the final URL and response.
-    async fn follow(&self, is_resuming: bool) -> Result<(Url, Answer), Trouble> {
+    async fn follow(&self, is_resuming: bool) -> Result<(Url, Answer), AttemptError> {
         let DownloadRequest { url, integrity, retry_deadline, .. } = self.request;
         let headers = |url: &Url| self.headers_for(url, is_resuming);
         follow(self.origins, url, integrity.is_some(), headers, *retry_deadline).await
@@ -181,14 +181,14 @@ impl Download<'_> {
         headers
     }
 
-    async fn receive_body(&mut self, answer: &mut Answer) -> Result<(), Trouble> {
+    async fn receive_body(&mut self, answer: &mut Answer) -> Result<(), AttemptError> {
         let limit_bytes = self.request.limit_bytes;
         let too_large = || {
             let what = format!(
                 "the download is larger than the limit of {limit_bytes} bytes (half of \
                  --cache_size, or a constant if --bucket is set)"
             );
-            Trouble::last(Failed::Exhausted, what)
+            AttemptError::permanent(Failed::Exhausted, what)
         };
         let announced =
             answer.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
@@ -205,10 +205,10 @@ impl Download<'_> {
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => {
-                    let mut trouble = Trouble::from(error);
+                    let mut attempt_error = AttemptError::from(error);
                     let after = format!("after {} bytes", self.spool.len());
-                    trouble.failure = trouble.failure.after(&after);
-                    return Err(trouble);
+                    attempt_error.failure = attempt_error.failure.after(&after);
+                    return Err(attempt_error);
                 }
             }
         }

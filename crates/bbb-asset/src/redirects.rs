@@ -24,41 +24,41 @@ const ATTEMPTS: u32 = 4;
 const BACKOFF_FACTOR: u32 = 3;
 
 /// A failed attempt, and whether to retry it.
-pub(crate) struct Trouble {
+pub(crate) struct AttemptError {
     pub(crate) failure: Failure,
     /// `None` for a permanent failure. Otherwise the origin's `Retry-After` delay, if any.
     pub(crate) again: Option<Option<Duration>>,
 }
 
-impl Trouble {
+impl AttemptError {
     /// A permanent failure, which is not retried.
-    pub(crate) fn last(failed: Failed, what: impl Into<String>) -> Self {
+    pub(crate) fn permanent(failed: Failed, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), again: None }
     }
 
     /// A transient failure, which may be retried.
-    pub(crate) fn passing(failed: Failed, what: impl Into<String>) -> Self {
+    pub(crate) fn transient(failed: Failed, what: impl Into<String>) -> Self {
         Self { failure: Failure::new(failed, what), again: Some(None) }
     }
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         Self { failure: Failure::Storage(error), again: None }
     }
 }
 
-impl From<HopError> for Trouble {
+impl From<HopError> for AttemptError {
     fn from(error: HopError) -> Self {
         let text = with_causes(&error);
         match error {
-            HopError::Refused(_) => Self::last(Failed::Denied, text),
+            HopError::Refused(_) => Self::permanent(Failed::Denied, text),
             HopError::Proxy(status) => of_status(status, text, None),
-            HopError::Unusable { .. } => Self::last(Failed::Aborted, text),
+            HopError::Unusable { .. } => Self::permanent(Failed::Aborted, text),
             HopError::Unreachable { .. } | HopError::Broken { .. } => {
-                Self::passing(Failed::Aborted, text)
+                Self::transient(Failed::Aborted, text)
             }
-            HopError::Slow(..) => Self::passing(Failed::TooLate, text),
+            HopError::Slow(..) => Self::transient(Failed::TooLate, text),
         }
     }
 }
@@ -82,17 +82,17 @@ impl<'a> Tries<'a> {
     ///
     /// # Errors
     /// Returns the failure if it is permanent, or if attempts or time have run out.
-    pub(crate) async fn again(&mut self, trouble: Trouble) -> Result<(), Failure> {
-        let pause = trouble.again.map(|asked| asked.unwrap_or(self.backoff));
+    pub(crate) async fn again(&mut self, attempt_error: AttemptError) -> Result<(), Failure> {
+        let pause = attempt_error.again.map(|asked| asked.unwrap_or(self.backoff));
         let may_be_waited_for = |pause: &Duration| {
             *pause <= self.bounds.longest_pause && Instant::now() + *pause < self.until
         };
         let Some(pause) = pause.filter(|_| self.count < ATTEMPTS).filter(may_be_waited_for) else {
-            return Err(trouble.failure);
+            return Err(attempt_error.failure);
         };
         let url = shown(self.url);
         let attempt = self.count;
-        tracing::debug!(url, failure = %trouble.failure, attempt, "Asset request failed; retrying");
+        tracing::debug!(url, failure = %attempt_error.failure, attempt, "Asset request failed; retrying");
         time::sleep(pause).await;
         self.count += 1;
         self.backoff *= BACKOFF_FACTOR;
@@ -111,11 +111,11 @@ pub(crate) async fn follow(
     is_checked: bool,
     headers: impl Fn(&Url) -> HeaderMap,
     until: Instant,
-) -> Result<(Url, Answer), Trouble> {
+) -> Result<(Url, Answer), AttemptError> {
     let followed = follow_redirects(origins, from, is_checked, headers);
     let Ok(followed) = time::timeout_at(until, followed).await else {
         let what = "no answer within this URL's share of the timeout";
-        return Err(Trouble::last(Failed::TooLate, what));
+        return Err(AttemptError::permanent(Failed::TooLate, what));
     };
     let (url, mut answer) = followed?;
     answer.hurry(until);
@@ -127,24 +127,25 @@ async fn follow_redirects(
     from: &Url,
     is_checked: bool,
     headers: impl Fn(&Url) -> HeaderMap,
-) -> Result<(Url, Answer), Trouble> {
+) -> Result<(Url, Answer), AttemptError> {
     let mut url = from.clone();
     for _ in 0..=MAX_REDIRECTS {
         let answer = origins.get(&url, headers(&url)).await.map_err(|error| {
-            let mut trouble = Trouble::from(error);
+            let mut attempt_error = AttemptError::from(error);
             if url != *from {
-                trouble.failure = trouble.failure.after(&format!("redirected to {}", shown(&url)));
+                attempt_error.failure =
+                    attempt_error.failure.after(&format!("redirected to {}", shown(&url)));
             }
-            trouble
+            attempt_error
         })?;
         if !is_redirect(answer.status()) {
             return Ok((url, answer));
         }
         url = next(&url, &answer, is_checked)
-            .map_err(|(failed, what)| Trouble::last(failed, what))?;
+            .map_err(|(failed, what)| AttemptError::permanent(failed, what))?;
     }
     let what = format!("the server redirects more than {MAX_REDIRECTS} times");
-    Err(Trouble::last(Failed::Aborted, what))
+    Err(AttemptError::permanent(Failed::Aborted, what))
 }
 
 /// Validates and returns the target of a redirect.
@@ -175,7 +176,7 @@ fn is_redirect(status: StatusCode) -> bool {
 }
 
 /// Converts an unexpected response into a failure, ignoring its body.
-pub(crate) fn refusal(answer: &Answer) -> Trouble {
+pub(crate) fn refusal(answer: &Answer) -> AttemptError {
     let status = answer.status();
     let who = if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED { "proxy" } else { "origin" };
     let what = format!("the {who} answers {status}");
@@ -188,14 +189,17 @@ pub(crate) fn refusal(answer: &Answer) -> Trouble {
 }
 
 /// Classifies an unsuccessful HTTP status.
-fn of_status(status: StatusCode, what: String, pause: Option<Duration>) -> Trouble {
-    let passing = |failed| Trouble { again: Some(pause), ..Trouble::last(failed, what.clone()) };
+fn of_status(status: StatusCode, what: String, pause: Option<Duration>) -> AttemptError {
+    let passing = |failed| AttemptError {
+        again: Some(pause),
+        ..AttemptError::permanent(failed, what.clone())
+    };
     match status.as_u16() {
-        404 | 410 => Trouble::last(Failed::NotFound, what),
-        401 | 403 | 407 | 451 => Trouble::last(Failed::Denied, what),
+        404 | 410 => AttemptError::permanent(Failed::NotFound, what),
+        401 | 403 | 407 | 451 => AttemptError::permanent(Failed::Denied, what),
         429 => passing(Failed::Exhausted),
         408 | 500..=599 => passing(Failed::Aborted),
-        _ => Trouble::last(Failed::Aborted, what),
+        _ => AttemptError::permanent(Failed::Aborted, what),
     }
 }
 

@@ -41,7 +41,7 @@ const MAX_PATH_LEN: usize = 4096;
 
 /// An action and the exec root to search for its outputs.
 pub(crate) struct OutputContext<'a> {
-    pub(crate) lease: &'a LoadedAction,
+    pub(crate) loaded: &'a LoadedAction,
     pub(crate) root: &'a ExecRoot,
     pub(crate) view: View,
     /// The path at which the command saw the exec root.
@@ -103,9 +103,9 @@ pub(crate) enum OutputFile {
 
 impl Survey {
     /// Looks up all outputs that the command declares.
-    pub(crate) fn take(scene: &OutputContext<'_>) -> Result<Self, Error> {
+    pub(crate) fn take(context: &OutputContext<'_>) -> Result<Self, Error> {
         let mut survey = Self::default();
-        let declared: Vec<(&Output, Declared)> = match &scene.lease.command.outputs {
+        let declared: Vec<(&Output, Declared)> = match &context.loaded.command.outputs {
             Outputs::Paths(paths) => paths.iter().map(|path| (path, Declared::Path)).collect(),
             Outputs::Legacy { files, directories } => (files.iter())
                 .map(|path| (path, Declared::File))
@@ -114,13 +114,13 @@ impl Survey {
         };
         for (output, declared) in declared {
             let at = Path::new(output.path.as_str());
-            let Some(entry) = scene.view.look_up(at).map_err(unreadable)? else { continue };
+            let Some(entry) = context.view.look_up(at).map_err(unreadable)? else { continue };
             let kind = match &entry.kind {
-                Kind::Link(target) => end_of_link(scene, at, target),
+                Kind::Link(target) => end_of_link(context, at, target),
                 kind => Some(kind.clone()),
             };
             survey.check_kind(&output.declared, declared, &entry, kind.as_ref());
-            if let Some(found) = survey.node(scene, at, &entry, 0)? {
+            if let Some(found) = survey.node(context, at, &entry, 0)? {
                 let path = output.declared.clone();
                 let leads_to_directory = matches!(kind, Some(Kind::Folder));
                 survey.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
@@ -149,7 +149,7 @@ impl Survey {
     /// Scans one output node. Returns `None` if it is omitted.
     fn node(
         &mut self,
-        scene: &OutputContext<'_>,
+        context: &OutputContext<'_>,
         at: &Path,
         entry: &Entry,
         depth: usize,
@@ -161,7 +161,7 @@ impl Survey {
             ));
             return Ok(None);
         }
-        let properties = properties(scene.lease, entry);
+        let properties = properties(context.loaded, entry);
         match &entry.kind {
             Kind::File if entry.origin.path().as_os_str().len() >= MAX_PATH_LEN => {
                 self.record_problem(format!("an output has a path of over {MAX_PATH_LEN} bytes"));
@@ -169,7 +169,7 @@ impl Survey {
             }
             Kind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
             Kind::File => {
-                self.files.push(output_file(scene, entry));
+                self.files.push(output_file(context, entry));
                 let index = self.files.len() - 1;
                 let is_executable = entry.mode & 0o111 != 0;
                 Ok(Some(Found::File { index, is_executable, properties }))
@@ -186,7 +186,7 @@ impl Survey {
                 }
             },
             Kind::Folder => {
-                let entries = self.entries(scene, at, depth)?;
+                let entries = self.entries(context, at, depth)?;
                 Ok(Some(Found::Directory { entries, properties }))
             }
             Kind::Special => {
@@ -203,18 +203,18 @@ impl Survey {
 
     fn entries(
         &mut self,
-        scene: &OutputContext<'_>,
+        context: &OutputContext<'_>,
         at: &Path,
         depth: usize,
     ) -> Result<Vec<(FileName, Found)>, Error> {
         let mut entries = Vec::new();
-        for (name, entry) in scene.view.list(at).map_err(unreadable)?.unwrap_or_default() {
+        for (name, entry) in context.view.list(at).map_err(unreadable)?.unwrap_or_default() {
             let at = at.join(&name);
             let Some(name) = name.to_str().and_then(|name| FileName::new(name).ok()) else {
                 self.record_problem(format!("the name of output {} is not UTF-8", at.display()));
                 continue;
             };
-            if let Some(found) = self.node(scene, &at, &entry, depth + 1)?
+            if let Some(found) = self.node(context, &at, &entry, depth + 1)?
                 && self.reserve_text(name.as_str().as_ref())
             {
                 entries.push((name, found));
@@ -245,20 +245,20 @@ impl Survey {
 }
 
 /// The kind of a symlink's final target, if it exists inside the root.
-fn end_of_link(scene: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<Kind> {
+fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<Kind> {
     // The same limit as the kernel's.
     const MAX_LINKS: usize = 40;
     let mut from = at.to_owned();
     let mut target = target.to_owned();
     for _ in 0..MAX_LINKS {
         let path = Path::new(&target);
-        from = match path.strip_prefix(scene.mount_point) {
+        from = match path.strip_prefix(context.mount_point) {
             Ok(inside) => inside.to_owned(),
             Err(_) if path.is_absolute() => return None,
             Err(_) => from.parent().unwrap_or(Path::new("")).join(path),
         };
         // A target that cannot be resolved (a loop, an overlong name) still makes a valid symlink.
-        match scene.view.look_up(&from).ok().flatten().map(|entry| entry.kind) {
+        match context.view.look_up(&from).ok().flatten().map(|entry| entry.kind) {
             Some(Kind::Link(next)) => target = next,
             kind => return kind,
         }
@@ -270,8 +270,8 @@ fn unreadable(error: bbb_sandbox::ViewError) -> Error {
     Error::fault("scan the outputs", error)
 }
 
-fn properties(lease: &LoadedAction, entry: &Entry) -> NodeProperties {
-    let command = &lease.command;
+fn properties(loaded: &LoadedAction, entry: &Entry) -> NodeProperties {
+    let command = &loaded.command;
     let is_link = matches!(entry.kind, Kind::Link(_));
     let mtime = entry.modified.max(SystemTime::UNIX_EPOCH);
     NodeProperties {
@@ -281,21 +281,21 @@ fn properties(lease: &LoadedAction, entry: &Entry) -> NodeProperties {
 }
 
 /// Classifies an output file. A file from a lower overlay layer is an unmodified input.
-fn output_file(scene: &OutputContext<'_>, entry: &Entry) -> OutputFile {
+fn output_file(context: &OutputContext<'_>, entry: &Entry) -> OutputFile {
     let path = entry.origin.path();
-    match unchanged(scene, &entry.origin) {
+    match unchanged(context, &entry.origin) {
         Some(digest) => OutputFile::Unchanged(digest),
         None => OutputFile::Made(path.to_owned()),
     }
 }
 
-fn unchanged(scene: &OutputContext<'_>, origin: &Origin) -> Option<Digest> {
-    let (Origin::Lower(path), ExecRoot::Overlay { lowers, .. }) = (origin, scene.root) else {
+fn unchanged(context: &OutputContext<'_>, origin: &Origin) -> Option<Digest> {
+    let (Origin::Lower(path), ExecRoot::Overlay { lowers, .. }) = (origin, context.root) else {
         return None;
     };
     let inside = lowers.iter().find_map(|lower| path.strip_prefix(lower).ok())?;
     let inside = OutputPath::new(inside.to_str()?).ok()?;
-    match scene.lease.inputs.at(&inside) {
+    match context.loaded.inputs.at(&inside) {
         Some(Node::File(file)) => Some(file.digest),
         _ => None,
     }

@@ -245,7 +245,7 @@ impl Local {
 
     /// Registers a command's stdout and stderr as live logs.
     fn show(&self, prepared: &Prepared) -> Option<ActionLogs> {
-        let task = &prepared.lease.task;
+        let task = &prepared.loaded.task;
         let folder = &prepared.folder;
         let stdout = folder.part(Part::Stdout);
         let stderr = folder.part(Part::Stderr);
@@ -274,7 +274,7 @@ impl Local {
             let stores = self.instances.get(&task.submission.key.instance);
             let links = self.links.as_ref().map(|links| links(&task.submission.key.instance));
             let folder_name = format!("{}-{}", task.operation, task.attempt);
-            let lease = LoadedAction::read(task, stores).await?;
+            let loaded = LoadedAction::read(task, stores).await?;
             let folder = Arc::new(self.cleaner.folder(&folder_name, report).await?);
             let staging = Staging {
                 staging_choice: &self.staging_choice,
@@ -285,7 +285,7 @@ impl Local {
                 replicas: self.replicas.as_ref(),
                 store: self.reclaimer.store(),
             };
-            Prepared::stage(lease, folder, staging).await
+            Prepared::stage(loaded, folder, staging).await
         })
         .await?;
         let fetched = clock.now();

@@ -60,7 +60,7 @@ impl Ran {
         let ended_well = self.exit.status.code() == 0 && !self.exit.timed_out;
         // Do not keep the exec root of an action that was killed for writing too much.
         let keeps = settings.keep.keeps(ended_well) && self.excess.is_none();
-        let function = self.prepared.lease.task.submission.key.action.function();
+        let function = self.prepared.loaded.task.submission.key.action.function();
         let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
         let first = hashing.clone();
         let (ran, survey, begun, is_cut) = blocking("scan outputs", move || {
@@ -104,13 +104,13 @@ impl Ran {
         survey: Survey,
         begun: PartlyHashed,
     ) -> Result<StoredOutputs, Error> {
-        let lease = &self.prepared.lease;
+        let loaded = &self.prepared.loaded;
         let Hashing { function, keep, .. } = hashing;
         let mut blobs = OutputBlobs::default();
         let mut digests = hashing.finish(&mut blobs, begun).await?;
         let stderr = digests.pop();
         let stdout = digests.pop();
-        let format = lease.command.output_directory_format;
+        let format = loaded.command.output_directory_format;
         // Only trees take long to encode and hash.
         let has_directories = survey.has_directories();
         let assembled = move || {
@@ -126,14 +126,14 @@ impl Ran {
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
         let claim = (!keep).then(|| &**self.prepared.folder.claim());
-        blobs.store(&lease.stores, settings.download_concurrency, claim).await?;
+        blobs.store(&loaded.stores, settings.download_concurrency, claim).await?;
         Ok(StoredOutputs { result, survey, streams: stdout.zip(stderr) })
     }
 
     fn is_cacheable(&self, status: &rpc::Status) -> bool {
         let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
         // A script can ignore that its memory limit killed a child, and another run may not lose that child.
-        has_succeeded && !self.exit.out_of_memory && !self.prepared.lease.action.do_not_cache
+        has_succeeded && !self.exit.out_of_memory && !self.prepared.loaded.action.do_not_cache
     }
 
     /// Keeps the exec root if there is space, and logs its path.
@@ -142,7 +142,7 @@ impl Ran {
         kept_roots: Option<&Arc<KeptRoots>>,
     ) -> Result<Option<PathBuf>, Error> {
         let path = self.keep(kept_roots).await?;
-        let action = self.prepared.lease.task.submission.key.action;
+        let action = self.prepared.loaded.task.submission.key.action;
         match &path {
             Some(path) => tracing::info!(path = %path.display(), %action, "Kept the exec root"),
             None => tracing::info!(%action, "No space to keep the exec root"),
@@ -180,7 +180,7 @@ impl Ran {
         };
         let root = &self.prepared.root;
         let view = View::new(root, mount_point);
-        Survey::take(&OutputContext { lease: &self.prepared.lease, root, view, mount_point })
+        Survey::take(&OutputContext { loaded: &self.prepared.loaded, root, view, mount_point })
     }
 
     fn status(&self, survey: &Survey) -> rpc::Status {
@@ -207,7 +207,7 @@ impl Ran {
             notes.push(format!("and {} more", survey.further_notes));
         }
         if self.exit.timed_out {
-            let limit = self.prepared.lease.task.submission.timeout;
+            let limit = self.prepared.loaded.task.submission.timeout;
             notes.push(format!("command took longer than its timeout of {limit:?}"));
         }
         if self.exit.out_of_memory {
@@ -270,9 +270,9 @@ fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
 /// Caches a result whose blobs are durable. If only caching fails, the client still gets the
 /// result.
 async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
-    let lease = &ran.prepared.lease;
-    let action = lease.task.submission.key.action;
-    match lease.stores.action_cache.put(action, result.clone()).await {
+    let loaded = &ran.prepared.loaded;
+    let action = loaded.task.submission.key.action;
+    match loaded.stores.action_cache.put(action, result.clone()).await {
         Ok(()) => Ok(()),
         // Blobs were lost meanwhile, so the client could not use the result either.
         Err(error @ bbb_cas::Error::Incomplete(_)) => Err(Error::fault("cache the result", error)),
@@ -295,7 +295,7 @@ fn metadata(
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {
         worker: settings.worker.clone(),
-        queued_timestamp: at(ran.prepared.lease.task.queued_at.min(clock.started())),
+        queued_timestamp: at(ran.prepared.loaded.task.queued_at.min(clock.started())),
         worker_start_timestamp: at(clock.started()),
         input_fetch_start_timestamp: at(clock.started()),
         input_fetch_completed_timestamp: at(times.fetched),

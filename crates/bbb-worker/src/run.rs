@@ -63,17 +63,17 @@ impl Prepared {
         watch: &Watch,
     ) -> Result<Ran, Error> {
         let probe = sandbox.probe();
-        let options = &self.lease.options;
+        let options = &self.loaded.options;
         let mount_point = mount_point(options, policy.input_root, probe.mode)?;
         let limits = bounded(policy.limits, options, probe.limits);
         let (alive, gone) = oneshot::channel();
         let network = options.network.unwrap_or(policy.network);
         let mut request = self.request(network, limits, mount_point.clone(), alive);
         if mount_point == Path::new("/") {
-            request.uncovered = whole_root::plan(&self.lease.inputs, &self.lease.command)?;
+            request.uncovered = whole_root::plan(&self.loaded.inputs, &self.loaded.command)?;
         }
         let limit =
-            self.lease.task.submission.timeout.saturating_add(request.grace).saturating_add(SLACK);
+            self.loaded.task.submission.timeout.saturating_add(request.grace).saturating_add(SLACK);
         let mut watched = watch.begin(self.folder.path(), Arc::clone(self.folder.claim()));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive the run.
@@ -93,7 +93,7 @@ impl Prepared {
                 Ok(Ran { prepared: self, mount_point, exit, excess, memory_fault: None })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
-                if self.lease.task.attempt as usize >= MAX_ATTEMPTS =>
+                if self.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
@@ -113,7 +113,7 @@ impl Prepared {
         mount_point: PathBuf,
         alive: oneshot::Sender<()>,
     ) -> Request {
-        let command = &self.lease.command;
+        let command = &self.loaded.command;
         Request {
             environment: (command.environment.iter())
                 .map(|(name, value)| (name.into(), value.into()))
@@ -121,7 +121,7 @@ impl Prepared {
             mount_point,
             working_directory: command.working_directory.as_str().into(),
             network,
-            timeout: Some(self.lease.task.submission.timeout),
+            timeout: Some(self.loaded.task.submission.timeout),
             limits,
             hold: Some(Arc::new(Hold { _folder: Arc::clone(&self.folder), _alive: alive })),
             ..Request::new(
@@ -142,7 +142,7 @@ impl Prepared {
         started: SystemTime,
         mount_point: PathBuf,
     ) -> Result<Ran, Error> {
-        let action = self.lease.task.submission.key.action;
+        let action = self.loaded.task.submission.key.action;
         tracing::warn!(%action, %excess, "Killing an action that writes too much; if it needs the space, raise --cache_size or free the disk");
         if !excess.is_actions_fault() {
             return Err(match excess.full {

@@ -31,7 +31,7 @@ const INLINE_NODES: u64 = 1000;
 /// A task whose exec root is complete.
 #[derive(Debug)]
 pub(crate) struct Prepared {
-    pub(crate) lease: Arc<LoadedAction>,
+    pub(crate) loaded: Arc<LoadedAction>,
     pub(crate) folder: SharedFolder,
     pub(crate) root: ExecRoot,
     /// Staging statistics.
@@ -60,22 +60,22 @@ pub(crate) struct Staging<'a> {
 impl Prepared {
     /// Stages the inputs of a task in `folder`.
     pub(crate) async fn stage(
-        lease: LoadedAction,
+        loaded: LoadedAction,
         folder: SharedFolder,
         staging: Staging<'_>,
     ) -> Result<Self, Error> {
         let lost_writes = LostWrites::from_now(staging.store);
-        let lease = Arc::new(lease);
-        let totals = lease.inputs.totals();
-        let method = staging.staging_choice.choose(&lease.options, totals, staging.copied_files);
-        let sources = staging.sources(&lease, method);
+        let loaded = Arc::new(loaded);
+        let totals = loaded.inputs.totals();
+        let method = staging.staging_choice.choose(&loaded.options, totals, staging.copied_files);
+        let sources = staging.sources(&loaded, method);
         let overlay_plan = match (method, staging.bases, sources.links) {
             (StagingMethod::Overlays, Some(bases), Some(_)) => {
-                bases.overlay_plan(&lease.inputs, sources).await
+                bases.overlay_plan(&loaded.inputs, sources).await
             }
             _ => Ok(None),
         };
-        let overlay_plan = or_all_missing(&lease, overlay_plan).await?;
+        let overlay_plan = or_all_missing(&loaded, overlay_plan).await?;
         let mut fetched_bytes = 0;
         let mut below = Arc::default();
         let (base, layer) = match overlay_plan {
@@ -86,13 +86,13 @@ impl Prepared {
                 fetched_bytes = overlay_plan.fetched_bytes;
                 (Some(paths), overlay_plan.layer)
             }
-            None => (None, whole_layer(&lease).await?),
+            None => (None, whole_layer(&loaded).await?),
         };
         let layer = Arc::new(layer);
         let (base, whiteout) = base.unzip();
         let (root, parts) = plan_root(&folder, method, base, &layer);
         let prepare = {
-            let lease = Arc::clone(&lease);
+            let loaded = Arc::clone(&loaded);
             let folder = Arc::clone(&folder);
             let root = root.clone();
             let layer = Arc::clone(&layer);
@@ -100,7 +100,7 @@ impl Prepared {
                 let fault =
                     |error| Error::fault(format!("create {}", folder.path().display()), error);
                 folder.make(&parts).map_err(fault)?;
-                make_command_directories(&lease, &root)?;
+                make_command_directories(&loaded, &root)?;
                 lay_out(&layer, &inputs_of(&root), whiteout.as_deref())
             }
         };
@@ -114,27 +114,27 @@ impl Prepared {
             parent_exists: folder.is_reused(),
             keep_pins: false,
         };
-        let filled = or_all_missing(&lease, filling.fill(prepare).await).await?;
+        let filled = or_all_missing(&loaded, filling.fill(prepare).await).await?;
         fetched_bytes += filled.fetched_bytes;
         let staged = Staged { needed_bytes: totals.bytes, fetched_bytes };
-        Ok(Self { lease, folder, root, staged, lost_writes })
+        Ok(Self { loaded, folder, root, staged, lost_writes })
     }
 }
 
 /// Extends a `Missing` error to all missing blobs of the action.
-async fn or_all_missing<T>(lease: &LoadedAction, done: Result<T, Error>) -> Result<T, Error> {
+async fn or_all_missing<T>(loaded: &LoadedAction, done: Result<T, Error>) -> Result<T, Error> {
     match done {
-        Err(Error::Missing(found)) => Err(lease.missing(&found).await?),
+        Err(Error::Missing(found)) => Err(loaded.missing(&found).await?),
         done => done,
     }
 }
 
 /// The layer with all inputs.
-async fn whole_layer(lease: &LoadedAction) -> Result<Layer, Error> {
-    if lease.inputs.totals().nodes <= INLINE_NODES {
-        return Ok(Layer::whole(&lease.inputs));
+async fn whole_layer(loaded: &LoadedAction) -> Result<Layer, Error> {
+    if loaded.inputs.totals().nodes <= INLINE_NODES {
+        return Ok(Layer::whole(&loaded.inputs));
     }
-    let inputs = lease.inputs.clone();
+    let inputs = loaded.inputs.clone();
     blocking("plan a tree's layout", move || Ok(Layer::whole(&inputs))).await
 }
 
@@ -177,19 +177,19 @@ fn inputs_of(root: &ExecRoot) -> PathBuf {
 }
 
 /// Makes the working directory and the parents of outputs, with the same mode and time as inputs.
-fn make_command_directories(lease: &LoadedAction, root: &ExecRoot) -> Result<(), Error> {
+fn make_command_directories(loaded: &LoadedAction, root: &ExecRoot) -> Result<(), Error> {
     let (to, is_upper) = match root {
         ExecRoot::Plain(path) => (path, false),
         ExecRoot::Overlay { upper, .. } => (upper, true),
     };
     let mut place =
         TreeWriter::open(to.clone()).map_err(|error| Error::fault("open the exec root", error))?;
-    for path in &lease.directories {
+    for path in &loaded.directories {
         let made = place.make_directory(path.as_str());
         made.map_err(|error| Error::fault(format!("create the directory {path}"), error))?;
     }
-    for path in lease.directories.iter().rev().chain([&OutputPath::default()]) {
-        let properties = match lease.inputs.at(path) {
+    for path in loaded.directories.iter().rev().chain([&OutputPath::default()]) {
+        let properties = match loaded.inputs.at(path) {
             // A directory of the upper layer hides the properties of the input below it.
             Some(Node::Directory(input)) if is_upper => input.directory().properties,
             // In a plain folder, input directories get their properties after they are filled.
@@ -203,10 +203,10 @@ fn make_command_directories(lease: &LoadedAction, root: &ExecRoot) -> Result<(),
 }
 
 impl<'a> Staging<'a> {
-    fn sources(&self, lease: &'a LoadedAction, method: StagingMethod) -> Sources<'a> {
+    fn sources(&self, loaded: &'a LoadedAction, method: StagingMethod) -> Sources<'a> {
         Sources {
-            instance: &lease.task.submission.key.instance,
-            stores: &lease.stores,
+            instance: &loaded.task.submission.key.instance,
+            stores: &loaded.stores,
             links: self
                 .links
                 .filter(|_| matches!(method, StagingMethod::Overlays | StagingMethod::HardLinks)),

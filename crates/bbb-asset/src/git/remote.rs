@@ -12,7 +12,7 @@ use crate::{
     Origins,
     failure::{Failed, Failure},
     origin::{Answer, Route},
-    redirects::{Tries, Trouble, follow, refusal},
+    redirects::{AttemptError, Tries, follow, refusal},
 };
 
 /// Reading of the ref advertisement stops after this many bytes.
@@ -44,7 +44,7 @@ impl Remote {
         loop {
             match Self::request_refs(origins, url, &headers, again_until).await {
                 Ok(remote) => return Ok(remote),
-                Err(trouble) => tries.again(trouble).await?,
+                Err(attempt_error) => tries.again(attempt_error).await?,
             }
         }
     }
@@ -54,7 +54,7 @@ impl Remote {
         url: &Url,
         headers: &HeaderMap,
         until: Instant,
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, AttemptError> {
         let mut asked = url.clone();
         asked.set_path(&format!("{}/info/refs", url.path().trim_end_matches('/')));
         asked.set_query(Some("service=git-upload-pack"));
@@ -74,7 +74,7 @@ impl Remote {
             return Err(refusal(&answer));
         }
         let Some(path) = final_url.path().strip_suffix("/info/refs").map(str::to_owned) else {
-            return Err(Trouble::last(
+            return Err(AttemptError::permanent(
                 Failed::Aborted,
                 "the server redirects to a URL that is not a repository",
             ));
@@ -86,7 +86,10 @@ impl Remote {
         let is_smart = answer.header(header::CONTENT_TYPE)
             == Some("application/x-git-upload-pack-advertisement");
         if !is_smart && !is_list_of_refs(&start) {
-            return Err(Trouble::last(Failed::NotFound, "the URL is not a git repository"));
+            return Err(AttemptError::permanent(
+                Failed::NotFound,
+                "the URL is not a git repository",
+            ));
         }
         Ok(Self {
             headers: headers_for(&final_url),
@@ -114,7 +117,8 @@ impl Remote {
         &self,
         origins: &Origins,
     ) -> Result<Vec<(String, String)>, Failure> {
-        let route = origins.route(&self.url).await.map_err(|error| Trouble::from(error).failure)?;
+        let route =
+            origins.route(&self.url).await.map_err(|error| AttemptError::from(error).failure)?;
         let scheme = self.url.scheme();
         if scheme != "https" && !origins.is_listed(&self.url, &route) {
             let what = "git requires https, except for hosts that --fetch_allow lists";
@@ -183,7 +187,7 @@ impl Remote {
 }
 
 /// Reads the start of the ref advertisement.
-async fn read_advertisement(answer: &mut Answer) -> Result<Vec<u8>, Trouble> {
+async fn read_advertisement(answer: &mut Answer) -> Result<Vec<u8>, AttemptError> {
     let mut start = Vec::new();
     while start.len() < MAX_ADVERTISEMENT_BYTES {
         let Some(piece) = answer.next().await? else { break };
