@@ -315,11 +315,13 @@ def not_there(w, there):
 
 def expiry(w):
     (digest,) = w.one.put(b"that expires")
-    uri, later, soon = "urn:e2e:expires", int(time.time()) + 1000, time.time() + 1.5
+    uri, later = "urn:e2e:expires", int(time.time()) + 1000
     w.one.push_blob(digest, uri, expires=later)
     yield "it says when it expires", w.two.blob(uri).expires.seconds == later
+    w.one.push_blob(digest, uri, expires=later - 500)
+    yield "pushed once more, sooner", w.two.blob(uri).expires.seconds == later - 500
+    soon = time.time() + 1.5
     w.one.push_blob(digest, uri, expires=soon)
-    yield "pushed once more, sooner", w.two.blob(uri).expires.seconds == int(soon)
     while w.two.blob(uri).code == "OK" and time.time() < soon + 20:
         time.sleep(0.05)
     yield "then it is gone", w.two.blob(uri).code
