@@ -118,13 +118,15 @@ impl Store {
         retried(|| read(&*self.shared, path)).await
     }
 
-    /// Lists both stores. While the shared store is away, spooled objects alone will do.
+    /// Lists both stores. While the shared store is away, spooled events alone will do. A spooled heartbeat
+    /// will not: the build would seem to have no events.
     pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let mut objects = Vec::new();
         if let Some(spool) = self.spool_in_use() {
             objects = list(spool, folder).await?;
         }
-        if objects.is_empty() || !self.is_away.load(Relaxed) {
+        let has_events = objects.iter().any(|meta| meta.location.extension() == Some("zst"));
+        if !has_events || !self.is_away.load(Relaxed) {
             objects.extend(list(&*self.shared, folder).await?);
         }
         Ok(objects)

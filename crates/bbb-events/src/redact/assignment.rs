@@ -1,8 +1,9 @@
 //! Finds `NAME=value` in options and console output.
 
 /// Text that marks a name as that of a secret, wherever it stands.
-const SECRET_PARTS: [&str; 9] = [
+const SECRET_PARTS: [&str; 10] = [
     "TOKEN",
+    "_PWD",
     "SECRET",
     "PASSW",
     "PASSPHRASE",
@@ -18,9 +19,28 @@ const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "AUTH", "PAT"];
 const QUOTES: [char; 2] = ['\'', '"'];
 
 pub(super) fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_uppercase();
-    SECRET_PARTS.iter().any(|part| name.contains(part))
-        || name.split(['_', '-', '.']).any(|word| SECRET_WORDS.contains(&word))
+    [name.to_ascii_uppercase(), upper_snake_case(name)].iter().any(|name| {
+        SECRET_PARTS.iter().any(|part| name.contains(part))
+            || name.split(['_', '-', '.']).any(|word| SECRET_WORDS.contains(&word))
+    })
+}
+
+/// `awsAccessKey` and `aws-access-key` become `AWS_ACCESS_KEY`.
+fn upper_snake_case(name: &str) -> String {
+    let mut words = String::with_capacity(name.len() + 4);
+    let mut follows_lower_case = false;
+    for character in name.chars() {
+        if follows_lower_case && character.is_ascii_uppercase() {
+            words.push('_');
+        }
+        words.push(if ['-', '.'].contains(&character) {
+            '_'
+        } else {
+            character.to_ascii_uppercase()
+        });
+        follows_lower_case = character.is_ascii_lowercase();
+    }
+    words
 }
 
 /// What an assignment sets, judged by the text before it.

@@ -30,6 +30,7 @@ fn removes_secrets_from_output() {
         ),
         ("DB_PASSWORD=\"a\\\" b\" run --api-key=c d", "DB_PASSWORD=# run --api-key=# d"),
         ("curl -H 'Authorization: Bearer abc' url", "curl -H 'Authorization: #' url"),
+        ("DB_PWD=a privateKey=b db.pwd=c paSSword=d", "DB_PWD=# privateKey=# db.pwd=# paSSword=#"),
         ("TOKEN=open-sesame:more", "TOKEN=#"),
         ("login --password abc --verbose", "login --password # --verbose"),
         ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
@@ -46,6 +47,7 @@ fn leaves_ordinary_output_alone() {
         "//svc/authorization:lib auth-token:test //:api-key: authorization::Check",
         "@repo//pkg:a http://host/@b",
         "--use_auth=true -DA=b",
+        "PWD=/src lastAuthor=me searchKeywords=a",
     ] {
         assert_eq!(redactor().text("stderr", text), None);
     }

@@ -203,6 +203,22 @@ async fn events_outlast_a_silent_bucket_and_a_restart_in_the_spool() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_running_build_keeps_its_page_when_the_bucket_falls_silent() {
+    let store = slow_store(Duration::ZERO);
+    let node = Node::start(&store, Some(Spool { objects: memory(), max_bytes: 1 << 20 }));
+    let requests = encoded(script::build(2));
+    let mut acks = node.open(&requests[..3]);
+    acks.next().await.unwrap().unwrap();
+    let before = node.build().await.unwrap();
+    store.config_mut(|config| {
+        config.wait_put_per_call = HOUR;
+        config.wait_list_per_call = HOUR;
+    });
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(node.build().await, Some(before));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_spool_drops_events_and_counts_them() {
     let node = Node::start(&slow_store(HOUR), Some(Spool { objects: memory(), max_bytes: 5000 }));
     assert_eq!(node.send(&encoded(script::build(0))).await, [1, 2, 3]);
