@@ -152,3 +152,23 @@ fn masks_secrets_in_variables_and_arguments() {
         assert_eq!(masker.arguments(&arguments).join("|"), expected);
     }
 }
+
+#[tokio::test]
+async fn a_lookup_at_another_node_shows_that_the_cache_was_not_skipped() {
+    use bbb_facts::{ActionRow, MissReason, Outcome, Timestamp};
+    let row = |ts, outcome, invocation: &str| ActionRow {
+        ts: Timestamp(ts),
+        outcome,
+        invocation: invocation.into(),
+        exit_code: (outcome != Outcome::Miss).then_some(0),
+        miss_reason: MissReason::Skipped,
+        ..ActionRow::default()
+    };
+    let store = Store::new();
+    let upload = row(3, Outcome::Uploaded, "now");
+    for (lookup_by, expected) in [("now", MissReason::Evicted), ("other", MissReason::Skipped)] {
+        let history = [row(1, Outcome::Hit, "before"), row(2, Outcome::Miss, lookup_by)];
+        let found = crate::explain(&*store.cas, &Arc::default(), &upload, &history).await.unwrap();
+        assert_eq!(found.reason, expected);
+    }
+}

@@ -45,8 +45,15 @@ pub async fn explain(
         // A hit during the run was served by that run.
         .filter(|other| other.outcome != Outcome::Hit || other.ts < row.started())
         .max_by_key(|other| other.ts);
+    // Behind a load balancer, the lookup may have gone to another node than the one that recorded `row`.
+    let was_looked_up = history.iter().any(|other| {
+        other.outcome == Outcome::Miss
+            && other.action == row.action
+            && other.invocation == row.invocation
+    });
     let unchanged = match (row.miss_reason, same) {
-        (NotCacheable | Skipped | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
+        (Skipped, _) if !was_looked_up => Some(Skipped),
+        (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(row.miss_reason)
         }
         (_, Some(same)) if same.ts > row.started() => Some(Concurrent),
