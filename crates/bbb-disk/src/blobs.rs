@@ -43,12 +43,12 @@ impl Cas for DiskCas {
         }
         let disk = &self.0.disk;
         let slice = |bytes: Bytes| {
-            disk.counters.hits.fetch_add(1, Ordering::Relaxed);
+            disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
             blob(Content::Bytes(bytes.slice(range.start as usize..range.end as usize)))
         };
         for _ in 0..ATTEMPTS {
             let Some(key) = self.0.find_to_read(Kind::Blob, digest).await? else {
-                disk.counters.misses.fetch_add(1, Ordering::Relaxed);
+                disk.counters.blob_misses.fetch_add(1, Ordering::Relaxed);
                 return Err(Error::Missing(digest));
             };
             if size_bytes <= SMALL_BLOB_BYTES
@@ -64,7 +64,7 @@ impl Cas for DiskCas {
                     return Ok(slice(bytes));
                 }
                 Opened::File(file) => {
-                    disk.counters.hits.fetch_add(1, Ordering::Relaxed);
+                    disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
                     let guard = ReadGuard { pin: Some(pin), checksums };
                     let file = guard.attach(Arc::new(file), disk.path(&key), range);
                     return Ok(blob(Content::File(file)));

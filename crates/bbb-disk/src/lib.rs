@@ -168,8 +168,14 @@ pub struct DiskStats {
     pub hits: u64,
     /// Reads that did not find their blob or result.
     pub misses: u64,
+    /// The part of `hits` that read a result.
+    pub result_hits: u64,
+    /// The part of `misses` that looked for a result.
+    pub result_misses: u64,
     /// Entries evicted.
     pub evictions: u64,
+    /// The size of those entries.
+    pub evicted_bytes: u64,
     /// Files that were damaged and dropped.
     pub damaged: u64,
     /// Times that the file system reported lost writes.
@@ -178,9 +184,12 @@ pub struct DiskStats {
 
 #[derive(Debug, Default)]
 struct Counters {
-    hits: AtomicU64,
-    misses: AtomicU64,
+    blob_hits: AtomicU64,
+    blob_misses: AtomicU64,
+    result_hits: AtomicU64,
+    result_misses: AtomicU64,
     evictions: AtomicU64,
+    evicted_bytes: AtomicU64,
     damaged: AtomicU64,
 }
 
@@ -315,6 +324,8 @@ impl Disk {
         let write_out_failures = self.write_out.failures();
         let index = self.index();
         let (externals, external_bytes) = index.externals();
+        let result_hits = load(&self.counters.result_hits);
+        let result_misses = load(&self.counters.result_misses);
         DiskStats {
             taken_bytes: index.taken_bytes(),
             limit_bytes: index.limit_bytes(),
@@ -324,8 +335,11 @@ impl Disk {
             externals,
             external_bytes,
             is_complete: self.is_complete(),
-            hits: load(&self.counters.hits),
-            misses: load(&self.counters.misses),
+            hits: load(&self.counters.blob_hits) + result_hits,
+            misses: load(&self.counters.blob_misses) + result_misses,
+            result_hits,
+            result_misses,
+            evicted_bytes: load(&self.counters.evicted_bytes),
             evictions: load(&self.counters.evictions),
             damaged: load(&self.counters.damaged),
             write_out_failures,

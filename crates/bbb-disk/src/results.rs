@@ -46,7 +46,7 @@ impl ActionCache for Results {
         for _ in 0..ATTEMPTS {
             let Some(key) = self.0.find_to_read(Kind::Result, action).await? else { break };
             let hit = |result| {
-                disk.counters.hits.fetch_add(1, Ordering::Relaxed);
+                disk.counters.result_hits.fetch_add(1, Ordering::Relaxed);
                 Ok(Some(result))
             };
             // Take the cache placeholder before opening the file. A concurrent put invalidates it,
@@ -71,7 +71,7 @@ impl ActionCache for Results {
                 Opened::File(_) | Opened::Changed => disk.mark_unchecked(&key),
             }
         }
-        disk.counters.misses.fetch_add(1, Ordering::Relaxed);
+        disk.counters.result_misses.fetch_add(1, Ordering::Relaxed);
         Ok(None)
     }
 

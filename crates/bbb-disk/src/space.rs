@@ -215,6 +215,7 @@ impl Disk {
                 VictimKind::ExternalEntry(leave) => self.evict_external(leave, bytes),
             }
             self.counters.evictions.fetch_add(1, Ordering::Relaxed);
+            self.counters.evicted_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         for instance in instances {
             self.remove_folders_if_unused(&self.segments.get(instance));
