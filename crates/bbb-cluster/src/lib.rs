@@ -8,6 +8,7 @@
 //! This crate knows nothing of gRPC, digests, storage or execution.
 
 mod cluster;
+mod departure;
 mod discovery;
 mod gossip;
 #[cfg(any(test, feature = "hostile"))]
@@ -24,6 +25,7 @@ mod view;
 pub use cluster::{
     Cluster, Envelope, INTRODUCTION_TIMEOUT, MAX_SEAL_BYTES, OwnProperties, StartError,
 };
+pub use departure::Departure;
 pub use discovery::{
     BucketList, Discovery, HostPort, JoinError, JoinList, Meeting, Resolve, SystemResolver, Udp,
     UdpTarget, UdpTargetError,

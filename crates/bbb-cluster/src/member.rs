@@ -72,3 +72,10 @@ pub struct Member {
     /// The properties that the node last reported.
     pub properties: Properties,
 }
+
+impl Member {
+    /// The key by which a view sorts its members.
+    pub(crate) fn order(&self) -> (&str, u64) {
+        (&self.id.name, self.id.generation)
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Member, MemberId};
+use crate::{Departure, Member, MemberId, departure};
 
 /// The members that this node has admitted, including itself, sorted by name and generation.
 #[derive(Clone, Debug, PartialEq)]
@@ -13,6 +13,7 @@ pub struct ClusterView {
     /// The rendezvous hashing seed of each member. Precomputed because every owner lookup needs
     /// them.
     pub(crate) seeds: Arc<[u64]>,
+    departures: Arc<[Departure]>,
 }
 
 impl ClusterView {
@@ -20,9 +21,20 @@ impl ClusterView {
     pub fn new(me: Member, others: impl IntoIterator<Item = Member>) -> Self {
         let id = me.id.clone();
         let mut members: Vec<Member> = others.into_iter().chain([me]).collect();
-        members.sort_by(|a, b| (&a.id.name, a.id.generation).cmp(&(&b.id.name, b.id.generation)));
+        members.sort_by(|a, b| a.order().cmp(&b.order()));
         let seeds = members.iter().map(|member| seed(&member.id.name)).collect();
-        Self { me: id, members: members.into(), seeds }
+        Self { me: id, members: members.into(), seeds, departures: Arc::default() }
+    }
+
+    /// Makes this the view that follows `previous`: it remembers the members that are gone.
+    pub(crate) fn after(self, previous: &Self) -> Self {
+        let departures = departure::record(&previous.departures, previous.others(), &self.members);
+        Self { departures, ..self }
+    }
+
+    /// The latest nodes that stopped being members, newest first.
+    pub fn departures(&self) -> &[Departure] {
+        &self.departures
     }
 
     /// This node.
@@ -81,6 +93,16 @@ mod tests {
         let address = ([127, 0, 0, 1], 1).into();
         let id = MemberId { name: name.into(), generation, gossip: address, port: address };
         Member { id, properties: Properties { is_leaving, ..Properties::default() } }
+    }
+
+    #[test]
+    fn remembers_who_left_and_who_died() {
+        let view = |others: Vec<Member>| ClusterView::new(member("me", 1, false), others);
+        let all = view(vec![member("a", 1, true), member("b", 1, false), member("c", 1, false)]);
+        let fewer = view(vec![member("b", 1, false), member("c", 1, false)]).after(&all);
+        let restarted = view(vec![member("b", 2, false), member("c", 1, false)]).after(&fewer);
+        let departures = restarted.departures().iter().map(|it| (&*it.id.name, it.was_announced));
+        assert_eq!(departures.collect::<Vec<_>>(), [("b", false), ("a", true)]);
     }
 
     #[test]

@@ -54,13 +54,7 @@ struct Node {
 impl Admission {
     /// Replaces the set of live nodes.
     pub(super) fn set_live(&mut self, live: &[MemberId], now: Duration) {
-        self.nodes.retain(|id, node| {
-            let stays = live.contains(id);
-            if !stays && node.properties.is_some() {
-                tracing::info!(member = %id, "member gone");
-            }
-            stays
-        });
+        self.nodes.retain(|id, _| live.contains(id));
         for id in live {
             self.nodes.entry(id.clone()).or_insert_with(|| Node::new(now));
         }
@@ -177,7 +171,7 @@ impl Node {
 
     fn admit(&mut self, id: &MemberId, properties: Properties, now: Duration, jitter: f64) {
         if self.properties.is_none() {
-            tracing::info!(member = %id, port = %id.port, version = properties.version, "member joined");
+            tracing::info!(member = %id, port = %id.port, version = properties.version, "Member joined");
         }
         self.properties = Some(properties);
         self.answered = now;

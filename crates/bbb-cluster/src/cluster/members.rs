@@ -86,6 +86,8 @@ impl Members {
     /// Publishes the view if it changed. Load changes count only with `may_be_load_alone`.
     fn publish(&self, view: ClusterView, may_be_load_alone: bool) {
         self.view.send_if_modified(|known| {
+            // A departure always makes the view due, so none is logged twice.
+            let view = view.after(known);
             let is_due = if may_be_load_alone {
                 **known != view
             } else {

@@ -26,6 +26,14 @@ pub struct HostPort {
     pub(super) port: u16,
 }
 
+impl HostPort {
+    /// Another port of the same host.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Self {
+        Self { host: self.host.clone(), port }
+    }
+}
+
 impl FromStr for HostPort {
     type Err = JoinError;
 

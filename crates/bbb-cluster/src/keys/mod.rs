@@ -20,7 +20,10 @@ use std::{
     io::{self, Read as _},
     path::Path,
     str::FromStr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use hkdf::Hkdf;
@@ -154,6 +157,7 @@ struct Ring {
     is_open: bool,
     open_id: KeyId,
     keys: Vec<RootKey>,
+    mismatches: AtomicU64,
 }
 
 impl KeyRing {
@@ -186,7 +190,17 @@ impl KeyRing {
             is_open,
             open_id: open.id,
             keys,
+            mismatches: AtomicU64::new(0),
         }))
+    }
+
+    /// How many packets came from nodes that have this cluster's name but not its key.
+    pub fn mismatches(&self) -> u64 {
+        self.0.mismatches.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_mismatch(&self) {
+        self.0.mismatches.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Whether the cluster has no key, so that any host that reaches it can join.

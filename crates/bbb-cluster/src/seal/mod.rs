@@ -36,7 +36,7 @@ use std::{
 
 use chacha20poly1305::{AeadInPlace as _, KeyInit as _, Tag, XChaCha20Poly1305, XNonce};
 
-use crate::keys::{ClusterTag, KeyId, KeyRing};
+use crate::keys::{KeyId, KeyRing};
 
 use replay::Replays;
 
@@ -89,9 +89,7 @@ impl Purpose {
 /// Seals and opens for one purpose, with the keys of one cluster.
 pub struct Sealer {
     purpose: Purpose,
-    tag: ClusterTag,
-    is_open: bool,
-    open_id: KeyId,
+    ring: KeyRing,
     /// Never empty. The first key seals, and any can open.
     keys: Vec<(KeyId, XChaCha20Poly1305)>,
     boot: u64,
@@ -183,9 +181,7 @@ impl Sealer {
             .collect();
         Self {
             purpose,
-            tag: ring.tag(),
-            is_open: ring.is_open(),
-            open_id: ring.open_id(),
+            ring: ring.clone(),
             keys,
             boot: rand::random(),
             counter: AtomicU64::new(0),
@@ -206,7 +202,7 @@ impl Sealer {
         let mut packet = Vec::with_capacity(payload.len() + Self::OVERHEAD_BYTES);
         packet.extend_from_slice(MAGIC);
         packet.push(VERSION);
-        packet.extend_from_slice(&self.tag.0);
+        packet.extend_from_slice(&self.ring.tag().0);
         packet.extend_from_slice(&id.0);
         packet.extend_from_slice(&nonce);
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
@@ -233,6 +229,7 @@ impl Sealer {
         let packet = self.parse(packet)?;
         let mut known = self.keys.iter().filter(|(id, _)| *id == packet.key).peekable();
         if known.peek().is_none() {
+            self.ring.count_mismatch();
             return Err(self.explain(packet.key));
         }
         let opened = known.find_map(|(_, cipher)| packet.decrypt(cipher));
@@ -259,7 +256,7 @@ impl Sealer {
         if version != VERSION {
             return Err(Refusal::OtherVersion { version });
         }
-        if [t0, t1, t2, t3] != self.tag.0 {
+        if [t0, t1, t2, t3] != self.ring.tag().0 {
             return Err(Refusal::OtherCluster);
         }
         let (nonce, sealed) = rest.split_first_chunk().ok_or(Refusal::NotOurs)?;
@@ -268,9 +265,9 @@ impl Sealer {
 
     /// The refusal for an unknown key id.
     fn explain(&self, id: KeyId) -> Refusal {
-        if id == self.open_id {
+        if id == self.ring.open_id() {
             Refusal::SenderHasNoKey
-        } else if self.is_open {
+        } else if self.ring.is_open() {
             Refusal::WeHaveNoKey
         } else {
             Refusal::OtherKey

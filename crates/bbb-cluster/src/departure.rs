@@ -1,0 +1,44 @@
+//! Remembers the members that are gone, and whether they left or died.
+
+use std::{sync::Arc, time::SystemTime};
+
+use crate::{Member, MemberId};
+
+/// How many departures a view remembers.
+const MAX_DEPARTURES: usize = 100;
+
+/// A node that was a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Departure {
+    /// Its identity.
+    pub id: MemberId,
+    /// When it dropped out of this node's view.
+    pub at: SystemTime,
+    /// Whether it announced its stop. Otherwise it died, hangs or cannot be reached.
+    pub was_announced: bool,
+}
+
+/// Logs the members of `before` that are not in `after`, and puts them in front of `earlier`.
+pub(crate) fn record<'a>(
+    earlier: &Arc<[Departure]>,
+    before: impl Iterator<Item = &'a Member>,
+    after: &[Member],
+) -> Arc<[Departure]> {
+    let stays = |member: &Member| {
+        after.binary_search_by(|other| other.order().cmp(&member.order())).is_ok()
+    };
+    let mut departures = Vec::new();
+    for Member { id, properties } in before.filter(|member| !stays(member)) {
+        if properties.is_leaving {
+            tracing::info!(member = %id, "Member left");
+        } else {
+            tracing::info!(member = %id, "Member lost: it died or cannot be reached; its actions run elsewhere");
+        }
+        let was_announced = properties.is_leaving;
+        departures.push(Departure { id: id.clone(), at: SystemTime::now(), was_announced });
+    }
+    if departures.is_empty() {
+        return Arc::clone(earlier);
+    }
+    departures.into_iter().chain(earlier.iter().cloned()).take(MAX_DEPARTURES).collect()
+}
