@@ -135,6 +135,17 @@ pub struct Snapshot {
     pub granted: u64,
     /// The total queue time of the granted tasks.
     pub waited: Duration,
+    /// The attempts that were repeated. Zero in a snapshot from another node.
+    pub retries: Retries,
+}
+
+/// Counts failed attempts by their cause, since a scheduler began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retries {
+    /// The worker reported a fault of its machine or of the store.
+    pub worker_failed: u64,
+    /// The worker was lost, or overran its deadline.
+    pub worker_lost: u64,
 }
 
 /// A summary of the operations with the same requirement and demand.

@@ -15,8 +15,8 @@ mod types;
 
 pub use bbb_platform::names as steering;
 pub use dispatch::{
-    Dispatch, DispatchError, Filter, Listing, Page, PoolState, Snapshot, StageKind, Watch, Watched,
-    WorkerState,
+    Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind, Watch,
+    Watched, WorkerState,
 };
 pub use driver::Scheduler;
 pub use ids::{Ids, OwnIds};

@@ -6,7 +6,7 @@ use bbb_sync::Backoff;
 
 use crate::Progress;
 
-/// The configurable size limits of a scheduler. Timeouts are constants.
+/// The configurable limits of a scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of unfinished operations. Further submissions are refused.
@@ -17,11 +17,19 @@ pub struct Limits {
     pub finished_bytes: usize,
     /// Maximum number of workers. Further workers are refused.
     pub workers: usize,
+    /// How long an operation waits for a suitable worker, if that is longer than the built-in grace periods.
+    pub worker_wait: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { unfinished: 2_000_000, finished: 10_000, finished_bytes: 64 << 20, workers: 20_000 }
+        Self {
+            unfinished: 2_000_000,
+            finished: 10_000,
+            finished_bytes: 64 << 20,
+            workers: 20_000,
+            worker_wait: Duration::ZERO,
+        }
     }
 }
 

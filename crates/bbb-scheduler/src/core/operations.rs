@@ -88,13 +88,20 @@ impl Core {
             }
             Outcome::Failed(mut reason) => {
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
+                self.retries.worker_failed += 1;
                 self.attempt_failed(now, seq, format!("worker {worker}: {reason}"));
             }
         }
     }
 
+    /// Records an attempt whose worker will report no outcome.
+    pub(super) fn attempt_lost(&mut self, now: Now, seq: Seq, what: String) {
+        self.retries.worker_lost += 1;
+        self.attempt_failed(now, seq, what);
+    }
+
     /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`].
-    pub(super) fn attempt_failed(&mut self, now: Now, seq: Seq, what: String) {
+    fn attempt_failed(&mut self, now: Now, seq: Seq, what: String) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.failed_attempts.push(what);
         if operation.failed_attempts.len() >= MAX_ATTEMPTS {
@@ -254,7 +261,7 @@ impl Core {
                 let worker = self.worker_name(leased.worker);
                 self.revoke(now, leased);
                 let what = format!("worker {worker} timed out in the stage {:?}", leased.progress);
-                self.attempt_failed(now, seq, what);
+                self.attempt_lost(now, seq, what);
             }
             Phase::Leased(_) => self.set_due(seq),
             Phase::Awaiting(awaiting) => {

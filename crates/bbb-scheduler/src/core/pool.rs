@@ -169,7 +169,7 @@ impl Core {
         }
         let from_elsewhere = operation.waited_before >= QUEUED_ELSEWHERE;
         let patience = if from_elsewhere { LOST_POOL_GRACE } else { UNSATISFIABLE_GRACE };
-        let at = (now.since_start + patience).max(STARTUP_GRACE);
+        let at = (now.since_start + patience.max(self.limits.worker_wait)).max(STARTUP_GRACE);
         if pool.refuses_at.is_none() || from_elsewhere {
             pool.refuses_at = pool.refuses_at.max(Some(at));
             self.timers.set(Subject::Pool(operation.pool), &mut pool.due, pool.refuses_at);

@@ -89,7 +89,7 @@ impl Core {
         let Phase::Awaiting(awaiting) = &operation.phase else { return };
         if awaiting.was_leased {
             let what = format!("worker {} was lost: {why}", awaiting.worker);
-            self.attempt_failed(now, seq, what);
+            self.attempt_lost(now, seq, what);
         } else {
             self.detach(now, seq);
             self.enqueue(now, seq);

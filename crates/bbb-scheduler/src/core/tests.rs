@@ -22,7 +22,13 @@ use crate::{
     Demand, End, Failure, FromWorker, InputPart, Outcome, Progress, Staged, Submission, WorkerOffer,
 };
 
-const LIMITS: Limits = Limits { unfinished: 40, finished: 10, finished_bytes: 20, workers: 5 };
+const LIMITS: Limits = Limits {
+    unfinished: 40,
+    finished: 10,
+    finished_bytes: 20,
+    workers: 5,
+    worker_wait: Duration::ZERO,
+};
 
 /// One event of a script. Indexes select among the existing workers, operations or tasks.
 #[derive(Clone, Debug)]
@@ -274,6 +280,23 @@ fn old_operation_is_granted_despite_more_urgent_ones() {
         assert!(taken < 100, "it starves");
     }
     assert!(taken as u64 >= AGED_AFTER.as_secs());
+}
+
+#[test]
+fn worker_wait_keeps_operations_queued_while_workers_scale_up_from_zero() {
+    let worker_wait = Duration::from_secs(600);
+    let mut world = World::new(Limits { worker_wait, ..Limits::default() });
+    let id = world.submit(submission(1, 0, 0)).unwrap();
+    // First no worker has ever joined, then the only one is gone.
+    for _ in 0..2 {
+        world.wait(worker_wait - Duration::from_secs(10));
+        assert!(world.end(id).is_none());
+        let worker = world.join(1, 0);
+        assert!(world.nth_held(0).is_some());
+        world.kill(worker);
+    }
+    world.wait(worker_wait + Duration::from_secs(10));
+    assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
 }
 
 #[test]

@@ -42,6 +42,7 @@ impl Core {
             workers,
             pools: pools.collect(),
             granted: self.granted,
+            retries: self.retries,
             waited: self.waited,
         }
     }

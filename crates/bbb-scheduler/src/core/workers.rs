@@ -236,7 +236,7 @@ impl Core {
                 }
                 (GrantState::For(seq), Loss::Gone(why)) => {
                     let what = format!("worker {} was lost: {why}", worker.name);
-                    self.attempt_failed(now, seq, what);
+                    self.attempt_lost(now, seq, what);
                 }
             }
         }
@@ -259,7 +259,8 @@ impl Core {
             pool.members -= 1;
             pool.slots -= u64::from(worker.offer.slots);
             if pool.members == 0 {
-                pool.refuses_at = Some(now.since_start + LOST_POOL_GRACE);
+                pool.refuses_at =
+                    Some(now.since_start + LOST_POOL_GRACE.max(self.limits.worker_wait));
                 self.timers.set(Subject::Pool(pool_id), &mut pool.due, pool.refuses_at);
             }
         }

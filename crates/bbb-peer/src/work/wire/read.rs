@@ -318,6 +318,7 @@ impl Read<proto::SnapshotResponse> for Snapshot {
             pools: all(message.pools)?,
             granted: message.granted,
             waited: Duration::from_micros(message.waited_us),
+            ..Self::default()
         })
     }
 }

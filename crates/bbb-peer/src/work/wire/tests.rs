@@ -178,6 +178,7 @@ fn answers_round_trip() {
             slots: 7,
         }],
         granted: 8,
+        retries: bbb_scheduler::Retries::default(),
         waited: Duration::from_micros(9),
     };
     assert_eq!(read(proto::SnapshotResponse::from(snapshot.clone())), Ok(snapshot));
