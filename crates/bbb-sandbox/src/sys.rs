@@ -240,3 +240,26 @@ pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, Fault> {
     // SAFETY: the descriptor is new and nobody else has it.
     Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
 }
+
+/// Returns the free pages of all malloc arenas to the kernel. By itself, glibc frees only the top of each arena, so a
+/// process keeps the memory of its busiest moment.
+pub fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `malloc_trim` has no preconditions and locks each arena itself.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+/// Makes a statically linked glibc resolve host names by `/etc/hosts` and DNS alone. It would otherwise load the host's
+/// NSS modules, which crash if they belong to another glibc. Call it before the first lookup.
+pub fn use_built_in_resolver() {
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    {
+        unsafe extern "C" {
+            fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
+        }
+        // SAFETY: both arguments are static C strings, as `<nss.h>` requires.
+        unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+    }
+}
