@@ -8,10 +8,11 @@ use std::{collections::BTreeMap, process::Command};
 
 use serde_json::Value;
 
-const LAYERS: [(&str, u8); 33] = [
+const LAYERS: [(&str, u8); 36] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
+    ("bbb-metrics", 0),
     ("bbb-platform", 0),
     ("bbb-sandbox", 0),
     ("bbb-sockaddr", 0),
@@ -24,12 +25,14 @@ const LAYERS: [(&str, u8); 33] = [
     ("bbb-cas", 2),
     ("bbb-events", 2),
     ("bbb-journal", 2),
+    ("bbb-telemetry", 2),
     ("bbb-bucket", 3),
     ("bbb-disk", 3),
     ("bbb-explain", 3),
     ("bbb-index", 3),
     ("bbb-logs", 4),
     ("bbb-record", 4),
+    ("bbb-timeline", 4),
     ("bbb-trends", 4),
     ("bbb-storage", 5),
     ("bbb-asset", 6),

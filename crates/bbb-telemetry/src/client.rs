@@ -1,0 +1,72 @@
+//! What the connection and the headers of a request say about its sender.
+
+use std::{fmt, net::IpAddr, sync::Arc};
+
+/// The sender of a request. It is not stored in rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Client {
+    /// The remote address. Behind a load balancer, it may be the balancer's.
+    pub address: Option<IpAddr>,
+    /// The common name of the client's certificate.
+    pub certificate_name: Option<Arc<str>>,
+    /// The span that the request continues.
+    pub trace_parent: Option<TraceParent>,
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(name) = &self.certificate_name {
+            write!(f, "{}@", name.escape_debug())?;
+        }
+        match self.address {
+            Some(address) => address.to_canonical().fmt(f),
+            None => f.write_str("unknown"),
+        }
+    }
+}
+
+/// The ids in a `traceparent` header (W3C Trace Context, section 3.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceParent {
+    pub(crate) trace: u128,
+    pub(crate) span: u64,
+}
+
+impl TraceParent {
+    /// Parses the value of the header. The standard has receivers ignore a malformed one.
+    pub fn parse(header: &str) -> Option<Self> {
+        let mut fields = header.split('-');
+        let mut hex = |digits: usize| {
+            let field = fields.next().filter(|field| field.len() == digits)?;
+            u128::from_str_radix(field, 16).ok().filter(|_| !field.starts_with('+'))
+        };
+        let [version, trace, span, _flags] = [hex(2)?, hex(32)?, hex(16)?, hex(2)?];
+        (version != 0xff && trace != 0 && span != 0).then_some(Self { trace, span: span as u64 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn reads_the_ids_of_any_valid_header(trace in 1_u128.., span in 1_u64..) {
+            let header = format!("00-{trace:032x}-{span:016x}-01");
+            prop_assert_eq!(TraceParent::parse(&header), Some(TraceParent { trace, span }));
+        }
+
+        #[test]
+        fn ignores_truncated_headers(len in 0_usize..55) {
+            let header = format!("00-{:032x}-{:016x}-01", 1, 1);
+            prop_assert_eq!(TraceParent::parse(&header[..len]), None);
+        }
+    }
+
+    #[test]
+    fn ignores_ids_of_zeros() {
+        assert_eq!(TraceParent::parse(&format!("00-{:032x}-{:016x}-01", 0, 1)), None);
+    }
+}

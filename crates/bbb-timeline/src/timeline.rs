@@ -1,0 +1,277 @@
+//! Lays out a build in time: Bazel's phases, the critical path, the workers' slots, Bazel's threads.
+
+mod chart;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+
+use bbb_events::{Profile, Span};
+use bbb_facts::{BuildStatus, Outcome};
+use bytes::Bytes;
+use serde::Serialize;
+
+use self::chart::{Bar, Chart};
+use super::action_set::{Action, ActionSet};
+use super::critical_path;
+use super::summary::Summary;
+
+/// The colours of bars, as `.kind-N` in `build.css`. Lower numbers are the costliest mnemonics.
+const OTHER: u8 = 4;
+const FAILED: u8 = 5;
+const CRITICAL: u8 = 6;
+const BAZEL: u8 = 7;
+
+/// Actions that lie this far outside of their build show that the client's clock differs.
+const MAX_UNCORRECTED_SKEW_US: u64 = 250_000;
+
+/// Everything that the timing page shows. Times are microseconds since the start of the build.
+#[derive(Default)]
+pub struct Timeline {
+    /// The chart for `timeline.js`, compressed with gzip.
+    pub columns: Bytes,
+    /// The number of bars in the chart.
+    pub bars: usize,
+    /// The colours in use, and their meanings.
+    pub legend: Vec<(u8, String)>,
+    /// Bazel's phases.
+    pub phases: Vec<Step>,
+    /// The chain of steps that determined the duration.
+    pub critical_path: Vec<Step>,
+    /// Whether that chain is inferred, for lack of a profile.
+    pub critical_path_estimated: bool,
+    /// The work of each worker, by name.
+    pub workers: Vec<WorkerUsage>,
+    /// The work of each mnemonic, the longest first.
+    pub mnemonics: Vec<Usage>,
+    /// What the chart lacks or has corrected, in sentences.
+    pub notes: Vec<String>,
+}
+
+/// A phase, or a step of the critical path.
+#[derive(Serialize)]
+pub struct Step {
+    /// Its name.
+    pub name: String,
+    /// When it began.
+    pub start_us: i64,
+    /// How long it took.
+    pub duration_us: u64,
+    /// The action that it stands for, if that is known.
+    pub action: Option<Action>,
+}
+
+/// The work of one worker or mnemonic.
+#[derive(Serialize)]
+pub struct Usage {
+    /// The worker or mnemonic.
+    pub name: String,
+    /// The number of actions that ran.
+    pub actions: u64,
+    /// Their total run time.
+    pub exec_us: u64,
+}
+
+/// The work of one worker.
+#[derive(Serialize)]
+pub struct WorkerUsage {
+    /// Its totals.
+    #[serde(flatten)]
+    pub usage: Usage,
+    /// The most actions of this build that ran at a time.
+    pub slots: usize,
+}
+
+/// Where the two sources have the start of the build.
+#[derive(Clone, Copy)]
+struct Origins {
+    cluster_us: i64,
+    profile_us: i64,
+}
+
+impl Timeline {
+    /// Lays out a build. Fails only if the chart cannot be compressed.
+    pub fn new(build: &Summary, actions: &ActionSet, profile: &Profile) -> std::io::Result<Self> {
+        let mut timeline = Self::default();
+        let origins = timeline.align(build, actions, profile);
+        timeline.phases = profile.phases.iter().map(|span| origins.step(span)).collect();
+        timeline.find_critical_path(actions, profile, origins);
+        let mut chart = Chart::default();
+        chart.add("Phases", "phases", timeline.phases.iter().map(|step| step.bar(BAZEL)).collect());
+        let path = timeline.critical_path.iter().map(|step| step.bar(CRITICAL));
+        chart.add("Critical path", "path", path.collect());
+        timeline.add_workers(&mut chart, actions, origins);
+        add_threads(&mut chart, profile, origins);
+
+        let named = (0..OTHER).zip(timeline.mnemonics.iter().map(|usage| usage.name.as_str()));
+        let other = if timeline.mnemonics.is_empty() { "Action" } else { "Other" };
+        let fixed =
+            [(OTHER, other), (FAILED, "Failed"), (CRITICAL, "Critical path"), (BAZEL, "Bazel")];
+        let used = named.chain(fixed).filter(|(kind, _)| chart.has_kind(*kind));
+        timeline.legend = used.map(|(kind, name)| (kind, name.to_owned())).collect();
+        if let Some(error) = &profile.error {
+            timeline.notes.push(format!("The profile was read only in part: {error}."));
+        }
+        let omitted = profile.omitted_spans + chart.omitted_bars;
+        if omitted > 0 {
+            timeline.notes.push(format!("The chart is too large: {omitted} bars are left out."));
+        }
+        Ok(Self { bars: chart.len(), columns: chart.encode()?.into(), ..timeline })
+    }
+
+    /// About the memory that the timeline takes.
+    pub fn memory_bytes(&self) -> usize {
+        // Names take about as much as the rows that hold them.
+        let rows = size_of_val(&*self.critical_path)
+            + size_of_val(&*self.phases)
+            + size_of_val(&*self.mnemonics);
+        self.columns.len() + 2 * rows
+    }
+
+    fn align(&mut self, build: &Summary, actions: &ActionSet, profile: &Profile) -> Origins {
+        let start_us = build.start_ms.saturating_mul(1000);
+        let end_us = build.end_ms().saturating_mul(1000);
+        let first_us = actions.all.iter().map(|action| action.start_us).min().unwrap_or(start_us);
+        // The client does not wait for an action that it has cancelled.
+        let awaited = actions.all.iter().rfind(|action| !action.cancelled());
+        let last_us = awaited.map_or(start_us, Action::end_us);
+        // The smallest shift after which all requests lie within the build.
+        let mut skew_us =
+            last_us.saturating_sub(end_us).max(0).min(first_us.saturating_sub(start_us));
+        let end_is_known =
+            !matches!(build.status, BuildStatus::Disconnected | BuildStatus::Cancelled);
+        if skew_us.unsigned_abs() > MAX_UNCORRECTED_SKEW_US && (end_is_known || skew_us < 0) {
+            let shift = bbb_html::format::micros(skew_us.unsigned_abs());
+            self.notes.push(format!(
+                "The client's clock differs from the cluster's; actions are shifted by {shift}."
+            ));
+        } else {
+            skew_us = 0;
+        }
+        let profile_us = match profile.start_ms {
+            Some(start_ms) => start_us.saturating_sub_unsigned(start_ms.saturating_mul(1000)),
+            None => profile.phases.first().map_or(0, |launch| launch.start_us.min(0)),
+        };
+        Origins { cluster_us: start_us.saturating_add(skew_us), profile_us }
+    }
+
+    fn find_critical_path(&mut self, actions: &ActionSet, profile: &Profile, origins: Origins) {
+        for span in &profile.critical_path {
+            let step = origins.step(span);
+            let start_us = step.start_us.saturating_add(origins.cluster_us);
+            let action = critical_path::action_of(span, start_us, actions);
+            self.critical_path
+                .push(Step { action: action.map(|index| actions.all[index].clone()), ..step });
+        }
+        if self.critical_path.is_empty() {
+            self.critical_path_estimated = true;
+            for index in critical_path::estimate(actions) {
+                let action = &actions.all[index];
+                self.critical_path.push(Step {
+                    name: describe(action),
+                    start_us: action.start_us.saturating_sub(origins.cluster_us),
+                    duration_us: action.total_us,
+                    action: Some(action.clone()),
+                });
+            }
+        }
+    }
+
+    fn add_workers(&mut self, chart: &mut Chart, actions: &ActionSet, origins: Origins) {
+        let ran =
+            || actions.all.iter().filter(|action| action.outcome.ran() && action.busy_us() > 0);
+        let by_mnemonic = group_by(ran().filter(|action| !action.mnemonic.is_empty()), |action| {
+            &*action.mnemonic
+        });
+        self.mnemonics =
+            by_mnemonic.iter().map(|(name, actions)| Usage::of(name, actions)).collect();
+        self.mnemonics.sort_by_key(|usage| Reverse(usage.exec_us));
+        let on_path = self.critical_path.iter().filter_map(|step| step.action.as_ref());
+        let on_path: HashSet<_> = on_path.map(|action| (action.digest, action.start_us)).collect();
+        let kind = |action: &Action| {
+            if action.failed {
+                return FAILED;
+            }
+            if on_path.contains(&(action.digest, action.start_us)) {
+                return CRITICAL;
+            }
+            let mut costliest = (0..OTHER).zip(&self.mnemonics);
+            costliest
+                .find(|(_, usage)| usage.name == *action.mnemonic)
+                .map_or(OTHER, |found| found.0)
+        };
+        let by_worker = group_by(ran(), |action| {
+            (action.outcome != Outcome::Uploaded).then_some(&*action.worker)
+        });
+        for (worker, actions) in by_worker {
+            let bars = actions.iter().map(|action| Bar {
+                start_us: action.exec_start_us.saturating_sub(origins.cluster_us),
+                duration_us: action.busy_us(),
+                kind: kind(action),
+                name: describe(action),
+                hash: action.short_hash(),
+            });
+            let slots = chart.add(worker.unwrap_or("Client"), "worker", bars.collect());
+            self.workers
+                .extend(worker.map(|name| WorkerUsage { usage: Usage::of(name, &actions), slots }));
+        }
+    }
+}
+
+impl Origins {
+    fn step(self, span: &Span) -> Step {
+        let start_us = span.start_us.saturating_sub(self.profile_us);
+        Step { name: span.name.clone(), start_us, duration_us: span.duration_us, action: None }
+    }
+}
+
+impl Step {
+    fn bar(&self, kind: u8) -> Bar {
+        let hash = self.action.as_ref().map(Action::short_hash).unwrap_or_default();
+        Bar {
+            start_us: self.start_us,
+            duration_us: self.duration_us,
+            kind,
+            name: self.name.clone(),
+            hash,
+        }
+    }
+}
+
+impl Usage {
+    fn of(name: &str, actions: &[&Action]) -> Self {
+        let exec_us = actions.iter().map(|action| action.busy_us()).fold(0, u64::saturating_add);
+        Self { name: name.to_owned(), actions: actions.len() as u64, exec_us }
+    }
+}
+
+fn add_threads(chart: &mut Chart, profile: &Profile, origins: Origins) {
+    let mut threads = Vec::from_iter(group_by(&profile.spans, |span| span.thread));
+    // Bazel starts hundreds of threads, most of them nearly idle.
+    threads
+        .sort_by_cached_key(|(_, spans)| Reverse(spans.iter().map(|span| span.duration_us).max()));
+    for (thread, spans) in threads {
+        let name =
+            profile.threads.get(&thread).cloned().unwrap_or_else(|| format!("Thread {thread}"));
+        chart.add(
+            &name,
+            "thread",
+            spans.iter().map(|span| origins.step(span).bar(BAZEL)).collect(),
+        );
+    }
+}
+
+fn describe(action: &Action) -> String {
+    let output = if action.target.is_empty() { "" } else { action.output_name() };
+    format!("{} {output}", action.name()).trim_end().to_owned()
+}
+
+fn group_by<T: Copy, K: Ord>(
+    items: impl IntoIterator<Item = T>,
+    key: impl Fn(T) -> K,
+) -> BTreeMap<K, Vec<T>> {
+    let mut groups = BTreeMap::<K, Vec<T>>::new();
+    for item in items {
+        groups.entry(key(item)).or_default().push(item);
+    }
+    groups
+}
