@@ -1,9 +1,15 @@
-//! Decodes text files as editors and shells save them: keys, certificates and AWS profiles.
+//! Decodes text files as editors and shells save them: settings, keys, certificates and AWS profiles.
 //!
 //! Notepad writes a byte-order mark, and `>` in Windows PowerShell writes UTF-16. Neither is visible to the person
 //! who saved the file, so neither may change what the file means.
 
+mod assignments;
+mod bazelrc;
+
 use std::borrow::Cow;
+
+pub use assignments::{Assignment, assignments};
+pub use bazelrc::{BazelrcLine, bazelrc_lines};
 
 /// The text of a file in UTF-8, or in UTF-16 with a byte-order mark, with `\n` as its only line ending.
 ///

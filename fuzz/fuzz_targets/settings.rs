@@ -1,0 +1,19 @@
+//! Text that people or their tools write: `--config`, `.bazelrc` and the header `traceparent`.
+
+#![no_main]
+
+use bbb_telemetry::TraceParent;
+use bbb_textfile::{assignments, bazelrc_lines, decode};
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|bytes: &[u8]| {
+    let text = decode(bytes);
+    let lines: Vec<_> = text.lines().collect();
+    for found in assignments(&text) {
+        let line = lines[found.line - 1];
+        assert!(line.contains(found.name) && line.contains(found.value.unwrap_or_default()));
+        assert_eq!(found.value.is_some(), line.contains('='));
+    }
+    assert!(bazelrc_lines(&text).len() <= lines.len());
+    assert!(TraceParent::parse(&text).is_none() || text.len() >= 55);
+});
