@@ -11,9 +11,16 @@ use std::{
 };
 
 use bbb_cas::{Error, Result};
+use object_store::ObjectStoreExt as _;
 use tokio::time::Instant;
 
-use super::{Bucket, existence::Id, probe::VERSION_NAME, retry::Failure};
+use super::{
+    Bucket,
+    existence::Id,
+    probe::VERSION_NAME,
+    retry::{self, Failure},
+    stats::Request,
+};
 
 /// How long misses are trusted after the version object was seen.
 const IDENTITY_TTL: Duration = Duration::from_secs(10);
@@ -34,6 +41,23 @@ impl IdentityCheck {
 }
 
 impl Bucket {
+    /// Checks that the bucket answers within `deadline`, with retries, and is still the one that was opened.
+    /// Returns the problem otherwise.
+    pub async fn problem(&self, deadline: Duration) -> Option<String> {
+        let key = self.keys.meta(VERSION_NAME);
+        // This bypasses the limit on concurrent requests: a busy bucket is not a failing one.
+        let head = || self.store.objects.store.head(&key);
+        match retry::run(deadline, &self.store.counters, Request::Head, 0, head).await {
+            Ok(_) => None,
+            Err(Failure::Missing) => Some(self.lost_version()),
+            Err(failure) => Some(failure.to_string()),
+        }
+    }
+
+    fn lost_version(&self) -> String {
+        format!("{self} has lost meta/{VERSION_NAME}; if it was emptied on purpose, restart a node")
+    }
+
     /// Checks the bucket's identity. Call before reporting a miss.
     ///
     /// # Errors
@@ -64,9 +88,6 @@ impl Bucket {
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
         self.existence.forget_all();
         tracing::warn!(bucket = %self, "Bucket version object not found; returning UNAVAILABLE instead of cache misses. If the bucket was emptied on purpose, restart a node");
-        let what = format!(
-            "{self} has lost meta/{VERSION_NAME}; if it was emptied on purpose, restart a node"
-        );
-        Err(Error::unavailable(what, io::ErrorKind::NotFound.into()))
+        Err(Error::unavailable(self.lost_version(), io::ErrorKind::NotFound.into()))
     }
 }

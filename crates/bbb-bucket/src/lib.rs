@@ -19,6 +19,7 @@ use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use object_store::{ObjectStore, path::Path};
 
+mod attempts;
 mod aws;
 mod budget;
 mod cas;
@@ -34,6 +35,7 @@ mod folder;
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
 mod identity_check;
+pub mod inspection;
 mod journal;
 mod keys;
 mod lifetime;
@@ -54,6 +56,7 @@ mod unpack;
 mod wire;
 mod write;
 
+pub use attempts::RecentAttempts;
 pub use aws::aws_region;
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
@@ -138,15 +141,8 @@ impl Bucket {
         group: &TaskGroup,
     ) -> Result<Arc<Self>, BucketError> {
         let objects = connect::connect(&settings)?;
-        let needs_keys = matches!(settings.location, BucketLocation::S3 { .. });
-        let opened = Self::open_over(objects, settings, group).await;
-        opened.map_err(|error| {
-            if needs_keys && !aws::AwsEnvironment::of_process().names_keys() {
-                error.without_keys()
-            } else {
-                error
-            }
-        })
+        let opened = Self::open_over(objects, settings.clone(), group).await;
+        opened.map_err(|error| error.explained_by(&settings))
     }
 
     /// Like [`Bucket::open`], with existing clients. The location supplies the key prefix.
@@ -265,6 +261,16 @@ impl Bucket {
             lifetime.add_to(&mut stats);
         }
         stats
+    }
+
+    /// What the latest requests say about the bucket.
+    pub fn recent_attempts(&self) -> RecentAttempts {
+        self.store.counters.attempts.recent()
+    }
+
+    /// Adds the counts and durations of requests.
+    pub fn add_metrics(&self, scrape: &mut bbb_metrics::Scrape) {
+        self.store.counters.attempts.add_to(scrape);
     }
 
     /// The raw client, for objects other than blobs and results. Its requests are not counted.

@@ -8,6 +8,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     BucketLocation, BucketSettings, Objects,
+    aws::AwsEnvironment,
     keys::Keys,
     prefix,
     retry::Failure,
@@ -142,10 +143,25 @@ pub enum BucketError {
 }
 
 impl BucketError {
-    /// Attributes a refusal or timeout to missing credentials. For use when none are configured.
-    pub(super) fn without_keys(self) -> Self {
+    /// The error for a request that failed during `step`.
+    pub(super) fn of(location: &str, step: &'static str, failure: Failure) -> Self {
+        let location = location.to_owned();
+        match failure {
+            Failure::NoBucket(what) => Self::NoBucket { location, what },
+            Failure::Refused(what) => Self::Refused { location, step, what },
+            Failure::Full(what) => Self::Full { location, step, what },
+            other => Self::Unreachable { location, step, what: other.to_string() },
+        }
+    }
+
+    /// Attributes a refusal or timeout to missing credentials, if an S3 bucket has none configured.
+    pub(super) fn explained_by(self, settings: &BucketSettings) -> Self {
+        let lacks_keys = matches!(settings.location, BucketLocation::S3 { .. })
+            && !AwsEnvironment::of_process().names_keys();
         match self {
-            Self::Refused { what, .. } | Self::Unreachable { what, .. } => Self::NoKeys { what },
+            Self::Refused { what, .. } | Self::Unreachable { what, .. } if lacks_keys => {
+                Self::NoKeys { what }
+            }
             other => other,
         }
     }
@@ -257,13 +273,7 @@ impl Probe<'_> {
     }
 
     fn error(&self, step: &'static str, failure: Failure) -> BucketError {
-        let location = self.location.to_string();
-        match failure {
-            Failure::NoBucket(what) => BucketError::NoBucket { location, what },
-            Failure::Refused(what) => BucketError::Refused { location, step, what },
-            Failure::Full(what) => BucketError::Full { location, step, what },
-            other => BucketError::Unreachable { location, step, what: other.to_string() },
-        }
+        BucketError::of(&self.location.to_string(), step, failure)
     }
 }
 

@@ -12,6 +12,7 @@ use bbb_sync::{Backoff, with_causes};
 use tokio::time::{self, Instant};
 
 use super::{
+    attempts::Ending,
     folder::FolderGone,
     stats::{Counters, Request, add},
     wire::ServerFault,
@@ -149,6 +150,18 @@ impl Verdict {
         }
     }
 
+    const fn ending(self) -> Ending {
+        match self {
+            Self::Missing => Ending::Declined("missing"),
+            Self::Condition => Ending::Declined("precondition_failed"),
+            Self::Full => Ending::Failed("full"),
+            Self::NoBucket | Self::Gone => Ending::Failed("no_bucket"),
+            Self::Refused => Ending::Failed("refused"),
+            Self::Throttled => Ending::Failed("throttled"),
+            Self::Fault => Ending::Failed("fault"),
+        }
+    }
+
     /// Classifies an S3 error response.
     fn of_response(fault: &ServerFault) -> Self {
         match (fault.status, fault.code.as_str()) {
@@ -197,12 +210,17 @@ where
     loop {
         tries += 1;
         counters.request(request);
-        let time = longest.min(ends - Instant::now());
+        let began = Instant::now();
+        let time = longest.min(ends - began);
         let (last, verdict) = match time::timeout(time, attempt()).await {
-            Ok(Ok(done)) => return Ok(done),
+            Ok(Ok(done)) => {
+                counters.attempts.record(request.name(), began, Ending::Ok);
+                return Ok(done);
+            }
             Ok(Err(error)) => (with_causes(&error), Verdict::of(&error)),
             Err(_) => (format!("no answer within {time:?}"), Verdict::Fault),
         };
+        counters.attempts.record(request.name(), began, verdict.ending());
         match verdict {
             Verdict::Throttled | Verdict::Fault => add(&counters.faults, 1),
             other => return Err(Failure::new(other, last)),

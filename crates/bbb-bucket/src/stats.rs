@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::attempts::Attempts;
+
 /// The tier's counters since startup. Request counts include retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketStats {
@@ -72,10 +74,18 @@ pub(super) enum Request {
     Copy,
 }
 
+impl Request {
+    /// The value of the label `op`.
+    pub(super) const fn name(self) -> &'static str {
+        ["get", "head", "put", "part", "multipart", "delete", "list", "copy"][self as usize]
+    }
+}
+
 /// The live counters behind [`BucketStats`].
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     requests: [AtomicU64; 8],
+    pub(super) attempts: Attempts,
     pub(super) bytes_in: AtomicU64,
     pub(super) bytes_out: AtomicU64,
     pub(super) retries: AtomicU64,

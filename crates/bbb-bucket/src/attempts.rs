@@ -1,0 +1,93 @@
+//! Records how the attempts of bucket requests end and how long they take, for metrics and the health check.
+
+use std::{sync::Mutex, time::Duration};
+
+use bbb_metrics::{Counters, Histograms, REQUEST_SECONDS, Scrape, counters, histograms};
+use bbb_sync::lock;
+use tokio::time::Instant;
+
+/// The mean latency follows about this many of the latest attempts.
+const RECENT_ATTEMPTS: u32 = 20;
+
+/// How an attempt ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    Ok,
+    /// The bucket gave an ordinary negative answer, with this label.
+    Declined(&'static str),
+    /// The bucket did not work, with this label.
+    Failed(&'static str),
+}
+
+/// What the latest attempts say about the bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecentAttempts {
+    /// When a request last succeeded.
+    pub succeeded: Option<Instant>,
+    /// When a request last failed or was refused.
+    pub failed: Option<Instant>,
+    /// Their mean duration.
+    pub latency: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub(super) struct Attempts {
+    by_code: Counters,
+    seconds: Histograms,
+    recent: Mutex<RecentAttempts>,
+}
+
+impl Default for Attempts {
+    fn default() -> Self {
+        Self {
+            by_code: counters(
+                "bbb_bucket_requests_total",
+                "Requests to the bucket for the cache, retries included.",
+                &["op", "code"],
+            ),
+            seconds: histograms(
+                "bbb_bucket_request_seconds",
+                "Duration of requests to the bucket, with the wait for a free connection.",
+                &["op"],
+                &REQUEST_SECONDS,
+            ),
+            recent: Mutex::default(),
+        }
+    }
+}
+
+impl Attempts {
+    pub(super) fn record(&self, op: &'static str, began: Instant, ending: Ending) {
+        let now = Instant::now();
+        let took = now - began;
+        let code = match ending {
+            Ending::Ok => "ok",
+            Ending::Declined(code) | Ending::Failed(code) => code,
+        };
+        self.by_code.with_label_values(&[op, code]).inc();
+        self.seconds.with_label_values(&[op]).observe(took.as_secs_f64());
+        let mut recent = lock(&self.recent);
+        let mean = recent.latency.unwrap_or(took);
+        recent.latency = Some((mean * (RECENT_ATTEMPTS - 1) + took) / RECENT_ATTEMPTS);
+        match ending {
+            Ending::Ok => recent.succeeded = Some(now),
+            Ending::Declined(_) => {}
+            Ending::Failed(_) => recent.failed = Some(now),
+        }
+    }
+
+    pub(super) fn recent(&self) -> RecentAttempts {
+        *lock(&self.recent)
+    }
+
+    pub(super) fn add_to(&self, scrape: &mut Scrape) {
+        // `rate()` misses the first increase of a series that did not exist before.
+        for op in ["get", "head", "put"] {
+            for code in ["full", "no_bucket", "refused", "throttled", "fault"] {
+                self.by_code.with_label_values(&[op, code]);
+            }
+        }
+        scrape.add(&self.by_code);
+        scrape.add(&self.seconds);
+    }
+}
