@@ -11,12 +11,13 @@ use bbb_reapi::{
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
     requested_function, required_digest,
 };
+use bbb_telemetry::Client;
 use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    ServiceContext,
+    ServiceContext, client,
     context::{check_parts, undecodable},
     inline::{Hints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
@@ -43,12 +44,17 @@ pub fn routes(context: ServiceContext, client_results: bool) -> Router {
 
 async fn get(context: &ServiceContext, request: Request) -> Response {
     let metadata = context.metadata(&request);
-    context.wire.unary(request, async |message| look_up(context, metadata, message).await).await
+    let client = client::of(request.headers(), request.extensions());
+    context
+        .wire
+        .unary(request, async |message| look_up(context, metadata, client, message).await)
+        .await
 }
 
 async fn look_up(
     context: &ServiceContext,
     metadata: RequestMetadata,
+    client: Client,
     message: Bytes,
 ) -> Result<Message, Status> {
     check_parts(parts::GET_ACTION_RESULT, &message)?;
@@ -57,7 +63,7 @@ async fn look_up(
         .map_err(|error| error.into_status())?;
     let instance = context.instance(&request.instance_name)?;
     let stores = context.instances.get(&instance);
-    let tracked = context.tracker.request(instance, action, metadata);
+    let tracked = context.tracker.request(instance, action, metadata, client);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
     let unknown = || not_found(format!("no cached result for action {action}"));
@@ -95,11 +101,12 @@ fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
 
 async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
     let metadata = context.metadata(&request);
+    let client = client::of(request.headers(), request.extensions());
     context
         .wire
         .unary(request, async |message| {
             if client_results {
-                store(context, metadata, message).await
+                store(context, metadata, client, message).await
             } else {
                 Err(permission_denied(
                     "this server accepts results only from its workers (--client_results=false)",
@@ -112,6 +119,7 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
 async fn store(
     context: &ServiceContext,
     metadata: RequestMetadata,
+    client: Client,
     message: Bytes,
 ) -> Result<Message, Status> {
     check_parts(parts::UPDATE_ACTION_RESULT, &message)?;
@@ -126,7 +134,7 @@ async fn store(
         .map_err(|error| error.within("action_result").into_status())?;
     let instance = context.instance(&request.instance_name)?;
     let stores = context.instances.get(&instance);
-    let tracked = context.tracker.request(instance, action, metadata);
+    let tracked = context.tracker.request(instance, action, metadata, client);
     let response = context.reply(&result).await?;
     let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;

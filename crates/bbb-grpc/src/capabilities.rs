@@ -1,4 +1,5 @@
-//! The `Capabilities` service. Its response is the same for all instances and is encoded once.
+//! The `Capabilities` service. Its responses, one for writers and one for readers, are the same for all instances and
+//! are encoded once.
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use crate::{
     cas::fastcdc::AVERAGE_BYTES,
     context::undecodable,
     limits::MAX_BATCH_BYTES,
+    methods::Role,
     wire::{Message, Request},
 };
 
@@ -37,11 +39,16 @@ const HIGH: (i32, i32) = (2, 13);
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
-    let response = Message::encoded(capabilities(settings).encode_to_vec());
+    let for_writers = Message::encoded(capabilities(settings).encode_to_vec());
+    // Bazel then warns instead of failing at its first upload.
+    let read_only = Settings { client_results: false, exec_enabled: false, ..settings.clone() };
+    let for_readers = Message::encoded(capabilities(&read_only).encode_to_vec());
     let context = Arc::new(context);
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
         any(move |request: Request| async move {
+            let is_reader = request.extensions().get() == Some(&Role::Reader);
+            let response = if is_reader { for_readers } else { for_writers };
             context
                 .wire
                 .unary(request, async |message| {

@@ -2,16 +2,20 @@
 //!
 //! Both report the same state and nothing else, so neither needs `--required_header`.
 
-use std::fmt;
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+};
 
-use http::StatusCode;
-use tokio::sync::watch;
+use bbb_sync::lock;
+use http::{StatusCode, Uri};
+use tokio::{sync::watch, time::Instant};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// The path of the health page.
 pub(crate) const PATH: &str = "/healthz";
 
-/// Whether a node should get new connections. The node answers calls in every state.
+/// The condition of a node. It answers calls in every state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthState {
     /// The node is ready.
@@ -21,45 +25,89 @@ pub enum HealthState {
     DiskFull,
     /// Writes to the disk fail for another reason.
     DiskFailing,
+    /// The bucket is gone, does not answer or refuses this node.
+    BucketFailing,
+    /// The node should have peers and has none.
+    NoPeers,
     /// The node is draining. This state is final.
     Stopping,
 }
 
-impl fmt::Display for HealthState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+impl HealthState {
+    /// All states.
+    pub const ALL: [Self; 6] = [
+        Self::Ok,
+        Self::DiskFull,
+        Self::DiskFailing,
+        Self::BucketFailing,
+        Self::NoPeers,
+        Self::Stopping,
+    ];
+
+    /// Whether a load balancer should send the node new connections.
+    ///
+    /// A failing bucket or a wrong key usually affects all nodes. Removing all of them would fail every build at once,
+    /// whereas calls that wait for the bucket outlast a short outage.
+    pub const fn is_ready(self) -> bool {
+        matches!(self, Self::Ok | Self::BucketFailing | Self::NoPeers)
+    }
+
+    /// The state in words.
+    pub const fn name(self) -> &'static str {
+        match self {
             Self::Ok => "ok",
             Self::DiskFull => "disk full",
             Self::DiskFailing => "disk failing",
+            Self::BucketFailing => "bucket failing",
+            Self::NoPeers => "no peers",
             Self::Stopping => "stopping",
-        })
+        }
+    }
+}
+
+impl fmt::Display for HealthState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
     }
 }
 
 /// A shared handle to a node's [`HealthState`].
 #[derive(Clone, Debug, Default)]
-pub struct Health(watch::Sender<HealthState>);
+pub struct Health {
+    state: watch::Sender<HealthState>,
+    asked: Arc<Mutex<Option<Instant>>>,
+}
 
 impl Health {
     /// The current state.
     pub fn state(&self) -> HealthState {
-        *self.0.borrow()
+        *self.state.borrow()
+    }
+
+    /// The current state, for an answer to an operator or a probe.
+    pub fn ask(&self) -> HealthState {
+        *lock(&self.asked) = Some(Instant::now());
+        self.state()
+    }
+
+    /// When [`Health::ask`] was last called. Checks that cost money can pause while nobody asks.
+    pub fn last_asked(&self) -> Option<Instant> {
+        *lock(&self.asked)
     }
 
     /// Changes the state, unless the node is already stopping.
     pub fn set(&self, new: HealthState) {
-        self.0.send_if_modified(|state| {
+        self.state.send_if_modified(|state| {
             *state != HealthState::Stopping && std::mem::replace(state, new) != new
         });
     }
 
-    /// The response to `GET /healthz`.
-    pub(crate) fn page(&self, is_port_closing: bool) -> (StatusCode, String) {
-        let state = if is_port_closing { HealthState::Stopping } else { self.state() };
-        let code = match state {
-            HealthState::Ok => StatusCode::OK,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
+    /// The response to `GET /healthz`. With the query `strict`, every state but `ok` is an error.
+    pub(crate) fn page(&self, uri: &Uri, is_port_closing: bool) -> (StatusCode, String) {
+        let state = if is_port_closing { HealthState::Stopping } else { self.ask() };
+        let is_strict = uri.query().is_some_and(|query| query.starts_with("strict"));
+        let is_good = if is_strict { state == HealthState::Ok } else { state.is_ready() };
+        let code = if is_good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         (code, format!("{state}\n"))
     }
 }
@@ -74,7 +122,7 @@ pub(crate) struct GrpcHealth {
 impl GrpcHealth {
     /// Publishes every state of `health`. Runs until it is dropped.
     pub(crate) async fn follow(&self, health: &Health) {
-        let mut changes = health.0.subscribe();
+        let mut changes = health.state.subscribe();
         loop {
             self.publish(health.state()).await;
             // `health` is a sender, so the channel stays open.
@@ -84,10 +132,8 @@ impl GrpcHealth {
 
     /// Sets the status of every service and of the server as a whole.
     pub(crate) async fn publish(&self, state: HealthState) {
-        let status = match state {
-            HealthState::Ok => ServingStatus::Serving,
-            _ => ServingStatus::NotServing,
-        };
+        let status =
+            if state.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
         for service in self.services.iter().chain(&[""]) {
             self.reporter.set_service_status(*service, status).await;
         }

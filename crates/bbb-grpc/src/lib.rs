@@ -11,32 +11,34 @@
 //!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
 
+mod access;
 pub mod action_cache;
 pub mod asset;
 pub mod build_events;
 pub mod bytestream;
 pub mod capabilities;
 pub mod cas;
+mod client;
 mod context;
 pub mod execution;
 mod health;
 mod inline;
 pub mod limits;
 pub mod logstream;
+mod methods;
 pub mod operations;
 pub mod port;
 pub mod reflection;
 mod request_metadata;
-mod required_header;
 mod services;
 pub mod status;
 pub mod tls;
 pub mod wire;
 
+pub use access::{AccessRules, RequiredHeader, RequiredHeaderError};
 pub use context::ServiceContext;
 pub use health::{Health, HealthState};
 pub use limits::{Budget, Reservation};
-pub use port::Port;
-pub use required_header::{RequiredHeader, RequiredHeaderError};
+pub use port::{CallMetrics, Port};
 pub use services::{Budgets, Services, Settings};
 pub use tls::{ClientTls, TlsError, TlsFiles};

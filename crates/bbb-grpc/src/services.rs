@@ -17,12 +17,14 @@ use bbb_events::Ingest;
 use bbb_lifecycle::Stop;
 use bbb_logs::Logs;
 use bbb_record::Tracker;
-use http::{HeaderMap, StatusCode, header};
+use http::{StatusCode, Uri};
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
 use crate::{
-    Budget, RequiredHeader, ServiceContext, action_cache,
+    AccessRules, Budget, ServiceContext,
+    access::AccessCheck,
+    action_cache,
     asset::Asset,
     build_events,
     bytestream::{self, Uploads},
@@ -31,7 +33,7 @@ use crate::{
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
     reflection, request_metadata, status,
-    wire::{Wire, counted, inflated, refuse},
+    wire::{Wire, counted, inflated, is_grpc, refuse},
 };
 
 /// Settings of the client-facing services.
@@ -41,8 +43,8 @@ pub struct Settings {
     pub client_results: bool,
     /// Whether actions can be run.
     pub exec_enabled: bool,
-    /// The header that every request must carry, except for health and reflection.
-    pub required_header: Option<RequiredHeader>,
+    /// Who may read and write.
+    pub access: AccessRules,
     /// The maximum blob size in bytes.
     pub max_blob_bytes: u64,
     /// Records cache lookups and transfers.
@@ -89,7 +91,7 @@ pub struct Services {
     /// Answers the HTTP requests that `router` has no route for.
     site: Option<Router>,
     gzip: Budget,
-    required_header: Option<RequiredHeader>,
+    access: AccessRules,
     uploads: Vec<Arc<Uploads>>,
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
@@ -138,7 +140,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
-            required_header: settings.required_header,
+            access: settings.access,
             uploads: served.uploads,
             health: served.health,
             grpc_health: Some(GrpcHealth { reporter, services }),
@@ -219,7 +221,7 @@ impl Services {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
-            required_header: None,
+            access: AccessRules::default(),
             site: None,
             uploads: vec![uploads],
             health: Health::default(),
@@ -267,6 +269,12 @@ impl Services {
         self
     }
 
+    /// Reports `health` instead of a state of their own.
+    #[must_use]
+    pub fn with_health(self, health: Health) -> Self {
+        Self { health, ..self }
+    }
+
     /// Adds HTTP pages.
     #[must_use]
     pub fn with_pages(mut self, pages: Router) -> Self {
@@ -274,8 +282,8 @@ impl Services {
         self
     }
 
-    /// Lets `site` answer every other HTTP request. The required header is not checked for it,
-    /// because browsers cannot send one: `site` must control access itself.
+    /// Lets `site` answer every other HTTP request. The access rules do not apply to it,
+    /// because browsers cannot send a header: `site` must control access itself.
     #[must_use]
     pub fn with_site(self, site: Option<Router>) -> Self {
         Self { site, ..self }
@@ -288,7 +296,7 @@ impl Services {
             site: Some(site),
             gzip: Budget::new(0),
             replies: Budget::new(0),
-            required_header: None,
+            access: AccessRules::default(),
             uploads: Vec::new(),
             health: Health::default(),
             grpc_health: None,
@@ -296,7 +304,7 @@ impl Services {
     }
 
     /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Only the
-    /// required header of `self` applies.
+    /// access rules of `self` apply.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
@@ -308,27 +316,26 @@ impl Services {
     /// clients.
     pub fn into_router(self, stop: Stop) -> Router {
         let health = self.health;
-        let page = async move || health.page(stop.is_requested());
+        let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
         let router = match self.grpc_health {
             Some(_) => self.router.route(health::PATH, get(page)),
             None => self.router,
         };
         let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
-        let api = match self.required_header {
-            Some(required) => {
-                let check = move |request: Request, next: Next| {
-                    let refusal = required.refusal(&request);
-                    async move {
-                        match refusal {
-                            Some(refusal) => refusal,
-                            None => next.run(request).await,
-                        }
+        let api = if self.access.allow_all() {
+            router
+        } else {
+            let access = Arc::new(AccessCheck::new(self.access));
+            router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
+                let refusal = access.refusal(&mut request);
+                async move {
+                    match refusal {
+                        Some(refusal) => refusal,
+                        None => next.run(request).await,
                     }
-                };
-                router.layer(middleware::from_fn(check))
-            }
-            None => router,
+                }
+            }))
         };
         let Some(site) = self.site else { return api };
         api.clone().fallback(move |request: Request| {
@@ -353,12 +360,6 @@ impl Services {
     }
 }
 
-/// Whether a request has a gRPC content type.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let content_type = headers.get(header::CONTENT_TYPE);
-    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
-}
-
 /// The fallback for unknown paths.
 async fn unknown(request: Request) -> Response {
     let path = request.uri().path();
@@ -367,7 +368,7 @@ async fn unknown(request: Request) -> Response {
     } else {
         (
             StatusCode::NOT_FOUND,
-            "no such page; a node has /cluster, /distrust, /healthz and /metrics\n",
+            "no such page; a node has /api/v1/scale, /status, /cluster, /distrust, /healthz and /metrics\n",
         )
             .into_response()
     }

@@ -15,6 +15,7 @@ use bbb_scheduler::{
     Progress, Stage,
 };
 use bbb_sync::lock;
+use bbb_telemetry::Client;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -90,6 +91,7 @@ struct Counts {
 struct Execution {
     key: ActionKey,
     row: ActionRow,
+    client: Client,
     parts: Option<PartHashes>,
     cause: Cause,
     queue: QueueObserver,
@@ -161,7 +163,7 @@ impl Executions {
         admitted: Admitted<'_>,
     ) -> PendingExecution {
         let Admitted { action, command, description, inputs, skip_cache_lookup } = admitted;
-        let (key, mut row) = request.into_row(Outcome::Executed);
+        let (key, mut row, client) = request.into_row(Outcome::Executed);
         let mut paths: Vec<_> = command.outputs.iter().map(|output| &*output.declared).collect();
         paths.sort_unstable();
         row.shape = shape(&row, paths.into_iter());
@@ -172,13 +174,17 @@ impl Executions {
         row.input_bytes = inputs.bytes;
         let parts = (!action.do_not_cache).then(|| PartHashes::of(action, command));
         let cause = match parts {
-            Some(_) => self.rows.history().cause(&key, &row, parts, !skip_cache_lookup),
+            Some(_) => self.rows.cause(&key, &row, parts, !skip_cache_lookup),
             None => MissReason::NotCacheable.into(),
         };
+        if cause.reason == MissReason::Skipped {
+            self.rows.will_replace(&key);
+        }
         row.miss_reason = cause.reason;
         let execution = Execution {
             key,
             row,
+            client,
             parts,
             cause,
             queue: QueueObserver::default(),
@@ -262,7 +268,8 @@ impl Executions {
 
     fn finish(&self, id: RequestId, execution: Execution, at: Timestamp, ending: Ending) {
         let overlapping = lock(&self.unfinished).remove(id, &execution);
-        let Execution { key, mut row, parts, mut cause, queue, attempt_started, .. } = execution;
+        let Execution { key, mut row, client, parts, mut cause, queue, attempt_started, .. } =
+            execution;
         let arrived = row.started();
         row.ts = at.max(arrived);
         row.total_us = at.micros_since(arrived);
@@ -271,7 +278,7 @@ impl Executions {
             ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
         if row.outcome == Outcome::Merged {
             row.attempts = 0;
-            return self.rows.record_run(key, row, MissReason::Concurrent.into());
+            return self.rows.record_run(key, row, &client, MissReason::Concurrent.into());
         }
         if outputs.is_none() {
             row.queue_us = attempt_started.unwrap_or(at).micros_since(arrived);
@@ -283,15 +290,15 @@ impl Executions {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
                 // A cache hit shows only the outputs that were written. Tests declare more than those.
                 let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
-                cause = self
-                    .rows
-                    .history()
-                    .change(key.action, written, &bounded(&first.name), parts)
+                let output = bounded(&first.name);
+                let history = self.rows.history();
+                cause = history
+                    .and_then(|history| history.change(key.action, written, &output, parts))
                     .unwrap_or(cause);
             }
             self.rows.remember(&key, &row, parts, outputs);
         }
-        self.rows.record_run(key, row, cause);
+        self.rows.record_run(key, row, &client, cause);
     }
 }
 

@@ -89,6 +89,10 @@ impl History {
         self.failed_lookups.insert(hash((id, invocation)), self.results.get(&id).is_some());
     }
 
+    pub(crate) fn knows(&self, key: &ActionKey) -> bool {
+        self.results.contains_key(&hash(key))
+    }
+
     pub(crate) fn found_incomplete(&mut self, key: &ActionKey) {
         self.incomplete.insert(hash(key), ());
     }

@@ -1,9 +1,10 @@
 //! The columns that a request determines.
 
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::Digest;
 use bbb_facts::{ActionRow, Outcome, Timestamp};
 use bbb_reapi::RequestMetadata;
 use bbb_scheduler::ActionKey;
+use bbb_telemetry::Client;
 
 /// Paths and worker names come from clients, and are cut to this length.
 const MAX_TEXT_BYTES: usize = 512;
@@ -13,23 +14,19 @@ const MAX_TEXT_BYTES: usize = 512;
 pub struct ActionRequest {
     pub(crate) key: ActionKey,
     pub(crate) metadata: RequestMetadata,
+    pub(crate) client: Client,
     pub(crate) arrived: Timestamp,
 }
 
 impl ActionRequest {
-    /// A request that arrives now.
-    pub(crate) fn new(instance: InstanceName, action: Digest, metadata: RequestMetadata) -> Self {
-        Self { key: ActionKey { instance, action }, metadata, arrived: Timestamp::now() }
-    }
-
     /// What the client said about the request.
     pub fn metadata(&self) -> &RequestMetadata {
         &self.metadata
     }
 
     /// The row of the request if it ends now.
-    pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow) {
-        let Self { key, metadata, arrived } = self;
+    pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
+        let Self { key, metadata, client, arrived } = self;
         let (tool, version) = metadata.tool.split_once(' ').unwrap_or((&metadata.tool, ""));
         let ts = Timestamp::now();
         let row = ActionRow {
@@ -48,7 +45,7 @@ impl ActionRequest {
             total_us: ts.micros_since(arrived),
             ..ActionRow::default()
         };
-        (key, row)
+        (key, row, client)
     }
 }
 

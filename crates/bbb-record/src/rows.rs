@@ -1,4 +1,4 @@
-//! Completes action rows from the history, and hands them to the recorder.
+//! Completes action rows from the history, and hands them to the recorder and to the telemetry.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,9 +10,10 @@ use bbb_facts::{ActionRow, MissReason, Outcome, Recorder};
 use bbb_lifecycle::Stop;
 use bbb_scheduler::ActionKey;
 use bbb_sync::lock;
+use bbb_telemetry::{Client, Telemetry};
 use futures::{StreamExt as _, stream};
 use quick_cache::sync::Cache;
-use tokio::time;
+use tokio::{sync::Notify, time};
 
 use crate::comparison::{PartHashes, compare_stored};
 use crate::history::{Cause, History};
@@ -25,12 +26,19 @@ const MAX_UNEXPLAINED: usize = 1024;
 const CONCURRENT_COMPARISONS: usize = 16;
 /// How long a batch of comparisons may delay its rows.
 const COMPARE_WITHIN: Duration = Duration::from_secs(10);
+/// The most actions whose cached result is yet to be read. Further ones are not compared with it.
+const MAX_UNSEEN: usize = 1024;
 const MAX_OPAQUE_SHAPES: usize = 1024;
 
 pub(crate) struct ActionRows {
     pub(crate) recorder: Recorder,
-    history: Mutex<History>,
+    telemetry: Arc<Telemetry>,
+    /// `None` if rows are not recorded.
+    history: Option<Mutex<History>>,
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
+    /// Actions that skipped the cache, and whose earlier result this node has not seen.
+    unseen: Mutex<Vec<ActionKey>>,
+    has_unseen: Notify,
     /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
     opaque: Cache<u64, ()>,
 }
@@ -41,6 +49,7 @@ pub struct PendingUpload {
     rows: Arc<ActionRows>,
     key: ActionKey,
     row: ActionRow,
+    client: Client,
     outputs: Vec<TreeEntry>,
     cause: Cause,
 }
@@ -49,33 +58,41 @@ impl PendingUpload {
     /// Records the upload.
     pub fn stored(self) {
         self.rows.remember(&self.key, &self.row, None, self.outputs);
-        self.rows.record_run(self.key, self.row, self.cause);
+        self.rows.record_run(self.key, self.row, &self.client, self.cause);
     }
 }
 
 impl ActionRows {
-    pub(crate) fn new(recorder: Recorder, memory_bytes: usize) -> Self {
+    pub(crate) fn new(recorder: Recorder, telemetry: Arc<Telemetry>, memory_bytes: usize) -> Self {
         Self {
+            history: recorder.is_on().then(|| Mutex::new(History::new(memory_bytes))),
             recorder,
-            history: Mutex::new(History::new(memory_bytes)),
+            telemetry,
             unexplained: Mutex::default(),
+            unseen: Mutex::default(),
+            has_unseen: Notify::new(),
             opaque: Cache::new(MAX_OPAQUE_SHAPES),
         }
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
-        lock(&self.history)
+    pub(crate) fn history(&self) -> Option<MutexGuard<'_, History>> {
+        self.history.as_ref().map(lock)
     }
 
     pub(crate) fn hit(&self, request: ActionRequest, result: &ActionResult) {
-        let (key, row, outputs) = with_result(request, Outcome::Hit, result);
+        let (key, mut row, client) = request.into_row(Outcome::Hit);
+        let outputs = fill(&key, &mut row, result);
+        self.telemetry.report(&row, &client);
         self.remember(&key, &row, None, outputs);
         self.recorder.record(row);
     }
 
     pub(crate) fn miss(&self, request: ActionRequest) {
-        let (key, row) = request.into_row(Outcome::Miss);
-        self.history().lookup_failed(&key, &row.invocation);
+        let (key, row, client) = request.into_row(Outcome::Miss);
+        self.telemetry.report(&row, &client);
+        if let Some(mut history) = self.history() {
+            history.lookup_failed(&key, &row.invocation);
+        }
         self.recorder.record(row);
     }
 
@@ -84,9 +101,24 @@ impl ActionRows {
         request: ActionRequest,
         result: &ActionResult,
     ) -> PendingUpload {
-        let (key, row, outputs) = with_result(request, Outcome::Uploaded, result);
-        let cause = self.history().cause(&key, &row, None, false);
-        PendingUpload { rows: Arc::clone(self), key, row, outputs, cause }
+        let (key, mut row, client) = request.into_row(Outcome::Uploaded);
+        let outputs = fill(&key, &mut row, result);
+        let cause = self.cause(&key, &row, None, false);
+        PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
+    }
+
+    /// Why an action that is about to run was not cached; see [`History::cause`].
+    pub(crate) fn cause(
+        &self,
+        key: &ActionKey,
+        row: &ActionRow,
+        parts: Option<PartHashes>,
+        was_looked_up: bool,
+    ) -> Cause {
+        match self.history() {
+            Some(mut history) => history.cause(key, row, parts, was_looked_up),
+            None => MissReason::Unknown.into(),
+        }
     }
 
     pub(crate) fn remember(
@@ -96,14 +128,52 @@ impl ActionRows {
         parts: Option<PartHashes>,
         outputs: Vec<TreeEntry>,
     ) {
-        let conflict = self.history().remember(key, row, parts, outputs);
+        let conflict =
+            self.history().and_then(|mut history| history.remember(key, row, parts, outputs));
         if let Some(conflict) = conflict {
             self.recorder.record(conflict);
         }
     }
 
+    /// Has the cached result of an action read in the background, so that the run that is about to replace it can be
+    /// compared with it. Another node, or an earlier process, may have stored it.
+    pub(crate) fn will_replace(&self, key: &ActionKey) {
+        if self.history().is_some_and(|history| !history.knows(key)) {
+            let mut unseen = lock(&self.unseen);
+            if unseen.len() < MAX_UNSEEN {
+                unseen.push(key.clone());
+                self.has_unseen.notify_one();
+            }
+        }
+    }
+
+    /// Reads the results for [`Self::will_replace`]. Never returns. A read that comes too late finds the new result,
+    /// and only misses a conflict.
+    pub(crate) async fn read_unseen(&self, instances: &Instances) {
+        let read = |key: ActionKey| async move {
+            let results = instances.get(&key.instance).action_cache;
+            if let Ok(Some(result)) = results.get(key.action).await {
+                let mut row = ActionRow { outcome: Outcome::Hit, ..ActionRow::default() };
+                let outputs = result::fill(&mut row, key.action.function(), &result);
+                self.remember(&key, &row, None, outputs);
+            }
+        };
+        loop {
+            self.has_unseen.notified().await;
+            let unseen = std::mem::take(&mut *lock(&self.unseen));
+            stream::iter(unseen).for_each_concurrent(CONCURRENT_COMPARISONS, read).await;
+        }
+    }
+
     /// Records the row of an action that ran, at once or after a comparison.
-    pub(crate) fn record_run(&self, key: ActionKey, mut row: ActionRow, cause: Cause) {
+    pub(crate) fn record_run(
+        &self,
+        key: ActionKey,
+        mut row: ActionRow,
+        client: &Client,
+        cause: Cause,
+    ) {
+        self.telemetry.report(&row, client);
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
         // A client that names neither itself nor a target seldom uploads the action with its result.
@@ -154,13 +224,9 @@ impl ActionRows {
     }
 }
 
-fn with_result(
-    request: ActionRequest,
-    outcome: Outcome,
-    result: &ActionResult,
-) -> (ActionKey, ActionRow, Vec<TreeEntry>) {
-    let (key, mut row) = request.into_row(outcome);
-    let outputs = result::fill(&mut row, key.action.function(), result);
-    row.shape = shape(&row, outputs.iter().map(|output| output.name.as_str()));
-    (key, row, outputs)
+/// Fills in the columns that a result determines, and returns its outputs.
+fn fill(key: &ActionKey, row: &mut ActionRow, result: &ActionResult) -> Vec<TreeEntry> {
+    let outputs = result::fill(row, key.action.function(), result);
+    row.shape = shape(row, outputs.iter().map(|output| output.name.as_str()));
+    outputs
 }

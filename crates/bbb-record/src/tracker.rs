@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use bbb_cas::{ActionResult, Instances};
 use bbb_digest::{Digest, InstanceName};
-use bbb_facts::Recorder;
+use bbb_facts::{Recorder, Timestamp};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::RequestMetadata;
 use bbb_scheduler::{ActionKey, Dispatch};
+use bbb_telemetry::{Client, Telemetry};
 
 use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
 use crate::request::ActionRequest;
 use crate::rows::{ActionRows, PendingUpload};
-use crate::transfers::{Meter, Transfers};
+use crate::transfers::{Meter, Transfer, Transfers};
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for the scheduler's last answers.
@@ -37,24 +38,33 @@ struct Recording {
 }
 
 impl Tracker {
-    /// A tracker that remembers recent actions in about `memory_bytes`. Call [`Tracker::spawn`] next.
-    pub fn new(recorder: Recorder, dispatch: Arc<dyn Dispatch>, memory_bytes: usize) -> Self {
-        let recording = recorder.is_on().then(|| {
-            let rows = Arc::new(ActionRows::new(recorder, memory_bytes));
-            let executions = Arc::new(Executions::new(Arc::clone(&rows)));
-            Arc::new(Recording {
-                rows,
-                executions,
-                transfers: Transfers::default(),
-                anonymous: AnonymousInvocations::default(),
-            })
-        });
-        Self { dispatch: Some(dispatch), recording }
+    /// A tracker that remembers recent actions in about `memory_bytes`. It reports to `telemetry` even if `recorder`
+    /// is off. Call [`Tracker::spawn`] next.
+    pub fn new(
+        recorder: Recorder,
+        telemetry: Arc<Telemetry>,
+        dispatch: Arc<dyn Dispatch>,
+        memory_bytes: usize,
+    ) -> Self {
+        let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
+        let recording = Recording {
+            executions: Arc::new(Executions::new(Arc::clone(&rows))),
+            rows,
+            transfers: Transfers::default(),
+            anonymous: AnonymousInvocations::default(),
+        };
+        Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
 
     /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the journal.
     pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
+            let rows = Arc::clone(&recording.rows);
+            let stores = Arc::clone(&instances);
+            let stop = tasks.stop();
+            tasks.spawn("earlier results", async move {
+                stop.until_requested(rows.read_unseen(&stores)).await;
+            });
             tasks.spawn(
                 "tracker",
                 Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),
@@ -62,7 +72,7 @@ impl Tracker {
         }
     }
 
-    /// Whether anything is recorded.
+    /// Whether anything is recorded or reported.
     pub fn is_on(&self) -> bool {
         self.recording.is_some()
     }
@@ -73,6 +83,7 @@ impl Tracker {
         instance: InstanceName,
         action: Digest,
         mut metadata: RequestMetadata,
+        client: Client,
     ) -> ActionRequest {
         if let Some(recording) = &self.recording
             && metadata.invocation.is_empty()
@@ -80,7 +91,12 @@ impl Tracker {
             metadata.invocation =
                 recording.anonymous.id(instance.as_str(), &metadata.tool, Instant::now());
         }
-        ActionRequest::new(instance, action, metadata)
+        ActionRequest {
+            key: ActionKey { instance, action },
+            metadata,
+            client,
+            arrived: Timestamp::now(),
+        }
     }
 
     /// Records a cache hit, or a miss if there is no result.
@@ -94,8 +110,8 @@ impl Tracker {
 
     /// Notes that a cached result was not served because an output is missing.
     pub fn found_incomplete(&self, instance: InstanceName, action: Digest) {
-        if let Some(recording) = &self.recording {
-            recording.rows.history().found_incomplete(&ActionKey { instance, action });
+        if let Some(mut history) = self.recording.as_ref().and_then(|it| it.rows.history()) {
+            history.found_incomplete(&ActionKey { instance, action });
         }
     }
 
@@ -116,6 +132,11 @@ impl Tracker {
     /// A meter for one call of an invocation.
     pub fn meter(&self, invocation: String) -> Meter<'_> {
         Meter(self.recording.as_ref().map(|recording| (&recording.transfers, invocation)))
+    }
+
+    /// How many blobs clients have read, written or asked about since the start, and their size in bytes.
+    pub fn transferred(&self, transfer: Transfer) -> (u64, u64) {
+        self.recording.as_ref().map_or((0, 0), |recording| recording.transfers.total(transfer))
     }
 
     /// Up to `limit` actions of the whole cluster: running before queued ones, older before newer ones. With more

@@ -36,7 +36,8 @@ impl Meter<'_> {
     /// Counts `blobs` with a total uncompressed size of `bytes`.
     pub fn count(&self, instance: &str, transfer: Transfer, blobs: usize, bytes: u64) {
         let Some((transfers, invocation)) = self.0.as_ref().filter(|_| blobs > 0) else { return };
-        let mut open = lock(&transfers.0);
+        let mut state = lock(&transfers.0);
+        let TransferState { open, totals } = &mut *state;
         let mut names = (instance, invocation.as_str());
         if open.len() >= MAX_INVOCATIONS && !open.contains_key(&hash(names)) {
             names = ("", "");
@@ -47,14 +48,23 @@ impl Meter<'_> {
             ..Sums::default()
         });
         sums.is_active = true;
-        let (all_blobs, all_bytes) = &mut sums.by_transfer[transfer as usize];
-        *all_blobs += blobs as u64;
-        *all_bytes = all_bytes.saturating_add(bytes);
+        for by_transfer in [&mut sums.by_transfer, totals] {
+            let (all_blobs, all_bytes) = &mut by_transfer[transfer as usize];
+            *all_blobs += blobs as u64;
+            *all_bytes = all_bytes.saturating_add(bytes);
+        }
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Transfers(Mutex<HashMap<u64, Sums>>);
+pub(crate) struct Transfers(Mutex<TransferState>);
+
+#[derive(Default)]
+struct TransferState {
+    /// The sums that are not recorded yet, by the hash of instance and invocation.
+    open: HashMap<u64, Sums>,
+    totals: [(u64, u64); OPS.len()],
+}
 
 #[derive(Default)]
 struct Sums {
@@ -66,13 +76,18 @@ struct Sums {
 }
 
 impl Transfers {
+    /// The blobs and bytes since the start.
+    pub(crate) fn total(&self, transfer: Transfer) -> (u64, u64) {
+        lock(&self.0).totals[transfer as usize]
+    }
+
     /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of them.
     pub(crate) fn tick(&self, recorder: &Recorder, is_last: bool) {
         let is_due = |_: &u64, sums: &mut Sums| {
             sums.ticks += 1;
             !std::mem::take(&mut sums.is_active) || sums.ticks >= MAX_TICKS || is_last
         };
-        let due: Vec<_> = lock(&self.0).extract_if(is_due).collect();
+        let due: Vec<_> = lock(&self.0).open.extract_if(is_due).collect();
         for (_, sums) in due {
             for (op, (requests, bytes)) in
                 OPS.into_iter().zip(sums.by_transfer).filter(|(_, (blobs, _))| *blobs > 0)

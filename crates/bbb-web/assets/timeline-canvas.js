@@ -1,4 +1,4 @@
-// Decodes and draws the timeline. `build_data/timeline/chart.rs` describes the encoding.
+// Decodes and draws the timeline. `chart.rs` in `bbb-timeline` describes the encoding.
 //
 // Bars are written straight into pixels, one row for each lane, which is then repeated. A frame
 // therefore makes no canvas call for a bar, unless the bar is wide enough for a label.

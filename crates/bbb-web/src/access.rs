@@ -32,12 +32,15 @@ pub struct Access {
     pub public_url: Option<String>,
 }
 
-/// The required header.
+/// The headers that open the pages.
 pub struct Secret {
-    pub(crate) header_name: String,
-    /// Comparing a `blake3::Hash` takes constant time.
-    key: blake3::Hash,
+    /// Never empty. Each has a name and the key derived from its value. Comparing a `blake3::Hash` takes constant time.
+    headers: Vec<(String, blake3::Hash)>,
 }
+
+/// One of the header values. A token is signed with the value that its holder knows, and ends with that value.
+#[derive(Clone, Copy)]
+pub(crate) struct Key<'a>(&'a blake3::Hash);
 
 /// What a token opens.
 #[derive(Clone, Copy)]
@@ -50,11 +53,9 @@ impl Access {
     /// How much the sender of these headers may open at `now`, in Unix seconds.
     pub(crate) fn reader(&self, headers: &HeaderMap, now: u64) -> Reader {
         let Some(secret) = &self.secret else { return Reader::Member };
-        let values = headers.get_all(&secret.header_name);
-        if values.iter().any(|value| secret.matches(value.as_bytes())) {
+        if secret.key_in_headers(headers).is_some() {
             Reader::Member
-        } else if cookies(headers, SESSION_COOKIE).any(|it| secret.accepts(it, Grant::Session, now))
-        {
+        } else if secret.key_of_session(headers, now).is_some() {
             Reader::SignedIn
         } else {
             Reader::Guest
@@ -112,43 +113,79 @@ impl Access {
 impl Secret {
     /// The header `name` with `value`.
     pub fn new(name: &str, value: &str) -> Self {
-        Self { header_name: name.to_owned(), key: derive_key(value.as_bytes()) }
+        Self { headers: Vec::new() }.or(name, value)
     }
 
-    /// Whether a person typed the value, alone or as `name=value` or `name: value`.
-    pub(crate) fn matches_typed(&self, typed: &str) -> bool {
+    /// Accepts another header too.
+    #[must_use]
+    pub fn or(mut self, name: &str, value: &str) -> Self {
+        self.headers.push((name.to_owned(), derive_key(value.as_bytes())));
+        self
+    }
+
+    /// The name that messages mention.
+    pub(crate) fn header_name(&self) -> &str {
+        &self.headers[0].0
+    }
+
+    /// The value that a person typed, alone or as `name=value` or `name: value`, if it is valid.
+    pub(crate) fn key_typed(&self, typed: &str) -> Option<Key<'_>> {
         let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
-        [typed, after_name].iter().any(|text| self.matches(text.trim().as_bytes()))
+        let typed = [typed, after_name].map(|text| derive_key(text.trim().as_bytes()));
+        self.keys().find(|key| typed.contains(key.0))
     }
 
-    /// A token that is valid until `expires`, in Unix seconds.
-    pub(crate) fn issue(&self, grant: Grant<'_>, expires: u64) -> String {
-        format!("{expires}-{}", self.sign(grant, expires))
+    /// The value that admits the sender of `headers`.
+    pub(crate) fn key_of(&self, headers: &HeaderMap, now: u64) -> Option<Key<'_>> {
+        self.key_in_headers(headers).or_else(|| self.key_of_session(headers, now))
     }
 
     pub(crate) fn accepts(&self, token: &str, grant: Grant<'_>, now: u64) -> bool {
+        self.keys().any(|key| key.accepts(token, grant, now))
+    }
+
+    fn key_in_headers(&self, headers: &HeaderMap) -> Option<Key<'_>> {
+        let is_sent = |(name, key): &&(String, blake3::Hash)| {
+            headers.get_all(name).iter().any(|value| derive_key(value.as_bytes()) == *key)
+        };
+        self.headers.iter().find(is_sent).map(|(_, key)| Key(key))
+    }
+
+    fn key_of_session(&self, headers: &HeaderMap, now: u64) -> Option<Key<'_>> {
+        let tokens = || cookies(headers, SESSION_COOKIE);
+        self.keys().find(|key| tokens().any(|token| key.accepts(token, Grant::Session, now)))
+    }
+
+    fn keys(&self) -> impl Iterator<Item = Key<'_>> {
+        self.headers.iter().map(|(_, key)| Key(key))
+    }
+}
+
+impl Key<'_> {
+    /// A token that is valid until `expires`, in Unix seconds.
+    pub(crate) fn issue(self, grant: Grant<'_>, expires: u64) -> String {
+        format!("{expires}-{}", self.sign(grant, expires))
+    }
+
+    fn accepts(self, token: &str, grant: Grant<'_>, now: u64) -> bool {
         let Some((expires, signature)) = token.split_once('-') else { return false };
         let Ok(expires) = expires.parse() else { return false };
         let signature = blake3::Hash::from_hex(signature);
         now < expires && signature.is_ok_and(|signature| signature == self.sign(grant, expires))
     }
 
-    fn matches(&self, value: &[u8]) -> bool {
-        derive_key(value) == self.key
-    }
-
-    fn sign(&self, grant: Grant<'_>, expires: u64) -> blake3::Hash {
+    fn sign(self, grant: Grant<'_>, expires: u64) -> blake3::Hash {
         let message = match grant {
             Grant::Session => format!("{expires} session"),
             Grant::Build(id) => format!("{expires} build {id}"),
         };
-        blake3::keyed_hash(self.key.as_bytes(), message.as_bytes())
+        blake3::keyed_hash(self.0.as_bytes(), message.as_bytes())
     }
 }
 
 impl std::fmt::Debug for Secret {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{}=...", self.header_name)
+        write!(out, "{}=...", self.header_name())
     }
 }
 

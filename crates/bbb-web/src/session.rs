@@ -51,7 +51,7 @@ pub(crate) async fn admit_guest(visit: &Visit, secret: &Secret, handler: &dyn Ha
 /// The sign-in form for a browser, an error for a program.
 pub(crate) fn refuse(visit: &Visit, secret: &Secret) -> Answer {
     if !visit.wants_html() {
-        let name = &secret.header_name;
+        let name = secret.header_name();
         let detail = format!("Send the header {name}; with curl: -H '{name}: VALUE'.");
         return Err(Error::new(StatusCode::UNAUTHORIZED, "Not signed in", detail));
     }
@@ -69,7 +69,7 @@ fn sign_in_form(visit: &Visit, secret: &Secret, next: &Url, problem: Option<&str
             }
             input type="hidden" name="next" value=(next);
             label {
-                span { "Value of " (secret.header_name) }
+                span { "Value of " (secret.header_name()) }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
             button.primary { "Sign in" }
@@ -81,10 +81,10 @@ fn sign_in_form(visit: &Visit, secret: &Secret, next: &Url, problem: Option<&str
 async fn sign_in(visit: Visit) -> Answer {
     let next = Url::new(&visit.field("next"));
     let Some(secret) = &visit.site.access.secret else { return visit.redirect(&next) };
-    if !secret.matches_typed(&visit.field("value")) {
+    let Some(key) = secret.key_typed(&visit.field("value")) else {
         return Ok(sign_in_form(&visit, secret, &next, Some("That value is not correct")));
-    }
-    let token = secret.issue(Grant::Session, visit.now + (DAY * SESSION_DAYS).as_secs());
+    };
+    let token = key.issue(Grant::Session, visit.now + (DAY * SESSION_DAYS).as_secs());
     with_cookie(&visit, visit.redirect(&next)?, SESSION_COOKIE, &token, SESSION_DAYS)
 }
 
@@ -117,7 +117,8 @@ async fn share(visit: Visit) -> Answer {
     }
     let access = &visit.site.access;
     let expires = visit.now + (DAY * days).as_secs();
-    let token = access.secret.as_ref().map(|secret| secret.issue(Grant::Build(id), expires));
+    let key = access.secret.as_ref().and_then(|secret| secret.key_of(&visit.headers, visit.now));
+    let token = key.map(|key| key.issue(Grant::Build(id), expires));
     let path = urls::build(id).with("share", token.as_deref().unwrap_or_default());
     let link = ShareLink {
         url: format!("{}{path}", access.base_url(&visit.host)),

@@ -15,7 +15,7 @@ use maud::{Markup, Render};
 use serde::Serialize;
 
 use crate::access::Access;
-use crate::build_data::memo::BuildMemos;
+use crate::memo::BuildMemos;
 
 /// The state that all pages share.
 pub struct Site {

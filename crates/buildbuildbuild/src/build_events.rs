@@ -62,7 +62,7 @@ pub(crate) fn redaction(settings: &Settings) -> Redaction {
     Redaction {
         patterns: settings.events.redact.clone(),
         keep_env: settings.events.keep_env.clone(),
-        secrets: settings.required_header.iter().map(|header| header.value.clone()).collect(),
+        secrets: settings.access.headers().map(|header| header.value.clone()).collect(),
     }
 }
 

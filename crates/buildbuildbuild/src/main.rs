@@ -2,18 +2,20 @@
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
-    process::ExitCode,
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitCode},
     sync::Mutex,
+    time::Duration,
 };
 
 use anyhow::Context as _;
 use buildbuildbuild::{
-    distrust,
-    flags::{self, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
-    follow, forget,
+    distrust, doctor,
+    flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
+    follow, forget, init,
     inspect::{replay, why},
     log_writer::LossyWriter,
-    node,
+    node, status,
 };
 use tokio::runtime;
 use tracing_subscriber::EnvFilter;
@@ -21,9 +23,18 @@ use tracing_subscriber::EnvFilter;
 /// The command line is wrong; nothing was started.
 const REFUSED: u8 = 2;
 
+/// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default of 10 s a light
+/// load keeps all the threads of an earlier burst.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
+
+/// Libraries that log each frame or connection at the level debug.
+const NOISY_LIBRARIES: [&str; 7] =
+    ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
+
 fn main() -> ExitCode {
     // This binary is also the sandbox launcher, which must start before any other thread exists.
     bbb_sandbox::launcher::main_if_launcher();
+    bbb_sandbox::use_built_in_resolver();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -35,34 +46,74 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<()> {
-    let machine = || Machine::of_host().map_err(|error| Refusal::Other(error.to_string()));
-    match flags::parse(std::env::args_os())? {
+    let variables = std::env::vars_os();
+    let environment: Environment = variables
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect();
+    match flags::parse_in(std::env::args_os(), &environment)? {
         Invocation::Print(text) => print(&text),
-        Invocation::Tool(Tool::Sockaddr { template }) => {
-            let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
-            print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
-        }
-        Invocation::Tool(Tool::Log { server, name }) => {
-            block_on(async { follow::follow(&server, &name, &mut io::stdout()).await })?;
-        }
-        Invocation::Tool(Tool::Distrust(args)) => {
-            block_on(async { distrust::run(args).await.map(|answer| print(&answer)) })?;
-        }
-        Invocation::Tool(Tool::Why(args)) => {
-            block_on(async { why::run(*args).await.map(|answer| print(&answer)) })?;
-        }
-        Invocation::Tool(Tool::Replay(args)) => block_on(replay::run(*args))?,
-        Invocation::Tool(Tool::Forget(args)) => {
-            block_on(async { forget::run(args).await.map(|answer| print(&answer)) })?;
-        }
-        Invocation::Tool(Tool::Bench(args)) => block_on(bbb_bench::run(*args))?,
+        Invocation::Tool(tool) => run_tool(tool, &Flags::default())?,
         Invocation::Node(flags) => {
-            let settings = Settings::resolve(&flags, &machine()?)?;
-            start_log(&settings)?;
-            block_on(node::run(settings))?;
+            let missing = &flags.sources.variables;
+            if missing.keys().any(|name| std::env::var_os(name).is_none()) {
+                return Err(restart_with(missing));
+            }
+            match flags.tool.clone() {
+                Some(tool) => run_tool(tool, &flags)?,
+                None => run_node(&flags)?,
+            }
         }
     }
     Ok(())
+}
+
+fn run_node(flags: &Flags) -> anyhow::Result<()> {
+    let settings = Settings::resolve(flags, &machine()?)?;
+    if flags.prints_config()? {
+        print(&flags::describe(flags, &settings));
+        return Ok(());
+    }
+    start_log(&settings)?;
+    block_on(node::run(settings))
+}
+
+fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
+    match tool {
+        Tool::Init(args) => print(&init::run(&args, flags, &machine()?)?),
+        Tool::Doctor(args) => {
+            let report = block_on(async { Ok(doctor::run(&args, flags, &machine()?).await) })?;
+            print(&report.text);
+            anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
+        }
+        Tool::Status(args) => print(&block_on(status::run(args))?),
+        Tool::Sockaddr { template } => {
+            let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
+            print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
+        }
+        Tool::Log { server, name } => block_on(follow::follow(&server, &name, &mut io::stdout()))?,
+        Tool::Distrust(args) => print(&block_on(distrust::run(args))?),
+        Tool::Why(args) => print(&block_on(why::run(*args))?),
+        Tool::Replay(args) => block_on(replay::run(*args))?,
+        Tool::Forget(args) => print(&block_on(forget::run(args))?),
+        Tool::Bench(args) => block_on(bbb_bench::run(*args))?,
+    }
+    Ok(())
+}
+
+fn machine() -> Result<Machine, Refusal> {
+    Machine::of_host().map_err(|error| Refusal::Other(error.to_string()))
+}
+
+/// Replaces this process by itself with more variables. Libraries read them from the environment, which safe Rust
+/// cannot change. Returns only on failure.
+fn restart_with(variables: &Environment) -> anyhow::Error {
+    let error = match std::env::current_exe() {
+        Ok(program) => {
+            Command::new(program).args(std::env::args_os().skip(1)).envs(variables).exec()
+        }
+        Err(error) => error,
+    };
+    anyhow::Error::new(error).context("cannot apply the variables of --config")
 }
 
 fn print(text: &str) {
@@ -70,8 +121,9 @@ fn print(text: &str) {
     let _closed = io::stdout().write_all(text.as_bytes());
 }
 
-fn block_on(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut builder = runtime::Builder::new_multi_thread();
+    builder.thread_keep_alive(IDLE_THREAD_LIFETIME);
     let runtime = builder.enable_all().build().context("cannot start the runtime")?;
     let done = runtime.block_on(work);
     // Do not wait for tasks that missed their shutdown deadline.
@@ -81,7 +133,7 @@ fn block_on(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()
 
 /// Logs go to stderr, separate from the output on stdout.
 fn start_log(settings: &Settings) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(&settings.log_filter).context("--loglevel")?;
+    let filter = EnvFilter::try_new(quiet_libraries(&settings.log_filter)).context("--loglevel")?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Mutex::new(LossyWriter::new(io::stderr())))
@@ -93,4 +145,11 @@ fn start_log(settings: &Settings) -> anyhow::Result<()> {
         LogFormat::Json => log.json().init(),
     }
     Ok(())
+}
+
+/// Keeps the level debug to the node's own lines. Later directives win, so `debug,h2=debug` still shows frames.
+fn quiet_libraries(filter: &str) -> String {
+    let is_debug = filter.split(',').any(|directive| directive == "debug");
+    let quiet = NOISY_LIBRARIES.iter().filter(|_| is_debug).map(|name| format!("{name}=info,"));
+    quiet.collect::<String>() + filter
 }

@@ -23,13 +23,14 @@ use bbb_peer::{
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
+use bbb_scheduler::{Scheduler, core::Limits};
 use bbb_storage::{Bucket, Disk, LocalLogs};
 use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
     assets::AssetForwarder,
-    cluster_page::InCluster,
     flags::{ClusterFlags, Settings},
+    operator::InCluster,
 };
 
 /// The cluster components of a node.
@@ -169,11 +170,14 @@ impl Membership {
     /// Starts cluster-wide dispatch in `scheduler`. Its peer streams run in `peers`.
     pub(crate) fn share_work(
         &self,
+        limits: Limits,
         scheduler: &TaskGroup,
         peers: &TaskGroup,
     ) -> Arc<ClusterDispatch> {
         let reach = PeerTransport::new(Arc::clone(&self.connections), peers);
-        ClusterDispatch::start(WorkSettings::default(), self.cluster.view(), reach, scheduler)
+        let start = Arc::new(move |tasks: &TaskGroup| Scheduler::start(tasks, limits));
+        let settings = WorkSettings { scheduler: start, ..WorkSettings::default() };
+        ClusterDispatch::start(settings, self.cluster.view(), reach, scheduler)
     }
 
     /// Forwards asset fetches to their owners.
@@ -194,6 +198,11 @@ impl Membership {
     /// Where to publish the load that this node advertises.
     pub(crate) fn load(&self) -> watch::Sender<Load> {
         self.about.load.clone()
+    }
+
+    /// The cluster's keys.
+    pub(crate) const fn ring(&self) -> &KeyRing {
+        &self.ring
     }
 
     /// Where gossip listens.
@@ -246,7 +255,7 @@ impl Membership {
     }
 }
 
-fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
+pub(crate) fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
     if flags.secret_keys.is_empty() {
         return Ok(KeyRing::open(&flags.name));
     }

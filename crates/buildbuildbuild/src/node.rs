@@ -11,22 +11,22 @@ use bbb_digest::InstanceName;
 use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_peer::PeerTier;
 use bbb_record::Tracker;
-use bbb_sandbox::Mode;
 use bbb_scheduler::{Demand, Dispatch, Scheduler, WorkerOffer, core::Limits, steering::INPUT_ROOT};
 use bbb_storage::{
     ActionCache, BackingStore, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings,
     Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
     WriteBackSettings,
 };
+use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_worker::{Keep, Local, Slots, default_prefetch};
 
 use crate::{
     assets::assets,
     build_events::BuildEvents,
-    disk_health,
     distrust::{Cutoff, CutoffStore},
-    flags::{BucketFlags, KeepExecRoot, SandboxChoice, Settings, remember_default_cache_size},
+    flags::{BucketFlags, KeepExecRoot, Settings, remember_default_cache_size},
     groups::Groups,
+    health::{NodeHealth, PeerSources},
     insight::Insight,
     listener::BoundPort,
     load::LoadSources,
@@ -34,8 +34,9 @@ use crate::{
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
-    open_files, pages,
+    open_files, pages, process,
     sampling::Sampler,
+    service_manager,
     services::{self, Dependencies},
     shutdown::Shutdown,
     summary::{Bound, WorkerCapabilities, summary},
@@ -86,21 +87,28 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
     let cutoff = Cutoff::start(settings.distrust_results_before, stored, &groups.bucket).await?;
     let synced = must_sync(&settings).then_some(&disk);
+    let limits = Limits { worker_wait: settings.worker_wait, ..Limits::default() };
     let work = match &membership {
-        Some(membership) => Work::Shared(membership.share_work(&groups.scheduler, &groups.peers)),
-        None => Work::Alone(Scheduler::start(&groups.scheduler, Limits::default())),
+        Some(membership) => {
+            Work::Shared(membership.share_work(limits, &groups.scheduler, &groups.peers))
+        }
+        None => Work::Alone(Scheduler::start(&groups.scheduler, limits)),
     };
     let dispatch = work.dispatch();
     let recorder = insight.recorder.clone();
-    let tracker = Tracker::new(recorder.clone(), work.dispatch(), memory.history_bytes() as usize);
+    let telemetry = telemetry(&settings, &groups.insight)?;
+    let history_bytes = memory.history_bytes() as usize;
+    let tracker =
+        Tracker::new(recorder.clone(), Arc::clone(&telemetry), work.dispatch(), history_bytes);
     let instances = instances(&storage, synced, memory, Arc::clone(&cutoff) as _, tracker.clone());
     tracker.spawn(Arc::clone(&instances), &groups.recording);
+    let offer = offer(&settings)?;
     let sampler = Sampler {
         recorder,
         work: work.clone(),
         disk: Arc::clone(&disk),
         bucket: bucket.clone(),
-        offer: offer(&settings)?,
+        offer: offer.clone(),
     };
     sampler.spawn(&groups.recording);
     let logs = NodeLogs::start(
@@ -138,6 +146,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
+    let health = start_health(&settings, &disk, bucket.as_ref(), membership.as_ref(), &groups);
     let dependencies = Dependencies {
         settings: &settings,
         memory,
@@ -146,7 +155,10 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         tiered: storage.tiered(),
         instances: &instances,
         work: &work,
+        offer: &offer,
+        health: &health,
         tracker: &tracker,
+        telemetry: &telemetry,
         logs: &logs,
         assets: &assets,
         build_events: &build_events,
@@ -165,10 +177,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         recorder: insight.recorder.clone(),
     }
     .spawn_sampler(load, &groups.gossip);
-    let port = dependencies
-        .port(site, client_tls, &groups.scheduler)?
-        .with_open_files(open_files::limit());
-    disk_health::spawn_reporter(Arc::clone(&disk), port.health(), &groups.services);
+    let port = dependencies.port(site, client_tls, &groups.scheduler)?;
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,
@@ -186,6 +195,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     {
         membership.meet(flags, bucket, &groups.meeting)?;
     }
+    process::spawn_memory_release(&groups.services);
+    service_manager::ready(work.clone(), &groups.services);
     let outcome = shutdown.run(signals).await;
     disk.close().await.context("cannot close the store")?;
     outcome
@@ -197,6 +208,32 @@ fn memory_split(settings: &Settings) -> MemorySplit {
         Some(_) => MemorySplit::with_bucket(settings.memory_bytes),
         None => MemorySplit::embedded(settings.memory_bytes),
     }
+}
+
+/// Starts the export of traces, if configured.
+fn telemetry(settings: &Settings, tasks: &TaskGroup) -> anyhow::Result<Arc<Telemetry>> {
+    let start = |traces| TraceExporter::start(traces, &settings.node_name, tasks);
+    let traces = settings.traces.clone().map(start).transpose();
+    let traces = traces.context("cannot set up the client for --otlp_endpoint")?;
+    Ok(Arc::new(Telemetry { traces, ..Telemetry::default() }))
+}
+
+/// Starts to watch the disk, the bucket and the peers.
+fn start_health(
+    settings: &Settings,
+    disk: &Arc<Disk>,
+    bucket: Option<&Arc<Bucket>>,
+    membership: Option<&Membership>,
+    groups: &Groups,
+) -> NodeHealth {
+    let peers = membership.zip(settings.cluster.as_ref()).map(|(membership, flags)| PeerSources {
+        view: membership.view(),
+        ring: membership.ring().clone(),
+        has_join_list: !flags.join.is_empty(),
+    });
+    let health = NodeHealth::default();
+    health.spawn(Arc::clone(disk), bucket.cloned(), peers, &groups.services);
+    health
 }
 
 /// Starts cluster membership, if configured. Discovery starts later.
@@ -221,14 +258,9 @@ async fn open_bucket(
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Bucket>> {
     let bucket = BucketSettings {
-        region: flags.region.clone(),
-        endpoint: flags.endpoint.clone(),
-        virtual_hosted_style: flags.virtual_hosted_style,
-        compress: flags.compress,
         concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
-        expire_after: flags.expire_after,
-        ..BucketSettings::new(flags.location.clone())
+        ..flags.settings()
     };
     Ok(Bucket::open(bucket, tasks).await?)
 }
@@ -386,13 +418,7 @@ async fn start_worker(
     std::fs::create_dir_all(&folder).context(
         "cannot create the worker's folder (--cache_dir); check its permissions and free space",
     )?;
-    let mut config = bbb_sandbox::Config::new(folder.clone());
-    config.mode = match settings.sandbox {
-        SandboxChoice::Auto => Mode::Auto,
-        SandboxChoice::Namespaces => Mode::Namespaces,
-        SandboxChoice::None => Mode::None,
-    };
-    config.extra_system_folders.clone_from(&settings.sandbox_folders);
+    let config = settings.sandbox_config(&folder);
     let sandbox =
         bbb_sandbox::start(config).await.context("cannot start the sandbox (--sandbox)")?;
     let probe = bbb_sandbox::Sandbox::probe(&sandbox).clone();

@@ -7,7 +7,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Below this limit the node warns. It allows 4,096 connections and some thousand open blobs.
-const WANTED: u64 = 8_192;
+pub(crate) const WANTED: u64 = 8_192;
 
 /// Raises the soft limit to the hard limit. Child processes that already run are unaffected.
 pub(crate) fn raise_limit() {
@@ -27,6 +27,11 @@ pub(crate) fn raise_limit() {
 /// The current limit.
 pub(crate) fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// How many files are open.
+pub(crate) fn count() -> u64 {
+    std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
 fn warn_if_few(limit: Option<u64>) {

@@ -67,7 +67,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
         endpoint: Endpoint {
             address,
             shares_port: settings.pages.listen.is_none(),
-            header_name: settings.required_header.as_ref().map(|header| header.name.clone()),
+            header_name: settings.access.header().map(|header| header.name.clone()),
         },
         cluster: Box::new(ClusterState {
             members,
@@ -88,9 +88,12 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
 
 fn access(settings: &Settings) -> Access {
     let pages = &settings.pages;
-    let header = settings.required_header.as_ref().filter(|_| pages.mode != PagesMode::Open);
+    let is_open = pages.mode == PagesMode::Open;
+    let mut headers = settings.access.headers().filter(|_| !is_open);
+    let first = headers.next().map(|header| Secret::new(&header.name, &header.value));
     Access {
-        secret: header.map(|header| Secret::new(&header.name, &header.value)),
+        secret: first
+            .map(|first| headers.fold(first, |all, header| all.or(&header.name, &header.value))),
         client_certificates: settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
         tls: settings.tls.is_some(),
         loopback: pages.listen.unwrap_or(settings.listen).ip().is_loopback(),

@@ -1,11 +1,7 @@
 //! Records the load of this node, its bucket requests and its evictions: each minute while it is in use, each hour
 //! while it is idle, and when it stops after use.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bbb_facts::{
     EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
@@ -14,10 +10,12 @@ use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_record::pools;
 use bbb_scheduler::{Snapshot, WorkerOffer};
 use bbb_storage::{Bucket, BucketStats, Disk};
-use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep};
 
-use crate::work::Work;
+use crate::{
+    process,
+    work::{Work, pool_loads},
+};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
@@ -96,7 +94,7 @@ impl Sampler {
     fn counters(&self) -> Counters {
         Counters {
             at: Instant::now(),
-            cpu: clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default(),
+            cpu: process::cpu_time(),
             dropped_rows: self.recorder.dropped_total(),
             bucket: self.bucket.as_ref().map(|bucket| bucket.stats()).unwrap_or_default(),
         }
@@ -115,7 +113,7 @@ impl Sampler {
             slots,
             busy_us: (busy.as_micros() as u64).min(slots * period_us),
             cpu_us: end.cpu.saturating_sub(start.cpu).as_micros() as u64,
-            memory_bytes: resident_bytes().unwrap_or(0),
+            memory_bytes: process::resident_bytes(),
             cache_bytes: disk.taken_bytes,
             cache_limit_bytes: disk.limit_bytes,
             dropped_rows: end.dropped_rows - start.dropped_rows,
@@ -185,24 +183,7 @@ impl Period {
     }
 
     fn add_pools(&mut self, snapshot: &Snapshot) {
-        let mut now = BTreeMap::<&str, PoolRow>::new();
-        for worker in &snapshot.workers {
-            // An action that names no pool can run on any worker.
-            for pool in pools(worker.offer.platform.iter()).chain([""]).collect::<BTreeSet<_>>() {
-                let row = now.entry(pool).or_default();
-                row.workers += 1;
-                row.slots += u64::from(worker.offer.slots);
-            }
-        }
-        for queue in &snapshot.pools {
-            let row =
-                now.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
-            // Workers take more actions than they have slots, to fetch inputs ahead.
-            let running = (queue.executing as u64).min(queue.slots);
-            row.running += running;
-            row.queued += (queue.queued + queue.executing) as u64 - running;
-        }
-        for (pool, row) in now {
+        for (pool, row) in pool_loads(snapshot) {
             if self.pools.len() < MAX_POOLS || self.pools.contains_key(pool) {
                 let peak = self.pools.entry(pool.to_owned()).or_default();
                 peak.workers = peak.workers.max(row.workers);
@@ -212,10 +193,4 @@ impl Period {
             }
         }
     }
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }

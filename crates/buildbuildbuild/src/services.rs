@@ -8,7 +8,7 @@ use axum::Router;
 use bbb_asset::Assets;
 use bbb_digest::InstanceName;
 use bbb_grpc::{
-    Budgets, ClientTls, Port, RequiredHeader, Services, TlsFiles,
+    AccessRules, Budgets, CallMetrics, ClientTls, Port, Services, TlsFiles,
     asset::Asset,
     execution::{Execution, ExecutionSettings},
     operations::Operations,
@@ -16,19 +16,21 @@ use bbb_grpc::{
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::WorkService;
 use bbb_record::Tracker;
+use bbb_scheduler::WorkerOffer;
 use bbb_storage::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
+use bbb_telemetry::Telemetry;
 
 use crate::{
     build_events::BuildEvents,
-    cluster_page::ClusterPage,
     distrust::{self, Cutoff},
-    flags::{Settings, TlsFlags},
+    flags::{AccessFlags, RequiredHeader, Settings, TlsFlags},
     forget,
+    health::NodeHealth,
     insight::Insight,
     logs::NodeLogs,
     membership::Membership,
     memory::MemorySplit,
-    metrics,
+    operator::NodeState,
     work::Work,
 };
 
@@ -45,7 +47,10 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) tiered: Option<&'a Arc<Tiered>>,
     pub(crate) instances: &'a Arc<Instances>,
     pub(crate) work: &'a Work,
+    pub(crate) offer: &'a WorkerOffer,
+    pub(crate) health: &'a NodeHealth,
     pub(crate) tracker: &'a Tracker,
+    pub(crate) telemetry: &'a Arc<Telemetry>,
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
     pub(crate) build_events: &'a BuildEvents,
@@ -68,8 +73,11 @@ impl Dependencies<'_> {
     ) -> anyhow::Result<Port> {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes);
-        let clients = self.clients(&budgets)?.with_pages(self.pages()).with_site(site);
-        let mut port = Port::new(memory.windows_bytes, clients);
+        let calls = CallMetrics::default();
+        let clients = self.clients(&budgets)?.with_pages(self.pages(calls.clone())).with_site(site);
+        let mut port = Port::new(memory.windows_bytes, clients)
+            .with_metrics(calls)
+            .with_open_files(crate::open_files::limit());
         if let Some(tls) = client_tls {
             port = port.with_client_tls(tls);
         }
@@ -92,11 +100,6 @@ impl Dependencies<'_> {
     fn clients(&self, budgets: &Budgets) -> anyhow::Result<Services> {
         let Self { settings, instances, work, logs, .. } = *self;
         let dispatch = work.dispatch();
-        let required_header = settings.required_header.as_ref();
-        let required_header = required_header
-            .map(|header| format!("{}={}", header.name, header.value).parse::<RequiredHeader>())
-            .transpose()
-            .context("--required_header")?;
         // In a cluster other nodes may have slots.
         let exec_enabled = settings.worker_slots > 0 || matches!(work, Work::Shared(_));
         let execution = ExecutionSettings {
@@ -107,12 +110,13 @@ impl Dependencies<'_> {
         let for_clients = bbb_grpc::Settings {
             client_results: settings.client_results,
             exec_enabled,
-            required_header,
+            access: access_rules(&settings.access)?,
             max_blob_bytes: max_blob_bytes(settings),
             tracker: self.tracker.clone(),
         };
         let all = Arc::clone(&logs.all);
         Ok(Services::with_logs(for_clients, budgets, Arc::clone(instances), all)
+            .with_health(self.health.health.clone())
             .with_service(
                 Execution::new(Arc::clone(instances), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
@@ -167,31 +171,44 @@ impl Dependencies<'_> {
     }
 
     /// The pages of the node.
-    fn pages(&self) -> Router {
-        let Self { settings, disk, bucket, work, .. } = *self;
-        let page = ClusterPage {
-            node_name: settings.node_name.clone(),
-            disk: Arc::clone(disk),
-            bucket: bucket.cloned(),
+    fn pages(&self, calls: CallMetrics) -> Router {
+        let settings = self.settings;
+        let state = NodeState {
+            offer: self.offer.clone(),
+            slot_wait: settings.slot_wait,
+            health: self.health.clone(),
+            disk: Arc::clone(self.disk),
+            bucket: self.bucket.cloned(),
+            tiered: self.tiered.cloned(),
             cluster: self.cluster.map(|(membership, _)| membership.shown()),
-            work: work.clone(),
+            work: self.work.clone(),
+            calls,
+            tracker: self.tracker.clone(),
+            telemetry: Arc::clone(self.telemetry),
+            insight: self.insight.clone(),
+            events: self.build_events.clone(),
         };
-        let slots = settings.worker_slots as u64;
-        page.routes()
+        state
+            .routes()
             .merge(distrust::routes(Arc::clone(self.cutoff), settings.client_results))
             .merge(forget::routes(
                 self.insight.index.clone(),
                 self.build_events.builds.clone(),
                 settings.client_results,
             ))
-            .merge(metrics::routes(
-                work.clone(),
-                slots,
-                self.tiered.cloned(),
-                self.insight.clone(),
-                self.build_events.clone(),
-            ))
     }
+}
+
+fn access_rules(flags: &AccessFlags) -> anyhow::Result<AccessRules> {
+    let headers = |headers: &[RequiredHeader]| -> Result<Vec<_>, _> {
+        headers.iter().map(|header| format!("{}={}", header.name, header.value).parse()).collect()
+    };
+    Ok(AccessRules {
+        writers: headers(&flags.writers).context("--required_header")?,
+        readers: headers(&flags.readers).context("--read_only_header")?,
+        anonymous_reads: flags.anonymous_reads,
+        certificate_writers: flags.certificate_writers.clone(),
+    })
 }
 
 /// The blob size limit. With a bucket, a blob need not fit into the local cache.

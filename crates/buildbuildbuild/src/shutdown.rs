@@ -11,7 +11,7 @@ use bbb_storage::Tiered;
 use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{groups::Groups, membership::Membership, work::Work};
+use crate::{groups::Groups, membership::Membership, service_manager, work::Work};
 
 /// How long a group of tasks has to stop once nothing needs it any more.
 const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -63,6 +63,7 @@ impl Shutdown<'_> {
     /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay queued.
     async fn drain(&self, deadline: Instant) {
         self.health.set(HealthState::Stopping);
+        service_manager::stopping();
         if let Some(membership) = self.membership {
             membership.set_leaving();
         }

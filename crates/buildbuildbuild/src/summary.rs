@@ -4,9 +4,11 @@
 
 mod actions;
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, os::unix::fs::PermissionsExt as _, path::Path};
 
 pub use actions::WorkerCapabilities;
+use bbb_sandbox::SYSTEM_FOLDERS;
+use rustix::process::geteuid;
 
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
@@ -69,6 +71,7 @@ pub fn summary(
     let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
     warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
     warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port(cluster, bound.port)));
+    warnings.extend(settings.secret_files.iter().filter_map(|path| exposed_secret(settings, path)));
     Summary { lines, warnings }
 }
 
@@ -76,7 +79,7 @@ pub fn summary(
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
     let role = if takes_actions(settings) { "executor" } else { "cache" };
-    let header = settings.required_header.as_ref().map_or(String::new(), |header| {
+    let header = settings.access.header().map_or(String::new(), |header| {
         format!(" --remote_header={}=<the value of --required_header>", header.name)
     });
     let certificate = if has_client_ca(settings) {
@@ -97,7 +100,7 @@ fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
     let own = format!("http{secure}://{}", settings.client_address(pages.listen.unwrap_or(bound)));
     let url = pages.public_url.as_ref().unwrap_or(&own);
     let backend = format!("grpc{secure}://{}", settings.client_address(bound));
-    let header = settings.required_header.as_ref().map_or(String::new(), |header| {
+    let header = settings.access.header().map_or(String::new(), |header| {
         format!(" --bes_header={}=<the value of --required_header>", header.name)
     });
     (pages.mode != PagesMode::Off).then(|| {
@@ -106,11 +109,11 @@ fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
 }
 
 /// Whether the node accepts actions, to run locally or on other nodes.
-const fn takes_actions(settings: &Settings) -> bool {
+pub(crate) const fn takes_actions(settings: &Settings) -> bool {
     settings.worker_slots > 0 || settings.cluster.is_some()
 }
 
-fn has_client_ca(settings: &Settings) -> bool {
+pub(crate) fn has_client_ca(settings: &Settings) -> bool {
     settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())
 }
 
@@ -130,8 +133,8 @@ fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) ->
 }
 
 /// Warns if unauthenticated remote clients can run commands.
-fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let guarded = settings.required_header.is_some() || has_client_ca(settings);
+pub(crate) fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
+    let guarded = settings.access.header().is_some() || has_client_ca(settings);
     let open = takes_actions(settings) && !guarded && !bound.ip().is_loopback();
     let machines = match settings.worker_slots {
         0 => "the machines of this cluster",
@@ -146,9 +149,13 @@ fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
 }
 
 /// Warns if any host can join the cluster.
-fn open_cluster(settings: &Settings, cluster: &ClusterFlags, gossip: SocketAddr) -> Option<String> {
+pub(crate) fn open_cluster(
+    settings: &Settings,
+    cluster: &ClusterFlags,
+    gossip: SocketAddr,
+) -> Option<String> {
     // Client authentication does not apply to peers.
-    let auth_note = if settings.required_header.is_some() || has_client_ca(settings) {
+    let auth_note = if settings.access.header().is_some() || has_client_ca(settings) {
         ", bypassing client authentication"
     } else {
         ""
@@ -164,8 +171,30 @@ fn open_cluster(settings: &Settings, cluster: &ClusterFlags, gossip: SocketAddr)
     })
 }
 
+/// Warns if actions see a file with a secret, and may read it. Only a node that is root runs them as another user.
+pub(crate) fn exposed_secret(settings: &Settings, path: &Path) -> Option<String> {
+    let file = path.canonicalize().ok()?;
+    let mut folders = SYSTEM_FOLDERS
+        .iter()
+        .map(Path::new)
+        .chain(settings.sandbox_folders.iter().map(AsRef::as_ref));
+    let folder = folders.find(|folder| file.starts_with(folder))?;
+    let may_read = !geteuid().is_root() || is_readable_by_all(&file);
+    (settings.worker_slots > 0 && may_read).then(|| {
+        format!(
+            "actions can read the secret in {}: move it out of {}",
+            path.display(),
+            folder.display()
+        )
+    })
+}
+
+pub(crate) fn is_readable_by_all(file: &Path) -> bool {
+    file.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
+}
+
 /// Warns if the node advertises an external address but listens on loopback.
-fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> {
+pub(crate) fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> {
     let unreachable = port.ip().is_loopback() && !cluster.advertise_host.is_loopback();
     unreachable.then(|| {
         format!(
@@ -238,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_required_header_is_named_but_not_shown() {
-        let header = Some("X-Key=topsecret".to_owned());
+        let header = vec!["X-Key=topsecret".to_owned()];
         let summary = summarize(Flags { required_header: header, ..slots("1") }, "10.1.2.3:1234");
         assert!(summary.lines[2].contains("--remote_header=x-key=<the value of"), "{summary:?}");
         assert!(summary.warnings.is_empty());
@@ -296,7 +325,7 @@ mod tests {
         );
         assert!(!open.warnings[1].contains("bypassing client authentication"), "{open:?}");
         assert!(open.lines[4].contains("--remote_executor=grpc://"), "{open:?}");
-        let required_header = Some("x-key=v".to_owned());
+        let required_header = vec!["x-key=v".to_owned()];
         let guarded = summarize(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
         assert!(guarded.warnings[0].ends_with(", bypassing client authentication"), "{guarded:?}");
         let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");

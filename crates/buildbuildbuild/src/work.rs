@@ -3,9 +3,14 @@
 //!
 //! Only the scheduling node reports cluster-wide numbers, so that sums over nodes are correct.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use bbb_facts::PoolRow;
 use bbb_peer::work::ClusterDispatch;
+use bbb_record::pools;
 use bbb_scheduler::{Dispatch, Scheduler, Snapshot};
 
 /// The implementation behind `Dispatch`.
@@ -60,4 +65,26 @@ impl Work {
         };
         scheduler.snapshot().await.ok()
     }
+}
+
+/// The workers, slots, running and queued actions of each pool, by its name. Draining workers do not count.
+pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
+    let mut loads = BTreeMap::<&str, PoolRow>::new();
+    for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {
+        // An action that names no pool can run on any worker.
+        for pool in pools(worker.offer.platform.iter()).chain([""]).collect::<BTreeSet<_>>() {
+            let load = loads.entry(pool).or_default();
+            load.workers += 1;
+            load.slots += u64::from(worker.offer.slots);
+        }
+    }
+    for queue in &snapshot.pools {
+        let load =
+            loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
+        // Workers take more actions than they have slots, to fetch inputs ahead.
+        let running = (queue.executing as u64).min(queue.slots);
+        load.running += running;
+        load.queued += (queue.queued + queue.executing) as u64 - running;
+    }
+    loads
 }

@@ -13,6 +13,7 @@ use bbb_reapi::{
 };
 use bbb_record::{Admitted, PendingExecution, Tracker, describe};
 use bbb_scheduler::{ActionKey, Demand, InputPart, Platform, Submission};
+use bbb_telemetry::Client;
 use bytes::Bytes;
 use tonic::Status;
 
@@ -45,10 +46,11 @@ impl Admission<'_> {
         &self,
         request: ExecuteRequest,
         metadata: RequestMetadata,
+        client: Client,
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores = self.instances.get(&instance);
-        let tracked = self.tracker.request(instance.clone(), digest, metadata);
+        let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let hints = Hints {
             stdout: request.inline_stdout,
             stderr: request.inline_stderr,

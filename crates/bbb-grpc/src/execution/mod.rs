@@ -37,6 +37,7 @@ use self::{
     message::OperationName,
 };
 use crate::{
+    client,
     inline::Inlining,
     status::{self, IntoStatus as _},
 };
@@ -100,14 +101,15 @@ impl execution_server::Execution for Execution {
         &self,
         request: Request<ExecuteRequest>,
     ) -> Result<Response<Operations>, Status> {
-        let (_, mut extensions, request) = request.into_parts();
+        let (headers, mut extensions, request) = request.into_parts();
+        let client = client::of(&headers.into_headers(), &extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
         let admission = Admission {
             instances: &self.instances,
             settings: self.settings,
             tracker: &self.tracker,
         };
-        let operations = match admission.admit(request, metadata).await? {
+        let operations = match admission.admit(request, metadata, client).await? {
             Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
             Verdict::Admitted(submission, inlining, pending) => {
                 let watch = self.dispatch.submit(*submission).await;

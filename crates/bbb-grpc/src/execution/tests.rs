@@ -120,7 +120,7 @@ async fn rig(enabled: bool) -> Rig {
     let settings = Settings {
         client_results: true,
         exec_enabled: true,
-        required_header: None,
+        access: crate::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     };

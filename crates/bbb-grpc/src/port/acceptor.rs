@@ -16,10 +16,14 @@ use super::{
     drain::Drain,
     failure_log::ConnectionLog,
     handshake::{Identified, Io, Routers},
+    metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
     windows::{MIN_WINDOW_BYTES, Side, Window, Windows},
 };
-use crate::{services::is_grpc, status, wire::refuse};
+use crate::{
+    status,
+    wire::{is_grpc, refuse},
+};
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +44,7 @@ pub(super) struct Acceptor {
     windows: Windows,
     log: ConnectionLog,
     drain: Drain,
+    metrics: CallMetrics,
     /// Asks one idle client connection to close.
     evictions: Notify,
     refusing: Semaphore,
@@ -52,6 +57,7 @@ impl Acceptor {
         routers: Routers,
         windows: Windows,
         log: ConnectionLog,
+        metrics: CallMetrics,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -59,6 +65,7 @@ impl Acceptor {
             windows,
             log,
             drain: Drain::default(),
+            metrics,
             evictions: Notify::new(),
             refusing: Semaphore::new(MAX_REFUSING),
             tasks: tasks.clone(),
@@ -148,6 +155,8 @@ impl Acceptor {
         let connection = Connection {
             version: identified.version,
             from,
+            certificate_name: identified.certificate_name,
+            metrics: is_client.then(|| self.metrics.clone()),
             router: identified.served,
             window_bytes,
             // A drain ignores other nodes: their streams stay open for as long as this node is a member.

@@ -14,12 +14,18 @@ use axum::body::Body;
 use bbb_lifecycle::Stop;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
-use super::drain::{CallGuard, Drain};
-use crate::{request_metadata, status};
+use super::{
+    drain::{CallGuard, Drain},
+    metrics::{CallMetrics, Measurement},
+};
+use crate::{
+    methods::{Ends, Method},
+    request_metadata, status,
+};
 
 /// How long open-ended streams continue after the port closes. Results of the last actions go out in this time, and clients
 /// receive GOAWAY first, so they retry on a new connection.
@@ -42,33 +48,11 @@ impl Activity {
     }
 }
 
-/// What decides when a call ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CallKind {
-    /// Ends when an action has run.
-    Operation,
-    /// Ends only when the client ends it.
-    Subscription,
-    /// Ends when its data has been moved.
-    Transfer,
-}
-
-impl CallKind {
-    fn of(path: &str) -> Self {
-        match path.rsplit('/').next() {
-            Some("Execute" | "WaitExecution" | "WaitOperation") => Self::Operation,
-            Some("Watch" | "ServerReflectionInfo" | "PublishBuildToolEventStream") => {
-                Self::Subscription
-            }
-            _ => Self::Transfer,
-        }
-    }
-}
-
 /// A call that is open until this is dropped.
 pub(super) struct OpenCall {
     activity: Arc<Activity>,
     _guard: Option<CallGuard>,
+    measurement: Option<Measurement>,
     /// Resolves when an open-ended stream must end.
     interrupt: Option<BoxFuture<'static, Status>>,
 }
@@ -79,26 +63,36 @@ impl OpenCall {
         request: &Request<B>,
         activity: &Arc<Activity>,
         drain: &Drain,
+        metrics: Option<&CallMetrics>,
         stop: &Stop,
     ) -> Self {
         activity.started.fetch_add(1, Ordering::Relaxed);
-        let kind = CallKind::of(request.uri().path());
+        let method = Method::at(request.uri().path());
+        let measurement = metrics.zip(method).map(|(metrics, method)| metrics.start(method));
+        let kind = method.map_or(Ends::Transfer, |method| method.ends);
         let guard = match kind {
-            CallKind::Operation => drain.operations.register(),
-            CallKind::Transfer => drain.transfers.register(),
-            CallKind::Subscription => None,
+            Ends::Operation => drain.operations.register(),
+            Ends::Transfer => drain.transfers.register(),
+            Ends::Subscription => None,
         };
-        let interrupt = (kind != CallKind::Transfer).then(|| {
-            let is_bazel = kind == CallKind::Operation
+        let interrupt = (kind != Ends::Transfer).then(|| {
+            let is_bazel = kind == Ends::Operation
                 && request_metadata::is_bazel(&request_metadata::of(request.headers()));
             interruption(stop.clone(), drain.clone(), is_bazel).boxed()
         });
-        Self { activity: Arc::clone(activity), _guard: guard, interrupt }
+        Self { activity: Arc::clone(activity), _guard: guard, measurement, interrupt }
     }
 
-    /// Keeps the call open for as long as `body` is being sent.
-    pub(super) fn respond(self, body: Body) -> TrackedBody {
-        TrackedBody { body, call: self }
+    /// Keeps the call open for as long as the body of `response` is being sent.
+    pub(super) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
+        self.see(response.headers());
+        response.map(|body| TrackedBody { body, call: self })
+    }
+
+    fn see(&mut self, headers: &HeaderMap) {
+        if let Some(measurement) = &mut self.measurement {
+            measurement.see(headers);
+        }
     }
 }
 
@@ -137,6 +131,9 @@ impl http_body::Body for TrackedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
+            if let Some(trailers) = frame.iter().flatten().find_map(Frame::trailers_ref) {
+                self.call.see(trailers);
+            }
             return Poll::Ready(frame);
         }
         // Open-ended streams are pending only between messages, so trailers may follow here.
@@ -145,6 +142,7 @@ impl http_body::Body for TrackedBody {
         self.body = Body::empty();
         let mut trailers = HeaderMap::new();
         let written = status.add_header(&mut trailers).map_err(axum::Error::new);
+        self.call.see(&trailers);
         Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))))
     }
 

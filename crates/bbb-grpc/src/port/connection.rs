@@ -21,8 +21,12 @@ use tower::ServiceExt as _;
 use super::{
     call::{Activity, OpenCall},
     drain::Drain,
+    metrics::CallMetrics,
 };
-use crate::limits::{STREAM_WINDOW_BYTES, WaitBudget};
+use crate::{
+    client::CertificateName,
+    limits::{STREAM_WINDOW_BYTES, WaitBudget},
+};
 
 /// How many calls one connection may have open at once.
 const MAX_CONCURRENT_STREAMS: u32 = 1_024;
@@ -59,6 +63,9 @@ pub(super) enum Version {
 pub(super) struct Connection<'a> {
     pub(super) version: Version,
     pub(super) from: SocketAddr,
+    pub(super) certificate_name: Option<CertificateName>,
+    /// `None` for other nodes.
+    pub(super) metrics: Option<CallMetrics>,
     pub(super) router: Router,
     pub(super) window_bytes: u32,
     pub(super) drain: Drain,
@@ -74,7 +81,17 @@ impl Connection<'_> {
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { version, from, router, window_bytes, drain, evictions, stop } = self;
+        let Self {
+            version,
+            from,
+            certificate_name,
+            metrics,
+            router,
+            window_bytes,
+            drain,
+            evictions,
+            stop,
+        } = self;
         let activity = Arc::new(Activity::default());
         let mut redirects = drain.redirects.subscribe();
         let service = {
@@ -85,9 +102,12 @@ impl Connection<'_> {
             service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(wait_budget.clone());
                 request.extensions_mut().insert(connect_info.clone());
-                let call = OpenCall::start(&request, &activity, &drain, &stop);
+                if let Some(name) = &certificate_name {
+                    request.extensions_mut().insert(name.clone());
+                }
+                let call = OpenCall::start(&request, &activity, &drain, metrics.as_ref(), &stop);
                 let response = router.clone().oneshot(request.map(Body::new));
-                response.map_ok(|response| response.map(|body| call.respond(body)))
+                response.map_ok(|response| call.respond(response))
             })
         };
         let builder = builder(version, window_bytes);

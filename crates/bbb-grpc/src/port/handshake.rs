@@ -21,7 +21,12 @@ use super::{
     sniff::{Opening, Rewound, opening},
     windows::Side,
 };
-use crate::{services::is_grpc, status, tls::ClientTls, wire::refuse};
+use crate::{
+    client::CertificateName,
+    status,
+    tls::{ClientTls, common_name},
+    wire::{is_grpc, refuse},
+};
 
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
 const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
@@ -42,6 +47,7 @@ pub(super) struct Identified {
     pub(super) side: Side,
     pub(super) version: Version,
     pub(super) served: Router,
+    pub(super) certificate_name: Option<CertificateName>,
     pub(super) io: Io,
 }
 
@@ -118,7 +124,13 @@ impl Routers {
             Opening::Http2 => Version::Http2,
         };
         let served = self.plain.clone();
-        Ok(Identified { side: Side::Clients, version, served, io: Io::Plain(stream) })
+        Ok(Identified {
+            side: Side::Clients,
+            version,
+            served,
+            certificate_name: None,
+            io: Io::Plain(stream),
+        })
     }
 
     async fn identify_tls(&self, stream: Rewound<TcpStream>) -> Result<Identified, Refused> {
@@ -144,13 +156,16 @@ impl Routers {
             };
         let stream = hello.into_stream(tls).await;
         let stream = stream.map_err(|error| Refused::by_tls(error, failed))?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let name = certificate.and_then(|certificate| common_name(certificate));
+        let certificate_name = name.map(|name| CertificateName(name.into()));
         let (opening, stream) = opening(stream).await.map_err(Refused::Broken)?;
         let version = match opening {
             Opening::Http2 => Version::Http2,
             Opening::Http1 | Opening::Tls => Version::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { side, version, served: served.clone(), io })
+        Ok(Identified { side, version, served: served.clone(), certificate_name, io })
     }
 }
 

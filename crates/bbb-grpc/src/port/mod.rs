@@ -22,12 +22,14 @@ mod connection;
 mod drain;
 mod failure_log;
 mod handshake;
+mod metrics;
 mod pending;
 mod sniff;
 mod windows;
 
 pub use drain::Drain;
 pub use failure_log::OnRefusedNode;
+pub use metrics::CallMetrics;
 
 use acceptor::Acceptor;
 use failure_log::ConnectionLog;
@@ -52,6 +54,7 @@ pub struct Port {
     window_bytes: u64,
     open_files: u64,
     clients: Services,
+    metrics: CallMetrics,
     client_tls: Option<Arc<ClientTls>>,
     nodes: Option<(Services, Arc<ServerConfig>)>,
     on_refused_node: Option<Box<OnRefusedNode>>,
@@ -65,6 +68,7 @@ impl Port {
             window_bytes,
             open_files: MAX_OPEN_FILES,
             clients,
+            metrics: CallMetrics::default(),
             client_tls: None,
             nodes: None,
             on_refused_node: None,
@@ -75,6 +79,12 @@ impl Port {
     #[must_use]
     pub fn with_open_files(self, limit: u64) -> Self {
         Self { open_files: limit.min(MAX_OPEN_FILES), ..self }
+    }
+
+    /// Measures the calls of clients in `metrics`.
+    #[must_use]
+    pub fn with_metrics(self, metrics: CallMetrics) -> Self {
+        Self { metrics, ..self }
     }
 
     /// The state that this port reports to load balancers.
@@ -141,8 +151,13 @@ impl Port {
         let max_pending = max_pending.min(self.open_files as usize / 4);
         let nodes = self.nodes.map(|(served, tls)| (served.into_router(stop.clone()), tls));
         let routers = Routers::new(self.clients.into_router(stop.clone()), self.client_tls, nodes);
-        let acceptor =
-            Acceptor::new(routers, windows, ConnectionLog::new(self.on_refused_node), tasks);
+        let acceptor = Acceptor::new(
+            routers,
+            windows,
+            ConnectionLog::new(self.on_refused_node),
+            self.metrics,
+            tasks,
+        );
         let drain = acceptor.drain();
         tasks.spawn("accept", async move {
             let accepting = acceptor.run(listener, max_pending);

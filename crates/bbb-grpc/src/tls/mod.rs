@@ -6,6 +6,7 @@
 //!
 //! TLS between nodes is configured elsewhere.
 
+pub(crate) use certificate::common_name;
 use std::{
     fmt, fs,
     io::{self, Read as _},
@@ -24,9 +25,9 @@ use tokio_rustls::rustls::{
     sign::{CertifiedKey, SigningKey, SingleCertAndKey},
 };
 
+mod certificate;
 mod der;
 mod diagnosis;
-mod validity;
 
 /// The interval at which the files are reloaded.
 const CHECK_EVERY: Duration = Duration::from_secs(15);
@@ -121,6 +122,12 @@ impl ClientTls {
         let texts = files.read()?;
         let config = Arc::new(files.config(&texts, SystemTime::now())?);
         Ok(Self { files, current: RwLock::new(Current { texts, config }) })
+    }
+
+    /// Whether the current certificate would be refused at `time`, and why.
+    pub fn problem_at(&self, time: SystemTime) -> Option<TlsError> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        self.files.config(&current.texts, time).err()
     }
 
     /// The configuration for new handshakes.
@@ -242,7 +249,7 @@ impl TlsFiles {
         let own = chain.iter().position(|certificate| matches_key(certificate).is_ok());
         chain[..=own.unwrap_or(0)].reverse();
         let leaf = &chain[0];
-        if let Some(age) = validity::expired_for(leaf, now) {
+        if let Some(age) = certificate::expired_for(leaf, now) {
             return Err(TlsError::Expired(cert, rough(age)));
         }
         if let Some(found) = diagnosis::version_1(leaf) {

@@ -108,9 +108,9 @@ fn a_certificate_is_good_until_its_last_second() {
     let leaf = Authority::new("authority").leaf_until(2025);
     let der = CertificateDer::from_pem_slice(leaf.cert_pem().as_bytes()).unwrap();
     let end = UNIX_EPOCH + Duration::from_secs(1_767_139_200);
-    assert_eq!(validity::expired_for(&der, end), None);
+    assert_eq!(certificate::expired_for(&der, end), None);
     let late = Duration::from_secs(1);
-    assert_eq!(validity::expired_for(&der, end + late), Some(late));
+    assert_eq!(certificate::expired_for(&der, end + late), Some(late));
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod gzip;
 mod reply;
 mod rope;
 
+pub(crate) use call::is_grpc;
 pub use call::{Request, Requests, Wire};
 pub(crate) use counted::counted;
 pub use fields::{Fields, Value, WireError};

@@ -35,7 +35,7 @@ use tower::service_fn;
 
 use crate::{
     certificates::{Authority, Leaf},
-    support::{FUNCTION, Memory, memories, noise, settings},
+    support::{FUNCTION, Memory, memories, noise, requiring, settings},
 };
 
 /// The ALPN protocol of nodes.
@@ -274,9 +274,8 @@ async fn clients_and_nodes_get_separate_services() {
 
 #[tokio::test]
 async fn nodes_are_not_asked_for_the_clients_header() {
-    let required_header = Some("x-key=secret".parse().unwrap());
-    let rig =
-        Rig::with(Tls::No, Settings { required_header, client_results: false, ..settings() }).await;
+    let access = requiring("x-key=secret");
+    let rig = Rig::with(Tls::No, Settings { access, client_results: false, ..settings() }).await;
     assert_eq!(capabilities(rig.plain().await).await.unwrap_err().code(), Code::Unauthenticated);
     let node = rig.node(Some(&rig.of_nodes.leaf())).await.unwrap();
     assert!(!has(node, "http://node/near", Digest::of(FUNCTION, b"x")).await);

@@ -22,7 +22,7 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
 };
 
-use crate::support::{FUNCTION, MemoryLimits, Server, all_get_their_turn, settings};
+use crate::support::{FUNCTION, MemoryLimits, Server, all_get_their_turn, requiring, settings};
 
 #[tokio::test]
 async fn capabilities_are_true() {
@@ -56,8 +56,8 @@ async fn reports_health_per_service() {
 
 #[tokio::test]
 async fn reflection_lists_the_services_without_the_required_header() {
-    let required_header = Some("x-key=secret".parse().unwrap());
-    let server = Server::with(Settings { required_header, ..settings() }).await;
+    let access = requiring("x-key=secret");
+    let server = Server::with(Settings { access, ..settings() }).await;
     let mut client = ServerReflectionClient::new(server.channel.clone());
     let list = ServerReflectionRequest {
         host: String::new(),
@@ -96,8 +96,8 @@ async fn browsers_share_the_port() {
 
 #[tokio::test]
 async fn the_required_header_is_required_except_for_health() {
-    let required_header = Some("x-key=secret".parse().unwrap());
-    let server = Server::with(Settings { required_header, ..settings() }).await;
+    let access = requiring("x-key=secret");
+    let server = Server::with(Settings { access, ..settings() }).await;
     let mut client = CapabilitiesClient::new(server.channel.clone());
     let refused = client.get_capabilities(GetCapabilitiesRequest::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);

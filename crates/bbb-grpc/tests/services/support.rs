@@ -173,7 +173,7 @@ pub(crate) fn settings() -> Settings {
     Settings {
         client_results: true,
         exec_enabled: true,
-        required_header: None,
+        access: bbb_grpc::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     }
@@ -283,4 +283,9 @@ pub(crate) async fn all_get_their_turn<F: Future<Output = std::result::Result<()
         }
     });
     timeout(Duration::from_secs(8), join_all(calls)).await.unwrap();
+}
+
+/// Rules that admit only clients with this header.
+pub(crate) fn requiring(header: &str) -> bbb_grpc::AccessRules {
+    bbb_grpc::AccessRules { writers: vec![header.parse().unwrap()], ..Default::default() }
 }

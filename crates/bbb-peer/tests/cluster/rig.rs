@@ -336,7 +336,7 @@ fn port(
     let settings = Settings {
         client_results: true,
         exec_enabled: false,
-        required_header: None,
+        access: bbb_grpc::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: MAX_BLOB_BYTES,
     };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use bbb_facts::{MissReason, Outcome};
 use bbb_html::{Column, Filters, Table, format};
+use bbb_timeline::{Action, ActionSet};
 use maud::html;
 use serde::Serialize;
 
@@ -12,9 +13,8 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Search, Window, choice};
-use crate::build_data::action_set::{Action, ActionSet};
-use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
+use crate::memo::blocking;
 use crate::parts::miss_label;
 use crate::visit::{Answer, Visit};
 

@@ -5,14 +5,14 @@ use bbb_digest::Digest;
 use bbb_events::File;
 use bbb_html::Url;
 use bbb_html::ansi::{self, Line, Screen};
+use bbb_timeline::Action;
 use futures::TryStreamExt;
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
 use super::invocation::Invocation;
-use crate::build_data::action_set::Action;
-use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
+use crate::memo::blocking;
 use crate::site::Site;
 use crate::visit::Visit;
 

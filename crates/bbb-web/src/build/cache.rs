@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bbb_facts::{MissReason, Outcome, TransferRow};
 use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
+use bbb_timeline::{Action, ActionSet};
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -15,9 +16,8 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
-use crate::build_data::action_set::{Action, ActionSet};
-use crate::build_data::memo::blocking;
 use crate::error::Error;
+use crate::memo::blocking;
 use crate::parts::miss_label;
 use crate::visit::{Answer, Visit};
 

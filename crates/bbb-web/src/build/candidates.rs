@@ -3,12 +3,12 @@
 use bbb_facts::Timestamp;
 use bbb_html::{Column, Nav, Page, Table, empty, format, section};
 use bbb_index::BuildFilter;
+use bbb_timeline::Summary;
 use maud::html;
 use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::labels;
-use crate::build_data::summary::Summary;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

@@ -1,6 +1,7 @@
 //! Two builds side by side: figures, settings, results, lost cache hits and slowdowns.
 
 use bbb_html::{Column, Nav, Page, Table, format, section, section_with};
+use bbb_timeline::Action;
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
@@ -9,9 +10,8 @@ use super::invocation::Invocation;
 use super::labels::{self, Label, or_dash};
 use super::list::{Paged, Window};
 use super::{cache, details, frame};
-use crate::build_data::action_set::Action;
-use crate::build_data::memo::blocking;
 use crate::error::Result;
+use crate::memo::blocking;
 use crate::stored::digest_text;
 use crate::urls;
 use crate::visit::{Answer, Visit};

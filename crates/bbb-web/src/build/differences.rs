@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbb_events::Build;
 use bbb_facts::Outcome;
+use bbb_timeline::{Action, ActionSet};
 use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::labels::{self, Label};
-use crate::build_data::action_set::{Action, ActionSet};
 
 /// Settings that differ between any two builds and affect nothing.
 const ALWAYS_DIFFERENT: [&str; 8] = [

@@ -4,6 +4,7 @@ use bbb_events::{FailedAction, File, Test, TestStatus};
 use bbb_facts::BuildStatus;
 use bbb_html::ansi::Screen;
 use bbb_html::{Tone, Url, command, copy_button, format, status_icon};
+use bbb_timeline::{Action, ActionSet};
 use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Serialize;
@@ -13,7 +14,6 @@ use super::invocation::Invocation;
 use super::list::{Paged, Window};
 use super::repeat::{Repeat, shell_line};
 use super::{labels, test_list};
-use crate::build_data::action_set::{Action, ActionSet};
 use crate::error::Result;
 use crate::visit::Visit;
 

@@ -2,11 +2,11 @@
 
 use bbb_html::{Column, Figures, Nav, Page, Table, format, paging};
 use bbb_index::BuildFilter;
+use bbb_timeline::Summary;
 use maud::html;
 use serde::Serialize;
 
 use super::{frame, labels};
-use crate::build_data::summary::Summary;
 use crate::error::Error;
 use crate::urls;
 use crate::visit::{Answer, Visit};

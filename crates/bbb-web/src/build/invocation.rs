@@ -5,12 +5,11 @@ use std::sync::Arc;
 use bbb_events::{Build, Outcome};
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::Url;
+use bbb_timeline::{ActionSet, Converter, Summary};
 use serde::Serialize;
 
-use crate::build_data::action_set::{ActionSet, Converter};
-use crate::build_data::memo::{Version, blocking};
-use crate::build_data::summary::Summary;
 use crate::error::{Error, Result};
+use crate::memo::{Version, blocking};
 use crate::site::Site;
 use crate::urls;
 

@@ -3,10 +3,9 @@
 use bbb_events::{TargetStatus, TestStatus};
 use bbb_facts::{BuildStatus, Outcome};
 use bbb_html::{Tone, Url, format, status, status_icon};
+use bbb_timeline::{Action, Summary};
 use maud::{Markup, Render, html};
 
-use crate::build_data::action_set::Action;
-use crate::build_data::summary::Summary;
 use crate::parts::{build_status, miss_label};
 use crate::urls;
 use crate::visit::Visit;

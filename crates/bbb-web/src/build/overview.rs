@@ -7,6 +7,7 @@ use bbb_html::{
     status_icon,
 };
 use bbb_record::LiveAction;
+use bbb_timeline::Action;
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -17,7 +18,6 @@ use super::invocation::{Invocation, Source};
 use super::list::Paged;
 use super::repeat::Repeat;
 use super::{action_list, labels, log};
-use crate::build_data::action_set::Action;
 use crate::parts::{file_name, first_of};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};

@@ -9,7 +9,7 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels;
 use super::list::{Paged, Search, Window, choice};
-use crate::build_data::memo::blocking;
+use crate::memo::blocking;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

@@ -13,8 +13,8 @@ use super::labels::{self, Label};
 use super::list::{Paged, Window};
 use super::repeat::Repeat;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
-use crate::build_data::memo::blocking;
 use crate::error::{Error, Result};
+use crate::memo::blocking;
 use crate::urls;
 use crate::visit::{Answer, Visit};
 

@@ -11,7 +11,7 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels;
 use super::list::{Paged, Search, Window, choice};
-use crate::build_data::memo::blocking;
+use crate::memo::blocking;
 use crate::visit::{Answer, Visit};
 
 const STATUSES: [(&str, &str); 6] = [

@@ -3,11 +3,9 @@
 use bbb_digest::{Digest, Function};
 use bbb_events::{Profile, Span};
 use bbb_facts::{ActionRow, Outcome, Timestamp};
+use bbb_timeline::{ActionSet, Converter, Summary, Timeline};
 
 use super::differences::{self, Pair};
-use crate::build_data::action_set::{ActionSet, Converter};
-use crate::build_data::summary::Summary;
-use crate::build_data::timeline::Timeline;
 use crate::stored::digest_text;
 
 const SECOND: i64 = 1_000_000;

@@ -8,6 +8,7 @@ use bbb_events::Profile;
 use bbb_html::{
     Asset, Column, Table, asset, empty, format, meter, section, section_with, stacked_bar,
 };
+use bbb_timeline::{Step, Timeline, Usage, WorkerUsage};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
 use serde::Serialize;
@@ -17,9 +18,8 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
-use crate::build_data::memo::blocking;
-use crate::build_data::timeline::{Step, Timeline, Usage, WorkerUsage};
 use crate::error::{Error, Result};
+use crate::memo::blocking;
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
 

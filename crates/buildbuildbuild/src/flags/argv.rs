@@ -4,19 +4,23 @@
 //! flag (`-port 80` becomes `--port=80`), whatever the value starts with. What is wrong with the
 //! words is said here, in our wording; clap only fills the struct and writes `--help`.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
-use clap::{ArgAction, CommandFactory, Parser};
+use clap::{CommandFactory, Parser};
 
+use super::known::{self, Known};
 use super::raw::{Flags, Tool};
 use super::refusal::Refusal;
+use super::sources::{Environment, Given, Origin, Sources};
+
+/// The subcommands that take the flags of a node besides their own.
+const WITH_NODE_FLAGS: [&str; 2] = ["init", "doctor"];
 
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invocation {
-    /// Run a node.
+    /// Run a node, or the subcommand in [`Flags::tool`] with the flags of a node.
     Node(Box<Flags>),
     /// Do something for the person at the terminal.
     Tool(Tool),
@@ -24,11 +28,22 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Parses the command line, the program's name first.
+/// Parses the command line, the program's name first, in an empty environment.
 ///
 /// # Errors
 /// When it is not one of ours.
 pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Refusal> {
+    parse_in(words, &Environment::new())
+}
+
+/// Like [`parse`], and takes further flags from `environment`.
+///
+/// # Errors
+/// When the command line is not one of ours, or `--config` cannot be used.
+pub fn parse_in(
+    words: impl IntoIterator<Item = OsString>,
+    environment: &Environment,
+) -> Result<Invocation, Refusal> {
     let words = words
         .into_iter()
         .map(|word| {
@@ -37,9 +52,15 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Re
                 .map_err(|word| Refusal::Other(format!("{:?} is not UTF-8", text(word))))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    let words = joined(words)?;
-    match Flags::try_parse_from(words) {
-        Ok(Flags { tool: Some(tool), .. }) => Ok(Invocation::Tool(tool)),
+    let known = known::flags_of(&Flags::command());
+    let CommandLine { node_flags, rest, is_for_node } = CommandLine::split(words, &known)?;
+    let sources = if is_for_node {
+        Sources::merge(node_flags, environment, &known)?
+    } else {
+        Sources::default()
+    };
+    match to_flags(sources, rest) {
+        Ok(Flags { tool: Some(tool), .. }) if !is_for_node => Ok(Invocation::Tool(tool)),
         Ok(flags) => Ok(Invocation::Node(Box::new(flags))),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
@@ -50,6 +71,14 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Re
     }
 }
 
+/// Fills the struct from `sources`, followed by further words.
+pub(crate) fn to_flags(sources: Sources, rest: Vec<String>) -> Result<Flags, clap::Error> {
+    let given = sources.given.iter().map(|Given { name, value, .. }| format!("--{name}={value}"));
+    let words = std::iter::once("buildbuildbuild".to_owned()).chain(given).chain(rest);
+    let flags = Flags::try_parse_from(words)?;
+    Ok(Flags { sources, ..flags })
+}
+
 /// What clap says above its usage lines, in one.
 fn first_line(text: &str) -> String {
     let said = text.split("\n\n").next().unwrap_or_default();
@@ -58,76 +87,76 @@ fn first_line(text: &str) -> String {
     line.strip_prefix("error: ").unwrap_or(&line).to_owned() + "; see --help"
 }
 
-/// What is known of a flag.
-struct Known {
-    name: String,
-    boolean: bool,
-    repeatable: bool,
-    example: String,
+struct CommandLine {
+    node_flags: Vec<Given>,
+    /// The subcommand with its own flags, or a request for help.
+    rest: Vec<String>,
+    /// Whether the flags of a node matter.
+    is_for_node: bool,
 }
 
-fn known_flags() -> Vec<Known> {
-    let command = Flags::command();
-    let flags = command.get_arguments().filter_map(|arg| {
-        let value_names = arg.get_value_names().unwrap_or_default();
-        Some(Known {
-            name: arg.get_long()?.to_owned(),
-            boolean: arg.get_num_args().is_some_and(|range| range.min_values() == 0),
-            repeatable: matches!(arg.get_action(), ArgAction::Append),
-            example: value_names.first().map(ToString::to_string).unwrap_or_default(),
-        })
-    });
-    flags.collect()
-}
-
-/// Every flag as `--name` or `--name=value`; all from the subcommand on as it is.
-fn joined(words: Vec<String>) -> Result<Vec<String>, Refusal> {
-    let known = known_flags();
-    let mut seen = BTreeSet::new();
-    let mut words = words.into_iter().peekable();
-    let mut result: Vec<_> = words.next().into_iter().collect();
-    while let Some(word) = words.next() {
-        if matches!(word.as_str(), "-h" | "-help" | "--help" | "-V" | "-version" | "--version") {
-            // Go's single dash is for clap a list of letters.
-            result.push(if word.len() > 2 {
-                format!("--{}", word.trim_start_matches('-'))
-            } else {
-                word
-            });
-            continue;
-        }
-        let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-            check_subcommand(&word)?;
-            if let Some(flag) = seen.iter().next() {
-                let what = format!("--{flag} is for running a node, not for {word}: leave it out");
-                return Err(Refusal::Contradiction(what));
+impl CommandLine {
+    fn split(words: Vec<String>, known: &[Known]) -> Result<Self, Refusal> {
+        let mut line = Self { node_flags: Vec::new(), rest: Vec::new(), is_for_node: true };
+        let mut tool_flags = Vec::new();
+        let mut words = words.into_iter().skip(1).peekable();
+        while let Some(word) = words.next() {
+            if matches!(&*word, "-h" | "-help" | "--help" | "-V" | "-version" | "--version") {
+                // Go's single dash is for clap a list of letters.
+                let dashes = if word.len() > 2 { "--" } else { "-" };
+                line.rest.push(format!("{dashes}{}", word.trim_start_matches('-')));
+                line.is_for_node = false;
+                break;
             }
-            result.push(word);
-            result.extend(words);
-            break;
-        };
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (flag, None),
-        };
-        let Some(found) = known.iter().find(|flag| flag.name == name) else {
-            let flag = word.split('=').next().unwrap_or_default().to_owned();
-            return Err(Refusal::UnknownFlag { flag, hint: hint(name, &known) });
-        };
-        if !seen.insert(found.name.clone()) && !found.repeatable {
-            return Err(Refusal::Repeated { flag: found.name.clone() });
+            let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+                tool_flags = flags_of_subcommand(&word)?;
+                line.is_for_node = WITH_NODE_FLAGS.contains(&&*word);
+                if let Some(Given { name, .. }) =
+                    line.node_flags.first().filter(|_| !line.is_for_node)
+                {
+                    let what =
+                        format!("--{name} is for running a node, not for {word}: leave it out");
+                    return Err(Refusal::Contradiction(what));
+                }
+                line.rest.push(word);
+                if line.is_for_node {
+                    continue;
+                }
+                line.rest.extend(words);
+                break;
+            };
+            let (name, value) = match flag.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_owned())),
+                None => (flag, None),
+            };
+            let is_named = |flag: &&Known| flag.name == name;
+            if let Some(found) = tool_flags.iter().find(is_named) {
+                line.rest.push(match value {
+                    Some(value) => format!("--{name}={value}"),
+                    None if found.boolean => format!("--{name}"),
+                    None => format!("--{name}={}", next_value(found, known, &mut words)?),
+                });
+                continue;
+            }
+            let Some(found) = known.iter().find(is_named) else {
+                let flag = word.split('=').next().unwrap_or_default().to_owned();
+                return Err(Refusal::UnknownFlag { flag, hint: known::hint(name, known) });
+            };
+            let value = match value {
+                Some(value) => value,
+                None if found.boolean => words
+                    .next_if(|next| super::units::parse_bool(next).is_some())
+                    .unwrap_or_else(|| "true".to_owned()),
+                None => next_value(found, known, &mut words)?,
+            };
+            line.node_flags.push(Given {
+                name: name.to_owned(),
+                value,
+                origin: Origin::CommandLine,
+            });
         }
-        let value = match value {
-            None if found.boolean => words.next_if(|next| super::units::parse_bool(next).is_some()),
-            None => Some(next_value(found, &known, &mut words)?),
-            value => value,
-        };
-        result.push(match value {
-            Some(value) => format!("--{name}={value}"),
-            None => format!("--{name}"),
-        });
+        Ok(line)
     }
-    Ok(result)
 }
 
 /// The word behind a flag, unless that is a flag itself.
@@ -146,24 +175,10 @@ fn next_value(
     })
 }
 
-fn check_subcommand(word: &str) -> Result<(), Refusal> {
+fn flags_of_subcommand(word: &str) -> Result<Vec<Known>, Refusal> {
     let command = Flags::command();
-    let names: Vec<_> = command.get_subcommands().map(|tool| tool.get_name().to_owned()).collect();
-    if names.iter().any(|name| name == word) {
-        return Ok(());
-    }
-    Err(Refusal::UnknownWord { word: word.to_owned(), subcommands: names.join(", ") })
-}
-
-/// `, did you mean --x?` for the nearest known name, if one is near.
-fn hint(name: &str, known: &[Known]) -> String {
-    const FAR: usize = 3;
-    let name = name.trim_start_matches('-').to_lowercase().replace('-', "_");
-    let names = known.iter().map(|flag| (strsim::levenshtein(&name, &flag.name), &flag.name));
-    match names.min() {
-        Some((distance, near)) if distance < FAR.min(name.len()) => {
-            format!(", did you mean --{near}?")
-        }
-        _ => String::new(),
-    }
+    command.find_subcommand(word).map(known::flags_of).ok_or_else(|| {
+        let names: Vec<_> = command.get_subcommands().map(|tool| tool.get_name()).collect();
+        Refusal::UnknownWord { word: word.to_owned(), subcommands: names.join(", ") }
+    })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbb_storage::{BucketLocation, MIN_EXPIRE_AFTER};
+use bbb_storage::{BucketLocation, BucketSettings, MIN_EXPIRE_AFTER};
 
 use super::{
     defaults::Machine,
@@ -29,6 +29,20 @@ pub struct BucketFlags {
     pub expire_after: Option<Duration>,
     /// Whether writes are acknowledged before they are in the bucket.
     pub write_back: bool,
+}
+
+impl BucketFlags {
+    /// The settings of the bucket store, with its default limits.
+    pub fn settings(&self) -> BucketSettings {
+        BucketSettings {
+            region: self.region.clone(),
+            endpoint: self.endpoint.clone(),
+            virtual_hosted_style: self.virtual_hosted_style,
+            compress: self.compress,
+            expire_after: self.expire_after,
+            ..BucketSettings::new(self.location.clone())
+        }
+    }
 }
 
 const DEFAULT_REGION: &str = "us-east-1";

@@ -54,7 +54,9 @@ impl ClusterFlags {
 
 const DEFAULT_NAME: &str = "default_cluster";
 const DEFAULT_BIND_PORT: &str = "7946";
-const DEFAULT_UDP: &str = r#"{{ GetPrivateInterfaces | attr "broadcast" }}:9876"#;
+/// IPv6 has no broadcast, and `attr` fails on such an address.
+const DEFAULT_UDP: &str =
+    r#"{{ GetPrivateInterfaces | include "type" "IPv4" | attr "broadcast" }}:9876"#;
 
 /// Resolves the cluster flags. `listen` is the value of `--listen`, if given.
 ///

@@ -5,6 +5,8 @@
 
 use clap::{Parser, Subcommand};
 
+use super::sources::Sources;
+
 /// A remote build cluster for Bazel and every other client of the Remote Execution API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
 #[command(
@@ -27,6 +29,8 @@ Values:
             buildbuildbuild sockaddr '{{ GetPrivateIP }}'
 
 Environment:
+  BBB_WORKER_SLOTS, BBB_PORT, ...    any flag; repeat one as BBB_PLATFORM_2.
+                                     Precedence: flag, variable, --config
   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_PROFILE, AWS_REGION,
   AWS_ENDPOINT_URL                   the bucket, as for the AWS tools
   HTTPS_PROXY, HTTP_PROXY, NO_PROXY  proxies for downloads
@@ -46,8 +50,7 @@ pub struct Flags {
     /// Folder for the local cache and for running actions [default: under the user's cache folder]
     #[arg(long, value_name = "DIR", help_heading = NODE)]
     pub cache_dir: Option<String>,
-    /// Limit for everything in --cache_dir; a percentage is of the free space [default: half of
-    /// what is free at first start]
+    /// Limit for everything in --cache_dir; a percentage is of the space that was free at first start [default: 50%]
     #[arg(long, value_name = "SIZE", help_heading = NODE)]
     pub cache_size: Option<String>,
     /// Limit for blobs and buffers in memory; a percentage is of the machine [default: an eighth of
@@ -72,6 +75,13 @@ pub struct Flags {
     /// Prices for the cost pages, such as slot_hour=0.04,gib_out=0.09 [default: none]
     #[arg(long, value_name = "PRICES", help_heading = NODE)]
     pub price: Option<String>,
+    /// File with further flags, one NAME=VALUE on each line [default: none]
+    #[arg(long, value_name = "FILE", help_heading = NODE)]
+    pub config: Option<String>,
+    /// Check the settings, print them without secrets, and exit [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = NODE,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub print_config: Option<String>,
 
     /// Storage that the cluster shares: NAME, s3://NAME/PREFIX or /FOLDER [default: none, an
     /// embedded store]
@@ -113,7 +123,7 @@ pub struct Flags {
     #[arg(long, value_name = "KEY", help_heading = CLUSTER)]
     pub autojoin_s3: Option<String>,
     /// Announce and listen on this broadcast or multicast address; false or empty turns it off
-    /// [default: {{ GetPrivateInterfaces | attr "broadcast" }}:9876]
+    /// [default: port 9876 of the private IPv4 network's broadcast address]
     #[arg(long, value_name = "HOST:PORT", help_heading = CLUSTER)]
     pub autojoin_udp: Option<String>,
     /// Only nodes with the same cluster name join each other [default: default_cluster]
@@ -136,9 +146,16 @@ pub struct Flags {
     #[arg(long, value_name = "PORT", help_heading = CLUSTER)]
     pub advertise_port: Option<String>,
 
-    /// Header that clients must send (bazel --remote_header=) [default: none]
+    /// Header that clients must send (bazel --remote_header=); repeat it to accept several [default: none]
     #[arg(long, value_name = "NAME=VALUE", help_heading = ACCESS)]
-    pub required_header: Option<String>,
+    pub required_header: Vec<String>,
+    /// Header with which clients may read but not write or execute, repeatable [default: none]
+    #[arg(long, value_name = "NAME=VALUE", help_heading = ACCESS)]
+    pub read_only_header: Vec<String>,
+    /// Clients without a valid header may read [default: false]
+    #[arg(long, value_name = "BOOL", help_heading = ACCESS,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub anonymous_reads: Option<String>,
     /// Certificate chain that the node shows to clients, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_cert: Option<String>,
@@ -148,6 +165,9 @@ pub struct Flags {
     /// Authority whose certificates clients must have, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_client_ca: Option<String>,
+    /// Common name or PREFIX* of the client certificates that may write and execute; others may read. Repeatable [default: all]
+    #[arg(long, value_name = "NAME", help_heading = ACCESS)]
+    pub tls_writer: Vec<String>,
     /// Web pages: auto (protected like the API), open (without the required header) or off [default: auto]
     #[arg(long, value_name = "MODE", help_heading = ACCESS)]
     pub pages: Option<String>,
@@ -190,6 +210,12 @@ pub struct Flags {
     /// Longest timeout that an action may ask for [default: --action_timeout if given, else 24h]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub max_action_timeout: Option<String>,
+    /// How long actions wait while no worker suits them; raise it on all nodes to scale up from zero [default: 5s, or 30s after a worker has left]
+    #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
+    pub worker_wait: Option<String>,
+    /// Queue time that desired_slots of /api/v1/scale aims at [default: 30s]
+    #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
+    pub slot_wait: Option<String>,
     /// Parallel transfers per action and per bulk operation, both ways [default: 10]
     #[arg(long, value_name = "N", help_heading = ACTIONS)]
     pub download_concurrency: Option<String>,
@@ -218,10 +244,30 @@ pub struct Flags {
     /// text or json [default: text]
     #[arg(long, value_name = "FORMAT", help_heading = LOG)]
     pub log_format: Option<String>,
+    /// Collector that gets a trace of each action by OTLP/HTTP, like http://HOST:4318 [default: none]
+    #[arg(long, value_name = "URL", help_heading = LOG)]
+    pub otlp_endpoint: Option<String>,
+    /// Header for the collector, repeatable [default: none]
+    #[arg(long, value_name = "NAME=VALUE", help_heading = LOG)]
+    pub otlp_header: Vec<String>,
+
+    /// Where each value above comes from.
+    #[arg(skip)]
+    pub sources: Sources,
 
     /// What to do instead of running a node.
     #[command(subcommand)]
     pub tool: Option<Tool>,
+}
+
+impl Flags {
+    /// Whether `--print_config` is set.
+    ///
+    /// # Errors
+    /// If its value is no boolean.
+    pub fn prints_config(&self) -> Result<bool, super::refusal::Refusal> {
+        super::values::parse_flag("print_config", self.print_config.as_deref(), false)
+    }
 }
 
 const NODE: &str = "Node";
@@ -230,12 +276,18 @@ const CLUSTER: &str = "Cluster";
 const ACCESS: &str = "Access";
 const ACTIONS: &str = "Actions";
 const EVENTS: &str = "Build events";
-const LOG: &str = "Log";
+const LOG: &str = "Log and traces";
 
 /// Subcommands: for people, not for running a node.
 #[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum Tool {
+    /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
+    Init(crate::init::Args),
+    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
+    Doctor(crate::doctor::Args),
+    /// Show a cluster's health, its work, what slows it down, its users and its hit rate
+    Status(crate::status::Args),
     /// Print what a go-sockaddr template gives on this machine
     Sockaddr {
         /// The template, like '{{ GetPrivateIP }}'

@@ -4,9 +4,12 @@
 //! contradict each other.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use bbb_sandbox::Mode;
+
+use super::access::AccessFlags;
 use super::bucket::{self, BucketFlags};
 use super::cluster::{self, ClusterFlags};
 use super::defaults::{self, Machine};
@@ -18,10 +21,12 @@ use super::oversize;
 use super::pages::PagesFlags;
 use super::raw::Flags;
 use super::refusal::Refusal;
+use super::sources::Origin;
 use super::tls::{self, TlsFlags};
+use super::traces;
 use super::values::{
-    RequiredHeader, parse_choice, parse_count, parse_flag, parse_header, parse_log_filter,
-    parse_name, parse_port, parse_size, parse_timeout, platform,
+    parse_choice, parse_count, parse_flag, parse_log_filter, parse_name, parse_port, parse_size,
+    parse_timeout, platform,
 };
 
 /// A node's validated configuration.
@@ -31,8 +36,8 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// The host to show clients: that of `listen`, or a concrete address if that is a wildcard.
     pub client_host: IpAddr,
-    /// A header that every client request must carry.
-    pub required_header: Option<RequiredHeader>,
+    /// Who may read and write.
+    pub access: AccessFlags,
     /// Name of this node, made of letters, digits, `-`, `_` and `.`.
     pub node_name: String,
     /// Folder of the local store; absolute, and maybe not there yet.
@@ -61,6 +66,10 @@ pub struct Settings {
     pub max_action_timeout: Duration,
     /// Timeout of actions that give none; more than zero.
     pub action_timeout: Duration,
+    /// How long actions wait for a suitable worker at least.
+    pub worker_wait: Duration,
+    /// The queue time that advice to autoscalers aims at; more than zero.
+    pub slot_wait: Duration,
     /// How long shutdown waits for running actions.
     pub drain_timeout: Duration,
     /// How long the history of builds and actions is kept; zero if this node records none.
@@ -79,6 +88,8 @@ pub struct Settings {
     pub cluster: Option<ClusterFlags>,
     /// TLS for clients; with `None` they connect in plain text.
     pub tls: Option<TlsFlags>,
+    /// The files with keys or other secrets that the flags name.
+    pub secret_files: Vec<PathBuf>,
     /// The web pages.
     pub pages: PagesFlags,
     /// Which exec roots are kept.
@@ -87,6 +98,8 @@ pub struct Settings {
     pub log_filter: String,
     /// How logs are written.
     pub log_format: LogFormat,
+    /// Where traces go.
+    pub traces: Option<bbb_telemetry::TraceSettings>,
     /// Processors that this process may use.
     pub cores: usize,
     /// Memory in bytes that this process may use.
@@ -136,7 +149,11 @@ impl Settings {
     /// # Errors
     /// If a value is invalid or flags contradict each other.
     pub fn resolve(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
-        let mut notes = Vec::new();
+        Self::parse(flags, machine).map_err(|refusal| flags.sources.locate(refusal))
+    }
+
+    fn parse(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
+        let mut notes = flags.sources.notes.clone();
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
         let port = parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?;
         let fetch = FetchFlags::parse(flags)?;
@@ -151,7 +168,7 @@ impl Settings {
         let mut settings = Self {
             listen: SocketAddr::new(host, port),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
-            required_header: flags.required_header.as_deref().map(parse_header).transpose()?,
+            access: AccessFlags::parse(flags)?,
             node_name: node_name(flags, machine)?,
             cache_size_bytes: cache_size(flags, &cache_dir)?,
             cache_dir,
@@ -165,6 +182,13 @@ impl Settings {
             hard_link_inputs,
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
+            worker_wait: parse_timeout(
+                "worker_wait",
+                flags.worker_wait.as_deref(),
+                Duration::ZERO,
+                true,
+            )?,
+            slot_wait: parse_timeout("slot_wait", flags.slot_wait.as_deref(), SLOT_WAIT, false)?,
             drain_timeout: drain_timeout(flags)?,
             insight_keep: insight_keep(flags)?,
             sync_writes: parse_flag("sync_writes", flags.sync_writes.as_deref(), false)?,
@@ -180,20 +204,12 @@ impl Settings {
                 &mut notes,
             )?,
             tls: tls::resolve(flags)?,
+            secret_files: secret_files(flags),
             pages: PagesFlags::parse(flags, host)?,
-            keep_exec_root: parse_choice(
-                "no_cleanup_execroot",
-                flags.no_cleanup_execroot.as_deref(),
-                &KEEPS,
-                KeepExecRoot::Never,
-            )?,
+            keep_exec_root: keep_exec_root(flags)?,
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
-            log_format: parse_choice(
-                "log_format",
-                flags.log_format.as_deref(),
-                &FORMATS,
-                LogFormat::Text,
-            )?,
+            log_format: log_format(flags)?,
+            traces: traces::resolve(flags)?,
             cores: machine.cores,
             machine_memory_bytes: machine.memory_bytes,
             notes,
@@ -210,12 +226,26 @@ impl Settings {
         SocketAddr::new(host, bound.port())
     }
 
+    /// The settings of a sandbox whose actions work in `folder`.
+    pub fn sandbox_config(&self, folder: &Path) -> bbb_sandbox::Config {
+        bbb_sandbox::Config {
+            mode: match self.sandbox {
+                SandboxChoice::Auto => Mode::Auto,
+                SandboxChoice::Namespaces => Mode::Namespaces,
+                SandboxChoice::None => Mode::None,
+            },
+            extra_system_folders: self.sandbox_folders.clone(),
+            ..bbb_sandbox::Config::new(folder.to_owned())
+        }
+    }
+
     /// One-line notes about fallbacks and oversized limits, to log at startup.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
 }
 
+const SLOT_WAIT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3_600);
 const SANDBOXES: [(&str, SandboxChoice); 3] = [
     ("auto", SandboxChoice::Auto),
@@ -272,7 +302,7 @@ fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
     std::path::absolute(&path).map_err(|_| refused(&shown, "use a folder"))
 }
 
-fn cache_size(flags: &Flags, cache_dir: &std::path::Path) -> Result<u64, Refusal> {
+fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
     let unasked = |error: std::io::Error| {
         let dir = cache_dir.display();
         Refusal::Other(format!(
@@ -282,9 +312,13 @@ fn cache_size(flags: &Flags, cache_dir: &std::path::Path) -> Result<u64, Refusal
     let Some(text) = flags.cache_size.as_deref() else {
         return defaults::cache_size_bytes(cache_dir).map_err(unasked);
     };
-    let free =
-        if text.contains('%') { defaults::free_bytes(cache_dir).map_err(unasked)? } else { 0 };
-    parse_size("cache_size", text, free, MIN_CACHE_SIZE)
+    // The default is half of what was free at first start. What is free now shrinks as the cache fills.
+    let half = if text.contains('%') {
+        defaults::cache_size_bytes(cache_dir).map_err(unasked)?
+    } else {
+        0
+    };
+    parse_size("cache_size", text, half.saturating_mul(2), MIN_CACHE_SIZE)
 }
 
 fn node_name(flags: &Flags, machine: &Machine) -> Result<String, Refusal> {
@@ -340,4 +374,22 @@ fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {
 
 fn drain_timeout(flags: &Flags) -> Result<Duration, Refusal> {
     parse_timeout("drain_timeout", flags.drain_timeout.as_deref(), Duration::from_secs(25), true)
+}
+
+fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, Refusal> {
+    let given = flags.no_cleanup_execroot.as_deref();
+    parse_choice("no_cleanup_execroot", given, &KEEPS, KeepExecRoot::Never)
+}
+
+fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
+    parse_choice("log_format", flags.log_format.as_deref(), &FORMATS, LogFormat::Text)
+}
+
+fn secret_files(flags: &Flags) -> Vec<PathBuf> {
+    let secrets = ["secret_key", "required_header"].map(|flag| flags.sources.find(flag));
+    let config = secrets.into_iter().flatten().find_map(|given| match &given.origin {
+        Origin::File { path, .. } => Some(path),
+        _ => None,
+    });
+    flags.secret_key_file.iter().chain(&flags.tls_key).chain(config).map(PathBuf::from).collect()
 }

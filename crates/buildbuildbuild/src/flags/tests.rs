@@ -88,7 +88,7 @@ fn no_flags_at_all_give_the_documented_defaults() {
     let settings = settings(&[]);
     assert_eq!(settings.listen.to_string(), "10.1.2.3:1234");
     assert_eq!(settings.client_host.to_string(), "10.1.2.3");
-    assert_eq!(settings.required_header, None);
+    assert_eq!(settings.access.header(), None);
     assert_eq!(settings.node_name, "builder-0f3a");
     assert_eq!(settings.cache_dir.to_str(), Some("/home/someone/.cache/buildbuildbuild"));
     assert!(settings.cache_size_bytes > 0);
@@ -129,7 +129,7 @@ fn accepts_go_and_gnu_flag_syntax() {
     }
     // Values may start with a dash, and have equals signs.
     let header = flags(&["-required_header", "-x=--y=z"]).unwrap().required_header;
-    assert_eq!(header.as_deref(), Some("-x=--y=z"));
+    assert_eq!(header, ["-x=--y=z"]);
     let twice = flags(&["--platform=a=1", "--platform", "b=2"]).unwrap().platform;
     assert_eq!(twice, ["a=1", "b=2"]);
 }
@@ -148,7 +148,7 @@ fn subcommands_parse_their_own_arguments() {
     assert!(told(&["sockaddr"]).contains("required"), "{}", told(&["sockaddr"]));
     assert_eq!(
         told(&["nope"]),
-        "unexpected \"nope\": flags start with --, and subcommands are sockaddr, log, why, replay, bench, distrust, forget; see --help"
+        "unexpected \"nope\": flags start with --, and subcommands are init, doctor, status, sockaddr, log, why, replay, bench, distrust, forget; see --help"
     );
     for help in ["-h", "--help", "-help", "-V", "--version", "-version"] {
         assert!(matches!(parse(words(&[help])), Ok(Invocation::Print(_))), "{help}");
@@ -169,8 +169,8 @@ fn each_value_is_parsed() {
         ("--listen={{ GetPublicIP }}", |s| s.notes().len().to_string(), "1"),
         ("--listen=0.0.0.0", |s| s.client_host.to_string(), "10.1.2.3"),
         ("--port=0", |s| s.listen.port().to_string(), "0"),
-        ("--required_header=X-Key=a=b", |s| s.required_header.clone().unwrap().value, "a=b"),
-        ("--required_header=X-Key=a=b", |s| format!("{:?}", s.required_header), "Some(x-key=...)"),
+        ("--required_header=X-Key=a=b", |s| s.access.writers[0].value.clone(), "a=b"),
+        ("--required_header=X-Key=a=b", |s| format!("{:?}", s.access.header()), "Some(x-key=...)"),
         ("--node_name=n-1.x", |s| s.node_name.clone(), "n-1.x"),
         ("--cache_dir=/x/../y", |s| s.cache_dir.display().to_string(), "/x/../y"),
         ("--cache_size=8GiB", |s| s.cache_size_bytes.to_string(), "8589934592"),
@@ -467,6 +467,33 @@ fn timeout_limit_is_a_day_unless_a_flag_sets_it() {
     assert_eq!(limit(&["--action_timeout=5s", "--max_action_timeout=9s"]), 9);
     let reversed = flags(&["--action_timeout=9s", "--max_action_timeout=5s"]).unwrap();
     assert!(matches!(Settings::resolve(&reversed, &machine()), Err(Refusal::Contradiction(_))));
+}
+
+#[test]
+fn a_machine_whose_private_address_is_ipv6_needs_no_flags() {
+    let flags = Link { up: true, broadcast: true, ..Link::default() };
+    let interface = Interface { index: 2, name: "eth0".to_owned(), flags, ..Interface::default() };
+    let entry =
+        InterfaceAddress { address: "fd00::2/64".parse().unwrap(), interface: interface.into() };
+    let machine =
+        Machine { interfaces: Interfaces::new(vec![entry], Some("eth0".to_owned())), ..machine() };
+    assert_eq!(
+        Settings::resolve(&Flags::default(), &machine).unwrap().listen.to_string(),
+        "[fd00::2]:1234"
+    );
+    let with_bucket = Flags { bucket: Some("builds".to_owned()), ..Flags::default() };
+    assert_eq!(
+        Settings::resolve(&with_bucket, &machine).unwrap().cluster.unwrap().autojoin_udp,
+        []
+    );
+}
+
+#[test]
+fn a_percentage_of_the_disk_does_not_shrink_as_the_cache_fills() {
+    let folder = tempfile::tempdir().unwrap();
+    remember_cache_size(folder.path(), 50 << 20).unwrap();
+    let cache_dir = format!("--cache_dir={}", folder.path().display());
+    assert_eq!(settings(&[&cache_dir, "--cache_size=80%"]).cache_size_bytes, 80 << 20);
 }
 
 #[test]

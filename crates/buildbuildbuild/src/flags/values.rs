@@ -76,7 +76,7 @@ pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, Refus
     Ok(text.to_owned())
 }
 
-/// A header that every client request must carry.
+/// A header with a secret value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RequiredHeader {
     /// In lower case.
@@ -93,8 +93,8 @@ impl std::fmt::Debug for RequiredHeader {
 }
 
 /// A header name by RFC 9110, that gRPC carries as text; its value is not shown when refused.
-pub(crate) fn parse_header(text: &str) -> Result<RequiredHeader, Refusal> {
-    let refused = |right: &str| Err(Refusal::value("required_header", "...", right));
+pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHeader, Refusal> {
+    let refused = |right: &str| Err(Refusal::value(flag, "...", right));
     let Some((name, value)) = text.split_once('=') else {
         return refused("use name=value");
     };

@@ -136,7 +136,7 @@ async fn a_long_stream_with_an_event_of_100_mb_fits_in_memory() {
     let grown = node.peak_memory_bytes() - before;
     println!("the node's peak memory grew by {} MiB", grown >> 20);
     let metrics = page(&node, "/metrics").await;
-    assert!(metrics.contains(&format!("buildbuildbuild_bes_events_total {acked}\n")));
+    assert!(metrics.contains(&format!("bbb_bes_events_total {acked}\n")));
     metrics.lines().filter(|line| line.contains("ack_lag")).for_each(|line| println!("{line}"));
     assert!(grown < 100_000_000);
 }

@@ -6,16 +6,20 @@
     reason = "a rig for tests; clippy sees tests only by their attribute"
 )]
 
+mod access;
 mod bucket;
 mod build_events;
 mod clients;
 mod distrust;
+mod doctor;
 mod flags;
 mod forget;
 mod histories;
+mod init;
 mod lifecycle;
 mod limits;
 mod metrics;
+mod operator;
 mod properties;
 mod recording;
 mod released_stores;

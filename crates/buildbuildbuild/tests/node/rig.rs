@@ -8,6 +8,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use bbb_digest::{Digest, Function};
@@ -24,6 +25,10 @@ use bbb_reapi::{
     },
 };
 use prost::Message;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 use tonic::transport::{Channel, Endpoint};
 
 /// The user that a node runs as.
@@ -63,6 +68,14 @@ pub(crate) fn files<const N: usize>(files: [(&str, &str); N]) -> Files {
 impl Node {
     pub(crate) async fn start(flags: &[&str]) -> Self {
         Self::start_as(User::Same, flags).await
+    }
+
+    /// Starts a member of the cluster on the folder `bucket`.
+    pub(crate) async fn start_member(bucket: &Path, flags: &[&str]) -> Self {
+        let bucket = format!("--bucket=file://{}", bucket.display());
+        let common =
+            [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+        Self::start(&[&common, flags].concat()).await
     }
 
     pub(crate) async fn start_as(user: User, flags: &[&str]) -> Self {
@@ -130,6 +143,38 @@ impl Node {
 
     pub(crate) fn channel(&self) -> Channel {
         self.channel.clone()
+    }
+
+    /// The status code and the body of a page.
+    pub(crate) async fn get(&self, path: &str) -> (u16, String) {
+        let mut stream = TcpStream::connect(self.address()).await.unwrap();
+        stream
+            .write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    }
+
+    /// Polls a page until it contains `text`, and returns it.
+    pub(crate) async fn await_text(&self, path: &str, text: &str) -> String {
+        let deadline = Instant::now() + Duration::from_secs(90);
+        loop {
+            let (_, page) = self.get(path).await;
+            if page.contains(text) {
+                return page;
+            }
+            assert!(Instant::now() < deadline, "{text:?} is not in {path}: {page}\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// The flag with which another node joins this one.
+    pub(crate) fn join_flag(&self) -> String {
+        let mut words = self.line("part of the cluster").split(' ');
+        format!("--join={}", words.find(|word| word.starts_with("127.0.0.1:")).unwrap())
     }
 
     /// Where the folders of actions are.
@@ -290,7 +335,7 @@ pub(crate) async fn until(mut is_met: impl FnMut() -> bool) -> bool {
         if is_met() {
             return true;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     false
 }

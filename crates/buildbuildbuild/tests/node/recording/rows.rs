@@ -47,6 +47,30 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
 }
 
 #[tokio::test]
+async fn a_run_conflicts_with_a_result_from_before_the_start_of_its_node() {
+    let mut node = Node::start(&[]).await;
+    let mut random = Step::new("random");
+    random.script("head -c 16 /dev/urandom >random");
+    random.build(&node).await;
+    node.terminate();
+    // Until the blocker is cancelled, the run cannot replace the result.
+    let node = node.restart(&[]).await;
+    let mut blocker = Step::new("blocker");
+    blocker.script("sleep 1000");
+    let mut blocking = blocker.start(&node).await;
+    let name = blocking.message().await.unwrap().unwrap().name;
+    let again = Step { skip_cache_lookup: true, ..random.in_build("again") }.start(&node).await;
+    node.await_text("/cluster", r#""result_hits": 1"#).await;
+    OperationsClient::new(node.channel())
+        .cancel_operation(CancelOperationRequest { name })
+        .await
+        .unwrap();
+    finish(again).await;
+    assert_rows(&node, "select invocation, paths from conflicts", json!([["again", "random"]]))
+        .await;
+}
+
+#[tokio::test]
 async fn records_merged_and_resumed_executions_once_on_one_node() {
     let node = Node::start(&["--platform=Pool=main"]).await;
     merge_leave_and_resume(&node, &node).await;
@@ -55,14 +79,10 @@ async fn records_merged_and_resumed_executions_once_on_one_node() {
 #[tokio::test]
 async fn records_merged_and_resumed_executions_once_in_a_cluster() {
     let folder = tempfile::tempdir().unwrap();
-    let bucket = format!("--bucket=file://{}", folder.path().display());
-    let flags = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
     let worker =
-        Node::start(&[&flags[..], &["--node_name=node-a", "--platform=Pool=main"]].concat()).await;
-    let cluster = worker.line("part of the cluster");
-    let gossip = cluster.split(' ').find(|word| word.starts_with("127.0.0.1:")).unwrap();
-    let join = format!("--join={gossip}");
-    let other = Node::start(&[&flags[..], &["--node_name=node-b", &join]].concat()).await;
+        Node::start_member(folder.path(), &["--node_name=node-a", "--platform=Pool=main"]).await;
+    let other =
+        Node::start_member(folder.path(), &["--node_name=node-b", &worker.join_flag()]).await;
     for (node, peer) in [(&worker, "node-b"), (&other, "node-a")] {
         page_when(node, "/nodes", "", |page| page.to_string().contains(peer)).await;
     }

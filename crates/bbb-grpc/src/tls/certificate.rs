@@ -1,10 +1,12 @@
-//! Reads a certificate's X.509 `notAfter` field (RFC 5280, section 4.1). rustls reports expiry only
-//! to the verifying side, and the server must check its own certificate.
+//! Reads two fields of an X.509 certificate (RFC 5280, section 4.1) that rustls does not expose: the end of its
+//! validity, because the server checks its own certificate, and the common name of its subject.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::der::{SEQUENCE, VERSION, any_element, element};
 
+/// The object identifier 2.5.4.3.
+const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 
@@ -14,8 +16,29 @@ pub(super) fn expired_for(certificate: &[u8], now: SystemTime) -> Option<Duratio
     now.duration_since(end).ok().filter(|age| !age.is_zero())
 }
 
-/// The last second in which it is valid, in Unix time.
-fn not_after(certificate: &[u8]) -> Option<u64> {
+/// The subject's common name. Of several, the last is the most specific.
+pub(crate) fn common_name(certificate: &[u8]) -> Option<&str> {
+    let (_, _, fields) = any_element(fields_from_validity(certificate)?)?;
+    let (subject, _) = element(fields, SEQUENCE)?;
+    let attributes = contents(subject).flat_map(contents).filter_map(|attribute| {
+        let mut parts = contents(attribute);
+        Some((parts.next()?, parts.next()?))
+    });
+    let (_, name) = attributes.filter(|(kind, _)| *kind == COMMON_NAME).last()?;
+    str::from_utf8(name).ok()
+}
+
+/// The contents of consecutive elements.
+fn contents(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (_, content, rest) = any_element(bytes)?;
+        bytes = rest;
+        Some(content)
+    })
+}
+
+/// The fields of the signed part, beginning with `validity` and `subject`.
+fn fields_from_validity(certificate: &[u8]) -> Option<&[u8]> {
     let (certificate, _) = element(certificate, SEQUENCE)?;
     let (mut fields, _) = element(certificate, SEQUENCE)?;
     if let Some((_, rest)) = element(fields, VERSION) {
@@ -25,7 +48,12 @@ fn not_after(certificate: &[u8]) -> Option<u64> {
     for _ in 0..3 {
         (_, _, fields) = any_element(fields)?;
     }
-    let (validity, _) = element(fields, SEQUENCE)?;
+    Some(fields)
+}
+
+/// The last second in which it is valid, in Unix time.
+fn not_after(certificate: &[u8]) -> Option<u64> {
+    let (validity, _) = element(fields_from_validity(certificate)?, SEQUENCE)?;
     let (_, _, not_after) = any_element(validity)?;
     let (tag, time, _) = any_element(not_after)?;
     match tag {
@@ -95,6 +123,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_common_name_is_the_subjects_not_the_issuers() {
+        let named = |name: &str| {
+            let mut params = rcgen::CertificateParams::default();
+            params.distinguished_name = rcgen::DistinguishedName::new();
+            params.distinguished_name.push(rcgen::DnType::OrganizationName, "builds");
+            params.distinguished_name.push(rcgen::DnType::CommonName, name);
+            params
+        };
+        let key = || rcgen::KeyPair::generate().unwrap();
+        let issuer = rcgen::Issuer::new(named("authority"), key());
+        let certificate = named("ci-ü").signed_by(&key(), &issuer).unwrap();
+        assert_eq!(common_name(certificate.der()), Some("ci-ü"));
+    }
+
     proptest! {
         #[test]
         fn no_bytes_panic(bytes: Vec<u8>, changes: Vec<(prop::sample::Index, u8)>, end: prop::sample::Index) {
@@ -105,6 +148,7 @@ mod tests {
                 certificate[at] = byte;
             }
             not_after(&certificate);
+            common_name(&certificate);
             not_after(&certificate[..end.index(certificate.len())]);
         }
     }

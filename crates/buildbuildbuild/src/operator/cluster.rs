@@ -4,18 +4,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{Router, http::header, response::IntoResponse, routing::get};
-use bbb_cluster::{ClusterView, Member};
+use axum::{extract::State, http::header, response::IntoResponse};
+use bbb_cluster::{Departure, Member};
+use bbb_facts::Timestamp;
 use bbb_peer::PeerStats;
 use bbb_scheduler::{PoolState, Snapshot, WorkerState};
-use bbb_storage::{Bucket, BucketStats, Disk, DiskHealth};
+use bbb_storage::{BucketStats, DiskHealth};
 use serde_json::{Value, json};
-use tokio::{sync::watch, time};
 
-use crate::{
-    metrics::shown,
-    work::{OwnWork, Work},
-};
+use super::{NodeState, metrics::requirements};
+use crate::work::OwnWork;
 
 /// How many pools, those with the longest queues, and how many workers are shown.
 const MAX_SHOWN: usize = 1000;
@@ -24,48 +22,21 @@ const MAX_SHOWN: usize = 1000;
 /// down.
 const SCHEDULER_WITHIN: Duration = Duration::from_millis(250);
 
-/// The data sources of the page.
-#[derive(Clone)]
-pub(crate) struct ClusterPage {
-    pub(crate) node_name: String,
-    pub(crate) disk: Arc<Disk>,
-    pub(crate) bucket: Option<Arc<Bucket>>,
-    /// `None` on a standalone node.
-    pub(crate) cluster: Option<InCluster>,
-    pub(crate) work: Work,
+pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], format!("{:#}\n", node.as_json().await))
 }
 
-/// The additional data sources of a cluster member.
-#[derive(Clone)]
-pub(crate) struct InCluster {
-    /// The cluster's name.
-    pub(crate) name: String,
-    /// Whether the cluster has a secret key.
-    pub(crate) is_sealed: bool,
-    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
-    /// Counters of peer traffic.
-    pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
-}
-
-impl ClusterPage {
-    /// The route for `/cluster`.
-    pub(crate) fn routes(self) -> Router {
-        let page = move || {
-            let page = self.clone();
-            async move {
-                let text = format!("{:#}\n", page.value().await);
-                ([(header::CONTENT_TYPE, "application/json")], text).into_response()
-            }
-        };
-        Router::new().route("/cluster", get(page))
-    }
-
-    async fn value(&self) -> Value {
+impl NodeState {
+    async fn as_json(&self) -> Value {
         let stored = self.disk.stats();
         let health = self.disk.health();
+        let (state, problem) = self.health.ask();
+        let actions = &self.telemetry.metrics;
         let mut page = json!({
-            "node": { "name": self.node_name },
+            "node": { "name": self.offer.name, "health": state.name(), "problem": problem },
             "members": [],
+            "departures": [],
+            "action_cache": { "hits": actions.hits(), "misses": actions.misses() },
             "store": {
                 "blobs": stored.blobs,
                 "results": stored.results,
@@ -73,6 +44,8 @@ impl ClusterPage {
                 "limit_bytes": stored.limit_bytes,
                 "hits": stored.hits,
                 "misses": stored.misses,
+                "result_hits": stored.result_hits,
+                "result_misses": stored.result_misses,
                 "evictions": stored.evictions,
                 "damaged": stored.damaged,
                 "write_out_failures": stored.write_out_failures,
@@ -91,27 +64,27 @@ impl ClusterPage {
             page["cluster"] = cluster.name.as_str().into();
             page["sealed"] = cluster.is_sealed.into();
             page["members"] = view.members().iter().map(member).collect();
+            page["departures"] = view.departures().iter().map(departure).collect();
             page["peers"] = between_nodes(&(cluster.stats)());
         }
-        page["work"] = self.work().await;
+        page["work"] = self.work_as_json().await;
         page
     }
 
     /// This node's work, and the cluster's as reported by the scheduler.
-    async fn work(&self) -> Value {
+    async fn work_as_json(&self) -> Value {
         let OwnWork { busy_slots, accepted } = self.work.own().await;
         let scheduler = match &self.cluster {
             Some(cluster) => cluster.view.borrow().scheduler().id.name.to_string(),
-            None => self.node_name.clone(),
+            None => self.offer.name.clone(),
         };
         let mut work = json!({
             "scheduler": scheduler,
             "own": { "busy_slots": busy_slots, "accepted": accepted },
         });
-        match time::timeout(SCHEDULER_WITHIN, self.work.dispatch().snapshot()).await {
-            Ok(Ok(snapshot)) => add_scheduled(&mut work, &snapshot),
-            Ok(Err(error)) => work["error"] = error.to_string().into(),
-            Err(_) => work["error"] = "the scheduler does not answer".into(),
+        match self.scheduled(SCHEDULER_WITHIN).await {
+            Ok(snapshot) => add_scheduled(&mut work, &snapshot),
+            Err(error) => work["error"] = error.into(),
         }
         work
     }
@@ -140,6 +113,15 @@ fn member(member: &Member) -> Value {
     })
 }
 
+/// Its keys differ from a member's, so that scripts that search the page for members do not count it.
+fn departure(Departure { id, at, was_announced }: &Departure) -> Value {
+    json!({
+        "node": &*id.name,
+        "at_ms": Timestamp::from(*at).0 / 1000,
+        "how": if *was_announced { "left" } else { "lost" },
+    })
+}
+
 fn add_scheduled(work: &mut Value, snapshot: &Snapshot) {
     work["queued"] = snapshot.queued.into();
     work["executing"] = snapshot.executing.into();
@@ -154,7 +136,7 @@ fn add_scheduled(work: &mut Value, snapshot: &Snapshot) {
 
 fn pool(pool: &PoolState) -> Value {
     json!({
-        "asks_for": shown(pool),
+        "asks_for": requirements(pool),
         "queued": pool.queued,
         "executing": pool.executing,
         "oldest_wait_seconds": pool.oldest_wait.as_secs_f64(),

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bbb_html::ansi::Screen;
 use bbb_sync::lock;
+use bbb_timeline::{ActionSet, Timeline};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::action_set::ActionSet;
-use super::timeline::Timeline;
 use crate::error::{Error, Result};
 
 /// A build may load one row for this many bytes of the cache, within the next two bounds.

@@ -1,0 +1,21 @@
+//! Identifies the sender of a request, for access rules and telemetry.
+
+use std::sync::Arc;
+
+use bbb_telemetry::{Client, TraceParent};
+use http::{Extensions, HeaderMap};
+use tonic::transport::server::TcpConnectInfo;
+
+/// An extension of the requests of a connection whose client has a verified certificate: its common name.
+#[derive(Clone, Debug)]
+pub(crate) struct CertificateName(pub(crate) Arc<str>);
+
+pub(crate) fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
+    let address = extensions.get().and_then(TcpConnectInfo::remote_addr);
+    let trace_parent = headers.get("traceparent").and_then(|value| value.to_str().ok());
+    Client {
+        address: address.map(|address| address.ip()),
+        certificate_name: extensions.get().map(|CertificateName(name)| Arc::clone(name)),
+        trace_parent: trace_parent.and_then(TraceParent::parse),
+    }
+}

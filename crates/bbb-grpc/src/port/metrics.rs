@@ -1,0 +1,79 @@
+//! Measures the gRPC calls of clients.
+
+use bbb_metrics::{Histograms, REQUEST_SECONDS, Scrape, histograms};
+use http::HeaderMap;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::methods::Method;
+
+/// The names of gRPC's status codes, by number.
+const CODES: [&str; 17] = [
+    "OK",
+    "CANCELLED",
+    "UNKNOWN",
+    "INVALID_ARGUMENT",
+    "DEADLINE_EXCEEDED",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+    "FAILED_PRECONDITION",
+    "ABORTED",
+    "OUT_OF_RANGE",
+    "UNIMPLEMENTED",
+    "INTERNAL",
+    "UNAVAILABLE",
+    "DATA_LOSS",
+    "UNAUTHENTICATED",
+];
+
+/// The durations of calls. Only known methods are measured, so the labels are bounded. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct CallMetrics(Histograms);
+
+impl Default for CallMetrics {
+    fn default() -> Self {
+        Self(histograms(
+            "bbb_rpc_seconds",
+            "Duration of the gRPC calls of clients, to the end of the response.",
+            &["service", "method", "code"],
+            &REQUEST_SECONDS,
+        ))
+    }
+}
+
+impl CallMetrics {
+    /// Adds the histograms.
+    pub fn add_to(&self, scrape: &mut Scrape) {
+        scrape.add(&self.0);
+    }
+
+    pub(super) fn start(&self, method: Method) -> Measurement {
+        Measurement { metrics: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
+    }
+}
+
+/// One call. It is counted when this is dropped: as cancelled, unless a status was sent.
+pub(super) struct Measurement {
+    metrics: CallMetrics,
+    method: Method,
+    began: Instant,
+    code: Code,
+}
+
+impl Measurement {
+    /// Notes the status in the response's headers or trailers, if they have one.
+    pub(super) fn see(&mut self, headers: &HeaderMap) {
+        if let Some(status) = headers.get("grpc-status") {
+            self.code = Code::from_bytes(status.as_bytes());
+        }
+    }
+}
+
+impl Drop for Measurement {
+    fn drop(&mut self) {
+        let labels = [self.method.service, self.method.name, CODES[self.code as usize]];
+        self.metrics.0.with_label_values(&labels).observe(self.began.elapsed().as_secs_f64());
+    }
+}

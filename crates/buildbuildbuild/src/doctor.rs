@@ -1,0 +1,82 @@
+//! The subcommand `doctor`: checks a machine and a node's settings, before the node starts or while it runs.
+//!
+//! It changes nothing that lasts, apart from creating a folder bucket, and does not join the cluster.
+
+mod bazelrc;
+mod bucket;
+mod finding;
+mod machine;
+mod network;
+mod security;
+
+use std::path::PathBuf;
+
+use bbb_cluster::HostPort;
+use finding::{Findings, Level};
+use serde_json::json;
+
+use crate::flags::{Flags, Machine, Settings};
+
+/// The arguments of the subcommand, besides the flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// Also check a client's flags against this node
+    #[arg(long, value_name = "FILE")]
+    bazelrc: Option<PathBuf>,
+    /// The --port of another node, repeatable [default: the hosts of --join, at this node's port]
+    #[arg(long, value_name = "HOST:PORT")]
+    peer: Vec<HostPort>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The result of all checks.
+#[derive(Debug)]
+pub struct Report {
+    /// The findings, for people or as JSON.
+    pub text: String,
+    /// Whether a finding would keep the node or its clients from working.
+    pub has_errors: bool,
+}
+
+/// Runs all checks that apply to `flags`.
+pub async fn run(args: &Args, flags: &Flags, machine: &Machine) -> Report {
+    let mut findings = Findings::default();
+    match Settings::resolve(flags, machine) {
+        Ok(settings) => check_all(&mut findings, args, &settings).await,
+        Err(refusal) => findings.of("settings").error(
+            refusal,
+            "The node does not start, and nothing else can be checked.",
+            "Correct the setting; --help describes all of them.",
+        ),
+    }
+    let has_errors = findings.count(Level::Error) > 0;
+    let text = if args.json {
+        format!("{:#}\n", json!({ "ok": !has_errors, "findings": findings }))
+    } else {
+        findings.to_string()
+    };
+    Report { text, has_errors }
+}
+
+async fn check_all(findings: &mut Findings, args: &Args, settings: &Settings) {
+    machine::check_settings(findings.of("settings"), settings);
+    machine::check_kernel(findings.of("kernel"));
+    machine::check_disk(findings.of("disk"), settings);
+    if settings.worker_slots > 0 {
+        machine::check_sandbox(findings.of("sandbox"), settings).await;
+    }
+    let running = network::check_ports(findings.of("ports"), settings).await;
+    if let Some(flags) = &settings.bucket {
+        bucket::check(findings, flags).await;
+    }
+    if let Some(cluster) = &settings.cluster {
+        network::check_peers(findings, settings, cluster, &args.peer, running.as_ref()).await;
+    }
+    security::check_tls(findings.of("tls"), settings);
+    security::check_access(findings.of("access"), settings);
+    if let Some(path) = &args.bazelrc {
+        bazelrc::check(findings.of("bazelrc"), path, settings);
+    }
+}

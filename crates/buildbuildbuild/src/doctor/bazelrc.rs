@@ -1,0 +1,258 @@
+//! Checks a client's `.bazelrc` against the settings of this node.
+
+use std::{collections::BTreeMap, path::Path};
+
+use bbb_textfile::{BazelrcLine, bazelrc_lines};
+use reqwest::Url;
+
+use super::finding::Check;
+use crate::{
+    flags::{Settings, read_text},
+    summary,
+};
+
+/// Bounds the work on files that import each other.
+const MAX_FILES: usize = 32;
+
+pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
+    let options = match read_lines(path) {
+        Ok(lines) => Options::of(&lines),
+        Err(what) => return check.error(what, "Nothing of it is checked.", "Correct the path."),
+    };
+    let Some(server) = options.last("remote_executor").or_else(|| options.last("remote_cache"))
+    else {
+        return check.error(
+            format!("{} sets neither --remote_executor nor --remote_cache", path.display()),
+            "Bazel does not use the node.",
+            format!("Add: build --remote_cache={}", own_url(settings)),
+        );
+    };
+    let with =
+        options.config.as_ref().map(|name| format!(" with --config={name}")).unwrap_or_default();
+    check.ok(format!("Bazel{with} uses {server}"));
+    for flag in ["remote_executor", "remote_cache", "bes_backend"] {
+        if let Some(url) = options.last(flag) {
+            check_url(&mut check, flag, url, settings);
+        }
+    }
+    check_credentials(&mut check, &options, settings);
+    check_execution(&mut check, &options, settings);
+    if !options.is_on("incompatible_strict_action_env") {
+        check.warning(
+            "--incompatible_strict_action_env is not set",
+            "Before Bazel 9, users with different PATHs share no cached results.",
+            "Add: build --incompatible_strict_action_env",
+        );
+    }
+    if options.last("bes_backend").is_some() && options.last("bes_results_url").is_none() {
+        check.warning(
+            "--bes_backend is set without --bes_results_url",
+            "Bazel prints no link to the build's page.",
+            format!(
+                "Add: build --bes_results_url={}/i/",
+                own_url(settings).replacen("grpc", "http", 1)
+            ),
+        );
+    }
+}
+
+fn own_url(settings: &Settings) -> String {
+    let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
+    format!("{scheme}://{}", settings.client_address(settings.listen))
+}
+
+/// Another host or port may be a load balancer, which may also end TLS.
+fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings) {
+    let fix = format!("Use --{flag}={}", own_url(settings));
+    // Without a scheme, Bazel uses TLS.
+    let full = if text.contains("://") { text.to_owned() } else { format!("grpcs://{text}") };
+    let Some(url) = Url::parse(&full).ok().filter(|url| ["grpc", "grpcs"].contains(&url.scheme()))
+    else {
+        return check.error(
+            format!("--{flag}={text} is no gRPC address"),
+            "The node serves Bazel by gRPC only.",
+            fix,
+        );
+    };
+    if url.port() != Some(settings.listen.port()) {
+        let what = format!("--{flag}={text} names another port than this node's");
+        check.warning(what, "Bazel does not reach the node, unless a load balancer is there.", fix);
+    } else if (url.scheme() == "grpcs") != settings.tls.is_some() {
+        let (bazel, node) =
+            if settings.tls.is_some() { ("without", "needs it") } else { ("with", "has none") };
+        check.error(
+            format!("--{flag}={text} connects {bazel} TLS, and the node {node}"),
+            "Every call fails.",
+            fix,
+        );
+    }
+}
+
+fn check_credentials(check: &mut Check<'_>, options: &Options, settings: &Settings) {
+    if summary::has_client_ca(settings) && options.last("tls_client_certificate").is_none() {
+        check.error(
+            "the node needs a client certificate, and none is set",
+            "Every call fails.",
+            "Add: build --tls_client_certificate=FILE --tls_client_key=FILE",
+        );
+    }
+    let access = &settings.access;
+    let Some(name) = access.header().map(|header| &header.name) else { return };
+    // A credential helper supplies headers that are not in the file.
+    if options.last("credential_helper").is_some() {
+        return;
+    }
+    let sends = |flag: &str, valid: &[crate::flags::RequiredHeader]| {
+        let mut sent = options.all(flag).iter().filter_map(|header| header.split_once('='));
+        sent.any(|(name, value)| {
+            valid.iter().any(|it| it.name.eq_ignore_ascii_case(name) && it.value == value)
+        })
+    };
+    let may_read = |flag| {
+        access.anonymous_reads || sends(flag, &access.readers) || sends(flag, &access.writers)
+    };
+    let fix =
+        |flag| format!("Add: build --{flag}={name}=VALUE, with the value of --required_header.");
+    if !may_read("remote_header") {
+        check.error(
+            format!("the header {name} is missing or wrong"),
+            "Every call fails.",
+            fix("remote_header"),
+        );
+    } else if !sends("remote_header", &access.writers) && options.last("remote_executor").is_some()
+    {
+        let what = "--remote_executor is set, but the client may only read";
+        check.error(
+            what,
+            "No action runs.",
+            "Use --remote_cache, or the value of --required_header.",
+        );
+    }
+    if options.last("bes_backend").is_some() && !may_read("bes_header") {
+        let consequence = "From Bazel 5 on, build events are refused, which fails the build.";
+        check.warning(format!("--bes_header lacks {name}"), consequence, fix("bes_header"));
+    }
+}
+
+fn check_execution(check: &mut Check<'_>, options: &Options, settings: &Settings) {
+    if options.last("remote_executor").is_none() {
+        return;
+    }
+    if !summary::takes_actions(settings) {
+        let what = "--remote_executor is set, but the node has no slots and no cluster";
+        check.error(
+            what,
+            "No action runs.",
+            "Use --remote_cache, or start the node with --worker_slots.",
+        );
+    } else if options.last("jobs").is_none() {
+        check.warning(
+            "--jobs is not set",
+            "Bazel runs only as many actions at once as its own machine has cores.",
+            "Add: build --jobs=N, with about twice the slots of the cluster.",
+        );
+    }
+}
+
+/// The lines of a file and of its imports, in order.
+fn read_lines(path: &Path) -> Result<Vec<BazelrcLine>, String> {
+    let workspace = std::path::absolute(path).ok().and_then(|path| Some(path.parent()?.to_owned()));
+    let workspace = workspace.unwrap_or_default();
+    let read = |path: &Path| match read_text(path) {
+        Ok(text) => Ok(bazelrc_lines(&text).into_iter().rev()),
+        Err(why) => Err(format!("{} {why}", path.display())),
+    };
+    let mut pending: Vec<_> = read(path)?.collect();
+    let mut lines = Vec::new();
+    let mut files = 1;
+    while let Some(line) = pending.pop() {
+        let ("import" | "try-import", [name]) = (&*line.command, &*line.words) else {
+            lines.push(line);
+            continue;
+        };
+        files += 1;
+        if files > MAX_FILES {
+            return Err(format!(
+                "{} imports more than {MAX_FILES} files, or itself",
+                path.display()
+            ));
+        }
+        match read(&workspace.join(name.trim_start_matches("%workspace%/"))) {
+            Ok(imported) => pending.extend(imported),
+            Err(what) if line.command == "import" => return Err(what),
+            Err(_) => {}
+        }
+    }
+    Ok(lines)
+}
+
+/// The options of a build.
+#[derive(Default)]
+struct Options {
+    values: BTreeMap<String, Vec<String>>,
+    /// The `--config` that is assumed, because only it names a server.
+    config: Option<String>,
+}
+
+impl Options {
+    fn of(lines: &[BazelrcLine]) -> Self {
+        let has_server = |options: &Self| {
+            options.last("remote_executor").or(options.last("remote_cache")).is_some()
+        };
+        let names_server =
+            |line: &&BazelrcLine| line.words.iter().any(|word| word.starts_with("--remote_"));
+        let configs = lines.iter().filter(names_server).filter_map(|line| line.config.clone());
+        let candidates = std::iter::once(None).chain(configs.map(Some).take(MAX_FILES));
+        candidates.map(|config| Self::with(lines, config)).find(has_server).unwrap_or_default()
+    }
+
+    fn with(lines: &[BazelrcLine], config: Option<String>) -> Self {
+        let mut options = Self { config: config.clone(), ..Self::default() };
+        let mut applied = Vec::new();
+        let mut pending = vec![config, None];
+        while let Some(config) = pending.pop() {
+            if applied.contains(&config) {
+                continue;
+            }
+            let is_for_builds = |line: &BazelrcLine| {
+                ["common", "always", "build", "test"].contains(&&*line.command)
+            };
+            for line in lines.iter().filter(|line| is_for_builds(line) && line.config == config) {
+                options.add(&line.words);
+            }
+            pending.extend(options.values.remove("config").into_iter().flatten().map(Some));
+            applied.push(config);
+        }
+        options
+    }
+
+    fn add(&mut self, words: &[String]) {
+        let mut words = words.iter().peekable();
+        while let Some(word) = words.next() {
+            let Some(option) = word.strip_prefix("--").or((word == "-j").then_some("jobs")) else {
+                continue;
+            };
+            let (name, value) = match (option.split_once('='), option.strip_prefix("no")) {
+                (Some(pair), _) => pair,
+                (None, Some(name)) => (name, "false"),
+                (None, None) => {
+                    (option, words.next_if(|next| !next.starts_with('-')).map_or("true", |it| it))
+                }
+            };
+            self.values.entry(name.to_owned()).or_default().push(value.to_owned());
+        }
+    }
+
+    fn all(&self, name: &str) -> &[String] {
+        self.values.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The value that counts. An empty one turns an option off.
+    fn last(&self, name: &str) -> Option<&str> {
+        self.all(name).last().map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))
+    }
+}

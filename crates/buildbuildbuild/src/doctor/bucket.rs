@@ -1,0 +1,77 @@
+//! Checks the bucket's permissions, its speed and its clock.
+
+use std::time::Duration;
+
+use bbb_html::format::duration;
+use bbb_storage::inspection::{Inspection, inspect};
+use bbb_sync::with_causes;
+
+use super::finding::{Check, Findings};
+use crate::flags::{BucketFlags, format_bytes};
+
+const MAX_LATENCY: Duration = Duration::from_millis(100);
+const MIN_BYTES_PER_S: f64 = 10e6;
+/// Gossip refuses packets some minutes beyond this, and S3 refuses requests at 15 minutes.
+const MAX_CLOCK_OFFSET_S: f64 = 30.0;
+
+pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
+    let mut check = findings.of("bucket");
+    let found = match inspect(&flags.settings()).await {
+        Ok(found) => found,
+        Err(error) => {
+            let fix = "Correct what is named; docs/bucket.md has settings for each kind of server.";
+            return check.error(with_causes(&error), "The node does not start.", fix);
+        }
+    };
+    for (permission, answer) in &found.refusals {
+        check.error(
+            format!("{} denies {permission}: {answer}", flags.location),
+            "The node does not start, or fails to store or to expire blobs.",
+            "Check the credentials and --region, and grant this permission.",
+        );
+    }
+    if found.refusals.is_empty() {
+        let state = if found.is_new { "is new" } else { "holds a cache" };
+        check.ok(format!("{} {state}, and allows all requests that a node makes", flags.location));
+    }
+    if flags.expire_after.is_none() {
+        let consequence = "The bucket grows, and costs more, for ever.";
+        check.warning("nothing expires", consequence, "Set --expire_after=30d on all nodes.");
+    }
+    judge_speed(check, &found);
+    if let Some(ahead_s) = found.clock_ahead_s {
+        judge_clock(findings.of("clock"), ahead_s, "the bucket");
+    }
+}
+
+fn judge_speed(mut check: Check<'_>, found: &Inspection) {
+    let Some((latency, (up, down))) = found.latency.zip(found.throughput) else { return };
+    let speed = format!(
+        "a request takes {}; one upload runs at {}/s, one download at {}/s",
+        duration(latency),
+        format_bytes(up as u64),
+        format_bytes(down as u64)
+    );
+    if latency > MAX_LATENCY || up.min(down) < MIN_BYTES_PER_S {
+        let fix = "Use a bucket in this machine's region, or --write_back.";
+        check.warning(speed, "Every upload and every action waits for the bucket.", fix);
+    } else {
+        check.ok(speed);
+    }
+}
+
+/// Judges by how many seconds this machine's clock is ahead of that of `other`.
+pub(super) fn judge_clock(mut check: Check<'_>, ahead_s: f64, other: &str) {
+    if ahead_s.abs() <= MAX_CLOCK_OFFSET_S {
+        return check.ok(format!("agrees with {other}"));
+    }
+    let side = if ahead_s > 0.0 { "ahead of" } else { "behind" };
+    check.warning(
+        format!(
+            "this machine is {} {side} {other}",
+            duration(Duration::from_secs_f64(ahead_s.abs()))
+        ),
+        "From a few minutes on, nodes and S3 servers refuse each other's requests.",
+        "Synchronize the clocks: timedatectl set-ntp true.",
+    );
+}

@@ -1,0 +1,170 @@
+//! Checks the kernel, the disk and the sandbox.
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    path::Path,
+    time::Instant,
+};
+
+use bbb_sandbox::{Enforced, Mode, Probe, Sandbox as _};
+use bbb_sync::with_causes;
+use rustix::process::{Resource, getrlimit};
+use tempfile::TempDir;
+
+use super::finding::Check;
+use crate::{
+    flags::{SandboxChoice, Settings, format_bytes, free_bytes},
+    open_files,
+};
+
+/// More slots for each core than this only make actions wait for the processor.
+const MAX_SLOTS_PER_CORE: usize = 4;
+const MIN_FREE_BYTES: u64 = 2 << 30;
+const WRITTEN_MIB: usize = 64;
+const MIN_WRITE_BYTES_PER_S: f64 = 30e6;
+/// The values of `f_type` in statfs(2) for NFS, SMB, SMB2 and FUSE.
+const REMOTE_FILE_SYSTEMS: [u32; 4] = [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x6573_5546];
+
+pub(super) fn check_settings(mut check: Check<'_>, settings: &Settings) {
+    let Settings { worker_slots, cores, .. } = *settings;
+    check.ok(format!(
+        "{worker_slots} slots on {cores} cores, {} of disk, {} of memory",
+        format_bytes(settings.cache_size_bytes),
+        format_bytes(settings.memory_bytes)
+    ));
+    for note in settings.notes() {
+        let consequence = "The node starts, but perhaps not as you intend.";
+        check.warning(
+            note,
+            consequence,
+            "Change the setting that is named; --print_config shows all.",
+        );
+    }
+    if worker_slots > MAX_SLOTS_PER_CORE * cores {
+        check.warning(
+            format!("--worker_slots={worker_slots} on {cores} cores"),
+            "Actions compete for the processors and for memory, and tests time out.",
+            format!("Use --worker_slots={cores}, unless your actions mostly wait."),
+        );
+    }
+}
+
+pub(super) fn check_kernel(mut check: Check<'_>) {
+    check.ok(format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
+    let limit = getrlimit(Resource::Nofile).maximum;
+    if let Some(limit) = limit.filter(|limit| *limit < open_files::WANTED) {
+        check.warning(
+            format!("at most {limit} files may be open"),
+            "The node refuses connections and transfers under load.",
+            "Raise the hard limit: ulimit -Hn 65536, or LimitNOFILE=65536 in the unit.",
+        );
+    }
+}
+
+pub(super) fn check_disk(mut check: Check<'_>, settings: &Settings) {
+    let folder = settings.cache_dir.display();
+    let measured = scratch_folder(&settings.cache_dir).and_then(|scratch| {
+        let file_system = rustix::fs::statfs(scratch.path())?.f_type as u32;
+        Ok((file_system, free_bytes(scratch.path())?, write_speed(scratch.path())?))
+    });
+    let (file_system, free, speed) = match measured {
+        Ok(measured) => measured,
+        Err(error) => {
+            return check.error(
+                format!("cannot write to --cache_dir={folder}: {error}"),
+                "The node does not start, or stores nothing.",
+                "Choose a folder that this user may write to, on a disk with free space.",
+            );
+        }
+    };
+    let state = format!(
+        "{folder} has {} free and writes {}/s",
+        format_bytes(free),
+        format_bytes(speed as u64)
+    );
+    if free < MIN_FREE_BYTES {
+        let consequence = "Large outputs fail, and the cache forgets quickly.";
+        check.warning(state, consequence, "Free some space, or move --cache_dir.");
+    } else if speed < MIN_WRITE_BYTES_PER_S {
+        let consequence = "Uploads and actions wait for the disk.";
+        check.warning(state, consequence, "Move --cache_dir to a local SSD.");
+    } else {
+        check.ok(state);
+    }
+    if REMOTE_FILE_SYSTEMS.contains(&file_system) {
+        check.warning(
+            format!("{folder} is on a network or FUSE file system"),
+            "Every read is slow, and inputs are copied for each action.",
+            "Use a local disk for --cache_dir. A shared folder can be the --bucket.",
+        );
+    }
+}
+
+pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
+    // The check of the disk reports a failure of this.
+    let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
+    match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
+        Ok(sandbox) => judge_sandbox(check, sandbox.probe(), settings.sandbox),
+        Err(error) => {
+            check.error(with_causes(&error), "The node does not start.", ALLOW_NAMESPACES);
+        }
+    }
+    let _ = bbb_sandbox::remove_tree(scratch.path());
+}
+
+const ALLOW_NAMESPACES: &str = "Allow user namespaces: sysctl user.max_user_namespaces above 0, and on Ubuntu \
+    kernel.apparmor_restrict_unprivileged_userns=0. For containers, see docs/install.md.";
+
+fn judge_sandbox(mut check: Check<'_>, probe: &Probe, choice: SandboxChoice) {
+    let consequence = "Actions can read and change all that the node can, including the cache.";
+    match (probe.mode, choice) {
+        (Mode::None, SandboxChoice::None) => {
+            check.warning(
+                "--sandbox=none turns the sandbox off",
+                consequence,
+                "Leave the flag out.",
+            );
+        }
+        (Mode::None, _) => {
+            let what = format!("namespaces are unavailable: {}", probe.notes.join("; "));
+            check.warning(what, consequence, ALLOW_NAMESPACES);
+        }
+        _ => check.ok(format!("namespaces work; actions run as {}", probe.actor)),
+    }
+    match &probe.overlay_refused {
+        None => check.ok("overlays work"),
+        Some(_) if probe.mode == Mode::None => {}
+        Some(why) => check.warning(
+            format!("overlays are unavailable: {why}"),
+            "Actions with many inputs start slowly.",
+            "Use Linux 5.11 or later, with --cache_dir on ext4, XFS or Btrfs.",
+        ),
+    }
+    match probe.groups.filter(|_| probe.limits.memory == Enforced::Action) {
+        Some(version) => check.ok(format!("control groups of version {version} limit each action")),
+        None => check.warning(
+            "control groups cannot limit the memory of actions",
+            "One action can use all memory, and the properties cpus and memory are not enforced.",
+            "Run the node as a systemd service with Delegate=yes, or as root.",
+        ),
+    }
+}
+
+/// A temporary folder on the file system of `cache_dir`, which need not exist.
+fn scratch_folder(cache_dir: &Path) -> io::Result<TempDir> {
+    let existing = cache_dir.ancestors().find(|path| path.exists()).unwrap_or(cache_dir);
+    TempDir::with_prefix_in(".doctor-", existing)
+}
+
+/// In bytes per second, with the sync.
+fn write_speed(folder: &Path) -> io::Result<f64> {
+    let mut mib = vec![0_u8; 1 << 20];
+    // Some file systems compress.
+    rand::fill(&mut mib[..]);
+    let began = Instant::now();
+    let mut file = File::create(folder.join("speed"))?;
+    (0..WRITTEN_MIB).try_for_each(|_| file.write_all(&mib))?;
+    file.sync_all()?;
+    Ok((WRITTEN_MIB << 20) as f64 / began.elapsed().as_secs_f64())
+}

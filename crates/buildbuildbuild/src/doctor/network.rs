@@ -1,0 +1,241 @@
+//! Checks the node's ports, and whether it and its peers reach and trust each other.
+
+use std::{
+    io,
+    net::{SocketAddr, TcpListener, UdpSocket},
+    time::{Duration, SystemTime},
+};
+
+use bbb_cluster::{HostPort, NodeTls};
+use futures::future::join_all;
+use reqwest::header::DATE;
+use serde::Deserialize;
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::TlsConnector;
+
+use super::{
+    bucket::judge_clock,
+    finding::{Check, Findings},
+};
+use crate::{
+    flags::{ClusterFlags, Settings},
+    membership, summary,
+};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The most peers that are asked.
+const MAX_PEERS: usize = 20;
+
+/// The part of a running node's `/cluster` that matters here.
+#[derive(Deserialize)]
+pub(super) struct ClusterPage {
+    node: PageNode,
+    members: Vec<PageMember>,
+    /// By how many seconds this machine's clock is ahead of the node's.
+    #[serde(skip)]
+    clock_ahead_s: Option<f64>,
+}
+
+#[derive(Deserialize)]
+struct PageNode {
+    name: String,
+    health: Option<String>,
+    problem: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct PageMember {
+    name: String,
+    address: String,
+}
+
+impl ClusterPage {
+    fn lists(&self, other: &Self) -> bool {
+        self.members.iter().any(|member| member.name == other.node.name)
+    }
+}
+
+/// Returns the page of the node if it is running.
+pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Option<ClusterPage> {
+    let address = settings.listen;
+    let bound = TcpListener::bind(address).map(drop);
+    if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        if let Some(page) = cluster_page(settings, &address.to_string()).await {
+            judge_health(check, address, &page.node);
+            return Some(page);
+        }
+        // The doctor has no client certificate with which to tell a node from another program.
+        if summary::has_client_ca(settings) {
+            let fix = "If the node is not running, stop that program or change --port.";
+            check.warning(format!("{address} is in use"), "A second node cannot start there.", fix);
+            return None;
+        }
+    }
+    judge_bind(&mut check, bound, address, "--listen and --port");
+    if let Some(address) = settings.pages.listen {
+        judge_bind(&mut check, TcpListener::bind(address).map(drop), address, "--pages_listen");
+    }
+    if let Some(cluster) = &settings.cluster {
+        let bound = UdpSocket::bind(cluster.bind).map(drop);
+        judge_bind(&mut check, bound, cluster.bind, "--bind_host and --bind_port");
+        if let Some(problem) = summary::unreachable_port(cluster, address) {
+            let fix = "Set --listen to the advertised address, or to 0.0.0.0.";
+            check.error(problem, "Other nodes do not admit this one.", fix);
+        }
+    }
+    None
+}
+
+fn judge_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr, flags: &str) {
+    let Err(error) = bound else { return check.ok(format!("{address} is free ({flags})")) };
+    let fix = match error.kind() {
+        io::ErrorKind::AddrInUse => "Stop the program that has the port, or choose another.",
+        io::ErrorKind::PermissionDenied => "Choose a port above 1023.",
+        _ => "Use an address of this machine; `ip address` lists them.",
+    };
+    check.error(
+        format!("cannot listen on {address} ({flags}): {error}"),
+        "The node does not start.",
+        fix,
+    );
+}
+
+fn judge_health(mut check: Check<'_>, address: SocketAddr, node: &PageNode) {
+    let running = format!("the node {} runs at {address}", node.name);
+    match node.health.as_deref().filter(|health| *health != "ok") {
+        None => check.ok(running),
+        Some(health) => check.warning(
+            format!(
+                "{running}, and reports: {health}. {}",
+                node.problem.as_deref().unwrap_or_default()
+            ),
+            "Builds that use it may fail or be slow.",
+            "See this state in docs/runbook.md.",
+        ),
+    }
+}
+
+/// Asks the peers that are named, and the members that the running node lists.
+pub(super) async fn check_peers(
+    findings: &mut Findings,
+    settings: &Settings,
+    cluster: &ClusterFlags,
+    named: &[HostPort],
+    running: Option<&ClusterPage>,
+) {
+    let members =
+        running.iter().flat_map(|page| page.members.iter().filter(|it| it.name != page.node.name));
+    let mut peers: Vec<_> = members.map(|member| member.address.clone()).collect();
+    peers.extend(named.iter().map(ToString::to_string));
+    if peers.is_empty() {
+        let port = settings.listen.port();
+        peers.extend(cluster.join.iter().map(|host| host.with_port(port).to_string()));
+    }
+    peers.sort();
+    peers.dedup();
+    peers.truncate(MAX_PEERS);
+    if cluster.join.is_empty() && cluster.autojoin_udp.is_empty() && cluster.autojoin_s3.is_none() {
+        findings.of("peers").warning(
+            "this node does not look for other nodes",
+            "It stays alone unless another node names it in --join.",
+            "Add --autojoin_s3=members, or --join=HOST:7946.",
+        );
+    }
+    let tls = membership::ring(cluster).and_then(|ring| Ok(NodeTls::new(&ring)?));
+    let tls = match tls {
+        Ok(tls) => tls,
+        Err(error) => {
+            let fix = "Make a key with `openssl rand -base64 32`.";
+            return findings.of("peers").error(
+                format!("{error:#}"),
+                "The node does not start.",
+                fix,
+            );
+        }
+    };
+    let answers = join_all(peers.iter().map(|peer| ask_peer(settings, &tls, peer))).await;
+    for (peer, answer) in peers.iter().zip(answers) {
+        judge_peer(findings, peer, answer, running);
+    }
+}
+
+enum PeerAnswer {
+    Unreachable(io::Error),
+    /// The TLS handshake between nodes failed, for this reason.
+    Foreign(String),
+    /// It has this cluster's key. Its page may be closed to the doctor.
+    Trusted(Option<ClusterPage>),
+}
+
+async fn ask_peer(settings: &Settings, tls: &NodeTls, peer: &str) -> PeerAnswer {
+    let stream = match within(TcpStream::connect(peer)).await {
+        Ok(stream) => stream,
+        Err(error) => return PeerAnswer::Unreachable(error),
+    };
+    match within(TlsConnector::from(tls.client()).connect(NodeTls::server_name(), stream)).await {
+        Ok(_) => PeerAnswer::Trusted(cluster_page(settings, peer).await),
+        Err(error) => PeerAnswer::Foreign(tls.explain(&error)),
+    }
+}
+
+fn judge_peer(
+    findings: &mut Findings,
+    peer: &str,
+    answer: PeerAnswer,
+    running: Option<&ClusterPage>,
+) {
+    let mut check = findings.of("peers");
+    let apart = "The two nodes do not share their cache and their work.";
+    let page = match answer {
+        PeerAnswer::Unreachable(error) => {
+            let fix = "Start that node, and allow TCP to its --port. If that differs from this node's, give it as --peer.";
+            return check.warning(format!("cannot connect to {peer}: {error}"), apart, fix);
+        }
+        PeerAnswer::Foreign(why) => {
+            let fix = "Give both the same --bucket, --cluster_name and --secret_key.";
+            return check.error(format!("{peer} {why}"), apart, fix);
+        }
+        PeerAnswer::Trusted(page) => page,
+    };
+    match running.zip(page.as_ref()).map(|(own, its)| (own.lists(its), its.lists(own))) {
+        None => check.ok(format!("{peer} answers, and has the same key")),
+        Some((true, true)) => check.ok(format!("{peer} and this node see each other")),
+        Some((sees_peer, is_seen)) => {
+            let what = match (sees_peer, is_seen) {
+                (true, _) => format!("{peer} does not list this node as a member"),
+                (_, true) => format!("this node does not list {peer} as a member"),
+                _ => format!("{peer} and this node have the same key, but neither lists the other"),
+            };
+            let fix = "Check --join, --advertise_host and --bucket, and allow UDP to --bind_port and TCP to --port both ways.";
+            check.error(what, apart, fix);
+        }
+    }
+    if let Some(ahead_s) = page.and_then(|page| page.clock_ahead_s) {
+        judge_clock(findings.of("clock"), ahead_s, peer);
+    }
+}
+
+/// Fetches `/cluster` from this machine, or from a peer that has proved to know the cluster's key.
+async fn cluster_page(settings: &Settings, address: &str) -> Option<ClusterPage> {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // The certificate for clients names the cluster, not each node's address.
+    let client = reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true);
+    let scheme = if settings.tls.is_some() { "https" } else { "http" };
+    let mut request = client.build().ok()?.get(format!("{scheme}://{address}/cluster"));
+    if let Some(header) = settings.access.header() {
+        request = request.header(&header.name, &header.value);
+    }
+    let response = request.timeout(ANSWER_WITHIN).send().await.ok()?;
+    let date = response.headers().get(DATE).and_then(|date| date.to_str().ok());
+    let date = date.and_then(|date| httpdate::parse_http_date(date).ok());
+    let seconds = |time: SystemTime| {
+        time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+    };
+    let clock_ahead_s = date.map(|date| seconds(SystemTime::now()) - seconds(date));
+    let page = serde_json::from_slice(&response.bytes().await.ok()?).ok()?;
+    Some(ClusterPage { clock_ahead_s, ..page })
+}
+
+async fn within<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(ANSWER_WITHIN, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}

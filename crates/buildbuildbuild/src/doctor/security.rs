@@ -1,0 +1,61 @@
+//! Checks the certificates, and who can use the node or read its secrets.
+
+use std::time::{Duration, SystemTime};
+
+use super::finding::Check;
+use crate::{flags::Settings, services, summary};
+
+const MIN_VALID_DAYS: u64 = 14;
+
+pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
+    let Some(flags) = &settings.tls else { return };
+    let soon = SystemTime::now() + Duration::from_hours(24 * MIN_VALID_DAYS);
+    match services::client_tls(flags).map(|tls| tls.problem_at(soon)) {
+        Ok(None) => check.ok("the certificate and its key are valid"),
+        Ok(Some(_)) => check.warning(
+            format!("{} expires within {MIN_VALID_DAYS} days", flags.cert.display()),
+            "Clients will then refuse to connect.",
+            "Replace the files. The node reads them again by itself.",
+        ),
+        Err(error) => check.error(
+            format!("{error:#}"),
+            "The node does not start.",
+            "Give a PEM certificate and its key; docs/security.md lists the supported kinds.",
+        ),
+    }
+}
+
+pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
+    let consequence = "Anyone on that network can run commands and poison the cache.";
+    match summary::open_executor(settings, settings.listen) {
+        Some(problem) => {
+            check.warning(problem, consequence, "`buildbuildbuild init` makes a header.");
+        }
+        None if settings.access.header().is_some() => check.ok("writing needs a header"),
+        None if summary::has_client_ca(settings) => check.ok("clients need a certificate"),
+        None if settings.listen.ip().is_loopback() => check.ok("only this machine can connect"),
+        None => check.warning(
+            format!("anyone who can reach {} can write to the cache", settings.listen),
+            "Anyone on that network can make builds use wrong results.",
+            "Set --required_header, with --anonymous_reads if all may read.",
+        ),
+    }
+    let cluster = settings.cluster.as_ref();
+    if let Some(problem) = cluster.and_then(|it| summary::open_cluster(settings, it, it.bind)) {
+        check.warning(problem, consequence, "`buildbuildbuild init` makes a key.");
+    }
+    for path in &settings.secret_files {
+        if summary::is_readable_by_all(path) {
+            let path = path.display();
+            let what = format!("every user may read the secret in {path}");
+            check.warning(what, "Any of them can act as this node.", format!("chmod o-r {path}"));
+        }
+        // The systemd unit hides this folder from the node and its actions.
+        if let Some(problem) =
+            summary::exposed_secret(settings, path).filter(|_| !path.starts_with("/etc/default"))
+        {
+            let fix = "Keep it in the node's home or state folder, which actions do not see.";
+            check.warning(problem, "Any client that may execute can act as this node.", fix);
+        }
+    }
+}

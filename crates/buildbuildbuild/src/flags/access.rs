@@ -1,0 +1,67 @@
+//! The flags that say who may read and who may write.
+
+use super::{
+    raw::Flags,
+    refusal::Refusal,
+    values::{RequiredHeader, parse_flag, parse_header},
+};
+
+/// The access rules for clients; see [`bbb_grpc::AccessRules`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccessFlags {
+    /// `--required_header`
+    pub writers: Vec<RequiredHeader>,
+    /// `--read_only_header`
+    pub readers: Vec<RequiredHeader>,
+    /// `--anonymous_reads`
+    pub anonymous_reads: bool,
+    /// `--tls_writer`
+    pub certificate_writers: Vec<String>,
+}
+
+impl AccessFlags {
+    pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
+        let headers = |flag, texts: &[String]| -> Result<Vec<_>, _> {
+            texts.iter().map(|text| parse_header(flag, text)).collect()
+        };
+        let access = Self {
+            writers: headers("required_header", &flags.required_header)?,
+            readers: headers("read_only_header", &flags.read_only_header)?,
+            anonymous_reads: parse_flag(
+                "anonymous_reads",
+                flags.anonymous_reads.as_deref(),
+                false,
+            )?,
+            certificate_writers: flags
+                .tls_writer
+                .iter()
+                .map(|name| name.trim().to_owned())
+                .collect(),
+        };
+        let refuse = |what: &str| Err(Refusal::Contradiction(what.to_owned()));
+        if access.writers.is_empty() && (access.anonymous_reads || !access.readers.is_empty()) {
+            return refuse(
+                "--read_only_header and --anonymous_reads need --required_header: without it every client may write",
+            );
+        }
+        if access.readers.iter().any(|header| access.writers.contains(header)) {
+            return refuse("--read_only_header and --required_header have the same value: use two");
+        }
+        if !access.certificate_writers.is_empty() && flags.tls_client_ca.is_none() {
+            return refuse(
+                "--tls_writer needs --tls_client_ca: without it clients show no certificate",
+            );
+        }
+        Ok(access)
+    }
+
+    /// The header that advice to clients names.
+    pub fn header(&self) -> Option<&RequiredHeader> {
+        self.writers.first()
+    }
+
+    /// All valid headers, those of writers first.
+    pub fn headers(&self) -> impl Iterator<Item = &RequiredHeader> {
+        self.writers.iter().chain(&self.readers)
+    }
+}

@@ -1,0 +1,198 @@
+//! Merges the flags of the command line, of `BBB_` variables and of `--config`, in this order of precedence.
+//!
+//! A flag takes all its values from one source, also if it is repeatable.
+
+use std::{collections::BTreeMap, fmt, fs::File, io::Read as _};
+
+use bbb_textfile::Assignment;
+
+use super::{
+    known::{self, Known},
+    refusal::Refusal,
+};
+
+const PREFIX: &str = "BBB_";
+/// Shorter names are near some flag by chance.
+const MIN_COMPARED_BYTES: usize = 6;
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The variables of a process.
+pub type Environment = BTreeMap<String, String>;
+
+/// The values of a node's flags, with their origins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sources {
+    pub(crate) given: Vec<Given>,
+    /// The variables for libraries that `--config` sets and the environment lacks, such as `AWS_PROFILE`.
+    pub variables: Environment,
+    /// Remarks on variables that look like misspelled flags.
+    pub(crate) notes: Vec<String>,
+}
+
+/// One value of one flag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Given {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    pub(crate) origin: Origin,
+}
+
+/// Where a value was written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    CommandLine,
+    Variable(String),
+    File { path: String, line: usize },
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CommandLine => f.write_str("the command line"),
+            Self::Variable(name) => write!(f, "the variable {}", name.escape_debug()),
+            Self::File { path, line } => write!(f, "{}, line {line}", path.escape_debug()),
+        }
+    }
+}
+
+impl Sources {
+    /// Adds the environment and the file to the flags of the command line.
+    pub(super) fn merge(
+        command_line: Vec<Given>,
+        environment: &Environment,
+        known: &[Known],
+    ) -> Result<Self, Refusal> {
+        let mut sources = Self::default();
+        sources.add(command_line, known)?;
+        let variables = sources.read_environment(environment, known);
+        sources.add(variables, known)?;
+        if let Some(path) = sources.find("config").map(|given| given.value.clone()) {
+            let lines = sources.read_file(&path, known)?;
+            sources.add(lines, known)?;
+            sources.variables.retain(|name, _| !environment.contains_key(name));
+        }
+        Ok(sources)
+    }
+
+    /// The first value of a flag.
+    pub(crate) fn find(&self, name: &str) -> Option<&Given> {
+        self.given.iter().find(|given| given.name == name)
+    }
+
+    /// Says where an invalid value comes from, unless that is the command line.
+    pub(super) fn locate(&self, mut refusal: Refusal) -> Refusal {
+        if let Refusal::Value { flag, value, right } = &mut refusal {
+            let exact = self.given.iter().find(|it| it.name == *flag && it.value == *value);
+            let origin = exact.or_else(|| self.find(flag)).map(|given| &given.origin);
+            if let Some(origin) = origin.filter(|origin| **origin != Origin::CommandLine) {
+                *right = format!("{right} (set by {origin})");
+            }
+        }
+        refusal
+    }
+
+    /// Adds the values of one source, except for flags that an earlier source has.
+    fn add(&mut self, mut source: Vec<Given>, known: &[Known]) -> Result<(), Refusal> {
+        source.retain(|given| self.find(&given.name).is_none());
+        for given in source {
+            let is_repeatable = known.iter().any(|flag| flag.name == given.name && flag.repeatable);
+            match self.find(&given.name).filter(|_| !is_repeatable).map(|first| &first.origin) {
+                None => self.given.push(given),
+                Some(Origin::CommandLine) => return Err(Refusal::Repeated { flag: given.name }),
+                Some(first) => {
+                    let Given { name, origin, .. } = given;
+                    let what = format!("--{name} is set by {first} and by {origin}: set it once");
+                    return Err(Refusal::Contradiction(what));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// An unknown variable is no error, because other programs may use the prefix too.
+    fn read_environment(&mut self, environment: &Environment, known: &[Known]) -> Vec<Given> {
+        let mut found = Vec::new();
+        for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
+            let Some(name) = variable.strip_prefix(PREFIX) else { continue };
+            if let Some(flag) = flag_named(name, known) {
+                let origin = Origin::Variable(variable.clone());
+                found.push(Given { name: flag.name.clone(), value: value.trim().into(), origin });
+            } else if let Some(near) =
+                known::nearest(name, known).filter(|_| name.len() >= MIN_COMPARED_BYTES)
+            {
+                let near = variable_of(near);
+                self.notes
+                    .push(format!("the variable {variable} is ignored; did you mean {near}?"));
+            }
+        }
+        found
+    }
+
+    fn read_file(&mut self, path: &str, known: &[Known]) -> Result<Vec<Given>, Refusal> {
+        let text = read_text(path).map_err(|why| Refusal::value("config", path, why))?;
+        let mut found = Vec::new();
+        for Assignment { line, name, value } in bbb_textfile::assignments(&text) {
+            let origin = Origin::File { path: path.to_owned(), line };
+            let refuse = |what: String| Err(Refusal::Other(format!("{origin}: {what}")));
+            if let Some(value) = value.filter(|_| is_for_libraries(name)) {
+                self.variables.insert(name.to_owned(), value.to_owned());
+                continue;
+            }
+            let unprefixed = name.strip_prefix(PREFIX);
+            let name = unprefixed.unwrap_or(name);
+            // The rest of a malformed line may be a secret.
+            let word = name.split([' ', '\t', ':']).next().unwrap_or_default();
+            let (flag, value) = match (flag_named(word, known), value) {
+                (None, None) => return refuse("write NAME=VALUE".to_owned()),
+                (None, _) => {
+                    return refuse(format!("unknown flag {word:?}{}", known::hint(word, known)));
+                }
+                (Some(flag), _) if flag.name == "config" => {
+                    return refuse("one file cannot name another".to_owned());
+                }
+                (Some(_), Some("")) if unprefixed.is_some() => continue,
+                (Some(flag), Some(value)) if word == name => (flag, value),
+                (Some(flag), None) if word == name && flag.boolean => (flag, "true"),
+                (Some(flag), _) => return refuse(format!("write {}={}", flag.name, flag.example)),
+            };
+            found.push(Given { name: flag.name.clone(), value: value.to_owned(), origin });
+        }
+        Ok(found)
+    }
+}
+
+/// The variable that sets a flag.
+pub(crate) fn variable_of(flag: &str) -> String {
+    format!("{PREFIX}{}", flag.to_uppercase())
+}
+
+/// The flag with this name in any spelling. The name of a repeatable flag may end in `_` and a number.
+fn flag_named<'a>(name: &str, known: &'a [Known]) -> Option<&'a Known> {
+    let name = known::normalized(name);
+    let numbered = name.rsplit_once('_').filter(|(_, number)| number.parse::<u32>().is_ok());
+    known.iter().find(|flag| {
+        flag.name == name || flag.repeatable && numbered.is_some_and(|(stem, _)| stem == flag.name)
+    })
+}
+
+fn is_for_libraries(name: &str) -> bool {
+    name.starts_with("AWS_")
+        || name.starts_with("SSL_CERT_")
+        || name.to_ascii_uppercase().ends_with("_PROXY")
+        || name == "XDG_CACHE_HOME"
+}
+
+/// Reads a text file that a person has written.
+pub(crate) fn read_text(path: impl AsRef<std::path::Path>) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    match read {
+        Err(error) => Err(format!("cannot be read: {error}")),
+        Ok(len) if len as u64 > MAX_FILE_BYTES => Err("is larger than the limit of 1 MiB".into()),
+        Ok(_) => Ok(bbb_textfile::decode(&bytes)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,107 @@
+//! Flags from variables and files, through the public parser.
+
+use crate::flags::{self, Environment, Flags, Invocation, Machine, Refusal, Settings};
+
+fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags, Refusal> {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, file).unwrap();
+    let mut environment: Environment =
+        variables.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+    environment.insert("BBB_CONFIG".into(), config.path().display().to_string());
+    let words = ["buildbuildbuild"].iter().chain(line).map(Into::into);
+    match flags::parse_in(words, &environment)? {
+        Invocation::Node(flags) => Ok(*flags),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn resolve(flags: &Flags) -> Result<Settings, Refusal> {
+    let cache_dir = Some("/var/cache/b".into());
+    Settings::resolve(flags, &Machine { cache_dir, memory_bytes: 8 << 30, ..Machine::default() })
+}
+
+#[test]
+fn flags_precede_variables_which_precede_the_file() {
+    let file = b"port=3\nmemory=3GiB\nworker_slots=3\nplatform=a=3\nfetch_only=a\nfetch_only=b";
+    let variables = [
+        ("BBB_PORT", "2"),
+        ("BBB_MEMORY", "2GiB"),
+        ("BBB_WORKER_SLOTS", ""),
+        ("BBB_PLATFORM", "b=2"),
+        ("BBB_PLATFORM_2", "c=2"),
+    ];
+    let flags = parse(&["--port=1"], &variables, file).unwrap();
+    assert_eq!(flags.port.unwrap(), "1");
+    assert_eq!(flags.memory.unwrap(), "2GiB");
+    assert_eq!(flags.worker_slots.unwrap(), "3");
+    assert_eq!(flags.platform, ["b=2", "c=2"]);
+    assert_eq!(flags.fetch_only, ["a", "b"]);
+}
+
+#[test]
+fn a_file_may_be_written_as_flags_or_as_variables_in_any_encoding() {
+    for text in [
+        "worker_slots=4\nsync_writes=true",
+        "--worker_slots=4\r\n--sync_writes\r\n",
+        "\u{feff}# Slots\nexport BBB_WORKER_SLOTS=\"4\"\nBBB_PORT=\nSync-Writes = 'true'",
+    ] {
+        let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes().to_vec(), utf16] {
+            let settings = resolve(&parse(&[], &[], &bytes).unwrap()).unwrap();
+            assert_eq!((settings.worker_slots, settings.sync_writes), (4, true), "{text:?}");
+        }
+    }
+}
+
+#[test]
+fn refusals_name_the_line_or_the_variable_but_no_secret() {
+    let refusal = |variables: &[(&str, &str)], file: &str| {
+        let flags = parse(&[], variables, file.as_bytes());
+        flags.and_then(|flags| resolve(&flags)).unwrap_err().to_string()
+    };
+    for (file, expected) in [
+        ("\nworker_slot=1", "line 2: unknown flag \"worker_slot\", did you mean --worker_slots?"),
+        ("secret_key: hunter2=", "line 1: write secret_key=KEY"),
+        ("hunter2", "line 1: write NAME=VALUE"),
+        ("port=1\nport=2", "line 2: set it once"),
+        ("port=x", "line 1)"),
+        ("config=other", "one file cannot name another"),
+    ] {
+        assert!(refusal(&[], file).ends_with(expected), "{}", refusal(&[], file));
+    }
+    assert!(refusal(&[("BBB_PORT", "x")], "").ends_with("(set by the variable BBB_PORT)"));
+    assert!(refusal(&[], &"#".repeat(2 << 20)).ends_with("larger than the limit of 1 MiB"));
+}
+
+#[test]
+fn a_misspelled_variable_gets_a_note_and_a_foreign_one_none() {
+    let flags = parse(&[], &[("BBB_WORKERSLOTS", "1"), ("BBB_SOMETHING", "1")], b"").unwrap();
+    let expected = "the variable BBB_WORKERSLOTS is ignored; did you mean BBB_WORKER_SLOTS?";
+    assert_eq!(flags.sources.notes, [expected]);
+}
+
+#[test]
+fn the_file_supplies_variables_for_libraries_that_the_environment_lacks() {
+    let flags = parse(&[], &[("AWS_REGION", "a")], b"AWS_REGION=b\nAWS_PROFILE=c").unwrap();
+    assert_eq!(flags.sources.variables, [("AWS_PROFILE".into(), "c".into())].into());
+}
+
+#[test]
+fn the_printed_settings_show_origins_and_hide_secrets() {
+    let line = ["--listen=127.0.0.1", "--bucket=/b", "--otlp_endpoint=https://u:hunter2@c"];
+    let key = [("BBB_SECRET_KEY", "hunter2-K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei")];
+    let file = "required_header=a=hunter2\nread_only_header=a=hunter22\notlp_header=b=hunter2\n\
+                platform=token=hunter2\nredact=hunter2\nAWS_SECRET_ACCESS_KEY=hunter2";
+    let flags = parse(&line, &key, file.as_bytes()).unwrap();
+    let text = flags::describe(&flags, &resolve(&flags).unwrap());
+    assert!(!text.contains("hunter"), "{text}");
+    for expected in [
+        "# From the command line:\nbucket=/b\n",
+        "# From the variable BBB_SECRET_KEY:\nsecret_key=<hidden>\n",
+        "line 1:\nrequired_header=a=<hidden>\n",
+        "# memory: 1 GiB\n",
+        "# drain_timeout: 25s\n",
+    ] {
+        assert!(text.contains(expected), "{expected} in {text}");
+    }
+}

@@ -1,0 +1,223 @@
+//! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::Write as _,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+
+use bbb_storage::BucketLocation;
+
+use crate::flags::{self, Flags, Given, Machine, Origin, Settings, Sources, variable_of};
+
+const UNIT: &str = include_str!("../../../packaging/systemd/buildbuildbuild.service");
+
+/// The flags that name this machine, and so are wrong on any other.
+const OWN_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
+
+/// The arguments of the subcommand, besides the flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// The folder for the files, none of which may exist
+    #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
+    dir: PathBuf,
+}
+
+/// Writes the files, and returns the instructions for using them.
+///
+/// # Errors
+/// If the flags are invalid, or a file exists or cannot be written.
+pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Result<String> {
+    let flags = flags::to_flags(completed(&flags.sources, machine), Vec::new())?;
+    let settings = Settings::resolve(&flags, machine)?;
+    let program = std::env::current_exe().context("cannot find the path of this program")?;
+    let writable = writable_folders(&flags, &settings);
+    let mut files = vec![
+        ("this-machine.env", variables(&flags, |_| true)?),
+        ("buildbuildbuild.service", unit(&program, &writable)),
+        ("bazelrc", bazelrc(&settings)),
+    ];
+    if settings.cluster.is_some() {
+        let suits_all =
+            |given: &Given| !OWN_FLAGS.contains(&&*given.name) || is_generic(&given.value);
+        files.push(("other-machines.env", variables(&flags, suits_all)?));
+    }
+    if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
+        anyhow::bail!(
+            "{} exists, and may hold the key of a cluster: choose another --dir",
+            path.display()
+        );
+    }
+    for (name, text) in &files {
+        let path = dir.join(name);
+        write_private(dir, &path, text)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(instructions(dir, &settings, &writable))
+}
+
+/// Adds secrets and defaults for what the flags leave open.
+fn completed(sources: &Sources, machine: &Machine) -> Sources {
+    let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
+    let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
+    let is_cluster = has(&["bucket"]);
+    let additions = [
+        (!has(&["worker_slots"]), "worker_slots", machine.cores.to_string()),
+        (
+            !has(&["required_header", "tls_client_ca"]),
+            "required_header",
+            format!("x-build-key={}", secret()),
+        ),
+        (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", secret()),
+        // Broadcasts do not cross subnets, and clouds drop them.
+        (is_cluster && !has(&["join", "autojoin_s3"]), "autojoin_s3", "members".to_owned()),
+        (is_cluster && !has(&["expire_after"]), "expire_after", "30d".to_owned()),
+    ];
+    let mut sources = sources.clone();
+    sources.given.retain(|given| !["config", "print_config"].contains(&&*given.name));
+    for (_, name, value) in additions.into_iter().filter(|(is_needed, ..)| *is_needed) {
+        sources.given.push(Given { name: name.to_owned(), value, origin: Origin::CommandLine });
+    }
+    sources
+}
+
+/// Whether an address means the same on every machine.
+fn is_generic(value: &str) -> bool {
+    value.contains("{{")
+        || value.parse().is_ok_and(|address: std::net::IpAddr| address.is_unspecified())
+}
+
+/// A file that both `--config` and systemd's `EnvironmentFile=` read.
+fn variables(flags: &Flags, is_wanted: impl Fn(&Given) -> bool) -> anyhow::Result<String> {
+    let mut text =
+        "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n".to_owned();
+    let all = &flags.sources.given;
+    for (index, given) in all.iter().enumerate().filter(|(_, given)| is_wanted(given)) {
+        let number = match all[..index].iter().filter(|earlier| earlier.name == given.name).count()
+        {
+            0 => String::new(),
+            earlier => format!("_{}", earlier + 1),
+        };
+        // An empty variable counts as unset.
+        let value = if given.name == "autojoin_udp" && given.value.is_empty() {
+            "false"
+        } else {
+            &given.value
+        };
+        anyhow::ensure!(
+            !value.contains(['\'', '\n', '\r']),
+            "--{} contains a single quote or a line break, which the file cannot hold",
+            given.name
+        );
+        text += &format!("{}{number}='{value}'\n", variable_of(&given.name));
+    }
+    if flags
+        .bucket
+        .as_ref()
+        .is_some_and(|bucket| !bucket.starts_with(['/', '.']) && !bucket.starts_with("file:"))
+    {
+        text += "\n# The bucket's credentials, unless the machine has a role:\n#AWS_ACCESS_KEY_ID=\n#AWS_SECRET_ACCESS_KEY=\n";
+    }
+    Ok(text)
+}
+
+/// The folders outside its state directory that the service writes to.
+fn writable_folders(flags: &Flags, settings: &Settings) -> Vec<PathBuf> {
+    let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
+        BucketLocation::Folder(folder) => Some(folder.clone()),
+        BucketLocation::S3 { .. } => None,
+    });
+    bucket.into_iter().chain(flags.cache_dir.as_ref().map(|_| settings.cache_dir.clone())).collect()
+}
+
+fn unit(program: &Path, writable: &[PathBuf]) -> String {
+    let paths = writable.iter().map(|folder| format!("\nReadWritePaths=\"{}\"", folder.display()));
+    UNIT.replace("/usr/bin/buildbuildbuild", &program.to_string_lossy()).replace(
+        "ProtectSystem=strict",
+        &format!("ProtectSystem=strict{}", paths.collect::<String>()),
+    )
+}
+
+fn bazelrc(settings: &Settings) -> String {
+    let secure = if settings.tls.is_some() { "s" } else { "" };
+    let address = settings.client_address(settings.listen);
+    let own_pages = format!(
+        "http{secure}://{}",
+        settings.client_address(settings.pages.listen.unwrap_or(address))
+    );
+    let role = if crate::summary::takes_actions(settings) { "executor" } else { "cache" };
+    let mut options = vec![
+        format!("--remote_{role}=grpc{secure}://{address}"),
+        format!("--jobs={}", (2 * settings.worker_slots).max(50)),
+        "--incompatible_strict_action_env".to_owned(),
+        format!("--bes_backend=grpc{secure}://{address}"),
+        format!(
+            "--bes_results_url={}/i/",
+            settings.pages.public_url.as_ref().unwrap_or(&own_pages)
+        ),
+    ];
+    if let Some(header) = settings.access.header() {
+        let header = format!("{}={}", header.name, header.value);
+        let header = shlex::try_quote(&header).unwrap_or_default();
+        options.push(format!("--remote_header={header}"));
+        options.push(format!("--bes_header={header}  # remove this line for Bazel 4"));
+    }
+    if crate::summary::has_client_ca(settings) {
+        options.push("--tls_client_certificate=client.pem --tls_client_key=client.key".to_owned());
+    }
+    format!("build {}\n", options.join("\nbuild "))
+}
+
+fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
+    fs::create_dir_all(dir)?;
+    OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?
+        .write_all(text.as_bytes())
+}
+
+fn instructions(dir: &Path, settings: &Settings, writable: &[PathBuf]) -> String {
+    let dir = dir.to_string_lossy();
+    let dir = shlex::try_quote(&dir).unwrap_or_default();
+    let folders = writable.iter().map(|folder| {
+        let folder = folder.to_string_lossy();
+        format!(
+            "    install -d -o buildbuildbuild {}\n",
+            shlex::try_quote(&folder).unwrap_or_default()
+        )
+    });
+    let folders: String = folders.collect();
+    let others = settings.cluster.as_ref().map(|cluster| {
+        format!(
+            "\nDo the same on each other machine, with other-machines.env. Between machines, allow TCP {} and UDP {}.\n",
+            settings.listen.port(),
+            cluster.bind.port()
+        )
+    });
+    format!(
+        "\
+Wrote {dir}. Its files contain secrets.
+
+Check the settings, then try them:
+    buildbuildbuild doctor --config={dir}/this-machine.env --bazelrc={dir}/bazelrc
+    buildbuildbuild --config={dir}/this-machine.env
+
+Run them as a service, as root. The program must be where all users can run it, such as /usr/local/bin:
+    id buildbuildbuild || useradd --system buildbuildbuild
+{folders}    install -m 644 {dir}/buildbuildbuild.service /etc/systemd/system/
+    install -m 640 -g buildbuildbuild {dir}/this-machine.env /etc/default/buildbuildbuild
+    systemctl enable buildbuildbuild && systemctl restart buildbuildbuild
+{}
+Add the lines of {dir}/bazelrc to your ~/.bazelrc.
+",
+        others.unwrap_or_else(|| {
+            "\nThis is a single node. For a cluster, run init with --bucket.\n".to_owned()
+        })
+    )
+}

@@ -1,0 +1,75 @@
+//! The HTTP routes that describe a node and its cluster to operators and their tools.
+
+mod cluster;
+mod metrics;
+mod scale;
+mod status;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{Router, routing::get};
+use bbb_cluster::ClusterView;
+use bbb_grpc::CallMetrics;
+use bbb_peer::PeerStats;
+use bbb_record::Tracker;
+use bbb_scheduler::{Snapshot, WorkerOffer};
+use bbb_storage::{Bucket, Disk, Tiered};
+use bbb_telemetry::Telemetry;
+use tokio::{sync::watch, time::timeout};
+
+use crate::{build_events::BuildEvents, health::NodeHealth, insight::Insight, work::Work};
+
+/// The parts of a node that these routes read.
+pub(crate) struct NodeState {
+    /// The node's name, slots and platform.
+    pub(crate) offer: WorkerOffer,
+    /// `--slot_wait`
+    pub(crate) slot_wait: Duration,
+    pub(crate) health: NodeHealth,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) bucket: Option<Arc<Bucket>>,
+    pub(crate) tiered: Option<Arc<Tiered>>,
+    /// `None` on a standalone node.
+    pub(crate) cluster: Option<InCluster>,
+    pub(crate) work: Work,
+    pub(crate) calls: CallMetrics,
+    pub(crate) tracker: Tracker,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) insight: Insight,
+    pub(crate) events: BuildEvents,
+}
+
+/// The further parts of a cluster member.
+#[derive(Clone)]
+pub(crate) struct InCluster {
+    /// The cluster's name.
+    pub(crate) name: String,
+    /// Whether the cluster has a secret key.
+    pub(crate) is_sealed: bool,
+    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
+    /// Counters of peer traffic.
+    pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
+}
+
+impl NodeState {
+    pub(crate) fn routes(self) -> Router {
+        Router::new()
+            .route("/api/v1/scale", get(scale::page))
+            .route("/cluster", get(cluster::page))
+            .route("/metrics", get(metrics::page))
+            .route("/status", get(status::page))
+            .with_state(Arc::new(self))
+    }
+
+    fn view(&self) -> Option<Arc<ClusterView>> {
+        self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.view.borrow()))
+    }
+
+    /// The state of the scheduler, wherever it runs, or why that is not known after `patience`.
+    async fn scheduled(&self, patience: Duration) -> Result<Snapshot, String> {
+        match timeout(patience, self.work.dispatch().snapshot()).await {
+            Ok(snapshot) => snapshot.map_err(|error| error.to_string()),
+            Err(_) => Err("the scheduler does not answer".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The page `/metrics`. A test keeps the table in `docs/metrics.md` equal to the help texts here.
+//!
+//! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay.
+
+mod cache;
+mod work;
+
+use std::sync::Arc;
+
+use axum::{extract::State, http::header, response::IntoResponse};
+use bbb_events::ACK_LAG_BOUNDS;
+use bbb_facts::Table;
+use bbb_grpc::HealthState;
+use bbb_metrics::Scrape;
+pub(super) use work::requirements;
+
+use super::NodeState;
+use crate::{open_files, process};
+
+pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
+    let own = node.work.own().await;
+    let scheduled = node.work.scheduled_here().await;
+    let mut scrape = Scrape::default();
+    health(&mut scrape, &node);
+    node.calls.add_to(&mut scrape);
+    cache::add(&mut scrape, &node);
+    node.telemetry.metrics.add_to(&mut scrape);
+    work::add(&mut scrape, &node.offer, own, scheduled.as_ref());
+    build_events(&mut scrape, &node);
+    recording(&mut scrape, &node);
+    own_process(&mut scrape);
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], scrape.to_string())
+}
+
+fn health(scrape: &mut Scrape, node: &NodeState) {
+    let labels = [env!("CARGO_PKG_VERSION"), &node.offer.name];
+    scrape.gauges("bbb_node_info", "Always 1.", ["version", "node"], [(labels, 1.0)]);
+    let (current, _) = node.health.ask();
+    scrape.gauges(
+        "bbb_health",
+        "1 for the state that /healthz reports, 0 for the others.",
+        ["state"],
+        HealthState::ALL.map(|state| ([state.name()], f64::from(state == current))),
+    );
+    let members = node.view().map_or(1, |view| view.members().len());
+    scrape.gauge(
+        "bbb_members",
+        "Cluster members that this node sees, itself included.",
+        members as f64,
+    );
+}
+
+fn build_events(scrape: &mut Scrape, node: &NodeState) {
+    let stats = node.events.ingest.stats();
+    let backlog = node.events.builds.backlog();
+    scrape.gauge("bbb_bes_streams", "Open streams of build events.", stats.open_streams as f64);
+    let help = "Size of the build events that wait on the disk for the bucket.";
+    scrape.gauge("bbb_bes_spooled_bytes", help, backlog.spooled_bytes as f64);
+    for (name, help, count) in [
+        ("bbb_bes_events_total", "Events acknowledged.", stats.events),
+        (
+            "bbb_bes_malformed_events_total",
+            "Events that could not be parsed.",
+            stats.malformed_events,
+        ),
+        (
+            "bbb_bes_shortened_events_total",
+            "Events shortened for their size.",
+            stats.shortened_events,
+        ),
+        (
+            "bbb_bes_dropped_events_total",
+            "Events that could not be stored.",
+            backlog.dropped_events,
+        ),
+    ] {
+        scrape.counter(name, help, count as f64);
+    }
+    scrape.histogram(
+        "bbb_bes_ack_lag_seconds",
+        "Time from the first event of each write to its acknowledgement.",
+        ACK_LAG_BOUNDS.into_iter().zip(stats.ack_lag_buckets),
+        stats.chunks,
+        stats.ack_lag.as_secs_f64(),
+    );
+}
+
+fn recording(scrape: &mut Scrape, node: &NodeState) {
+    let help = "Recorded rows that wait for the bucket or the disk.";
+    scrape.gauge("bbb_insight_pending_rows", help, node.insight.journal.queued_rows() as f64);
+    scrape.counters(
+        "bbb_insight_dropped_total",
+        "Rows that were not recorded because a buffer was full.",
+        ["table"],
+        Table::ALL
+            .iter()
+            .map(|&table| ([table.name()], node.insight.recorder.dropped(table) as f64)),
+    );
+    let dropped = node.telemetry.traces.as_ref().map_or(0, |traces| traces.dropped());
+    let help = "Actions whose spans did not reach --otlp_endpoint.";
+    scrape.counter("bbb_traces_dropped_total", help, dropped as f64);
+}
+
+/// These have the names that Prometheus's own client libraries use.
+fn own_process(scrape: &mut Scrape) {
+    let help = "CPU time of the node, without its actions.";
+    scrape.counter("process_cpu_seconds_total", help, process::cpu_time().as_secs_f64());
+    for (name, help, value) in [
+        (
+            "process_resident_memory_bytes",
+            "Resident memory of the node.",
+            process::resident_bytes(),
+        ),
+        ("process_threads", "Threads of the node.", process::threads()),
+        ("process_open_fds", "Open file descriptors.", open_files::count()),
+        ("process_max_fds", "Limit of open file descriptors.", open_files::limit()),
+    ] {
+        scrape.gauge(name, help, value as f64);
+    }
+}

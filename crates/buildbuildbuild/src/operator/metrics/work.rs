@@ -1,0 +1,193 @@
+//! The metrics of slots and queues. Only the scheduling node exports those of the whole cluster, so sums are correct.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use bbb_metrics::Scrape;
+use bbb_record::pools;
+use bbb_scheduler::{Platform, PoolState, Snapshot, WorkerOffer};
+
+use crate::work::OwnWork;
+
+/// Bounds label cardinality: only the pools with the longest queues are exported.
+const MAX_POOLS: usize = 50;
+
+pub(super) fn add(
+    scrape: &mut Scrape,
+    offer: &WorkerOffer,
+    own: OwnWork,
+    scheduled: Option<&Snapshot>,
+) {
+    let pool = pool_name(&offer.platform);
+    let idle = offer.slots.saturating_sub(own.busy_slots);
+    scrape.gauges(
+        "bbb_slots",
+        "Worker slots of this node.",
+        ["pool", "state"],
+        [([pool, "busy"], own.busy_slots.into()), ([pool, "idle"], idle.into())],
+    );
+    scrape.gauge("buildbuildbuild_slots", "Worker slots of this node.", offer.slots.into());
+    let help = "Busy worker slots of this node.";
+    scrape.gauge("buildbuildbuild_busy_slots", help, own.busy_slots.into());
+    let help = "Unfinished operations that this node accepted from clients.";
+    scrape.gauge("buildbuildbuild_accepted_operations", help, own.accepted as f64);
+    if let Some(snapshot) = scheduled {
+        scheduler(scrape, snapshot);
+        queues(scrape, &snapshot.pools);
+    }
+}
+
+fn scheduler(scrape: &mut Scrape, snapshot: &Snapshot) {
+    let help = "Operations queued for a slot. Scheduling node only.";
+    scrape.gauge("buildbuildbuild_queued_operations", help, snapshot.queued as f64);
+    let help = "Operations leased to workers. Scheduling node only.";
+    scrape.gauge("buildbuildbuild_executing_operations", help, snapshot.executing as f64);
+    let help = "Tasks leased to workers. Scheduling node only.";
+    scrape.counter("buildbuildbuild_granted_total", help, snapshot.granted as f64);
+    let help = "Total queue time of the leased tasks. Scheduling node only.";
+    scrape.counter("buildbuildbuild_waited_seconds_total", help, snapshot.waited.as_secs_f64());
+    let longest = snapshot.pools.iter().map(|pool| pool.oldest_wait).max().unwrap_or_default();
+    let help = "Queue time of the oldest queued operation. Scheduling node only.";
+    scrape.gauge("buildbuildbuild_oldest_wait_seconds", help, longest.as_secs_f64());
+    scrape.counters(
+        "bbb_retries_total",
+        "Attempts of actions that came to no result. Scheduling node only.",
+        ["reason"],
+        [
+            (["worker_failed"], snapshot.retries.worker_failed as f64),
+            (["worker_lost"], snapshot.retries.worker_lost as f64),
+        ],
+    );
+}
+
+fn queues(scrape: &mut Scrape, all: &[PoolState]) {
+    let by_name = longest(all, |pool| pool_name(&pool.requirement).to_owned());
+    let queued = by_name.iter().map(|(name, pool)| ([name.as_str()], pool.queued as f64));
+    let help = "Actions queued for a slot. Scheduling node only.";
+    scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
+
+    let pools = longest(all, requirements);
+    let mut add = |name, help, value: fn(&PoolState) -> f64| {
+        let samples = pools.iter().map(|(label, pool)| ([label.as_str()], value(pool)));
+        scrape.gauges(name, help, ["pool"], samples);
+    };
+    let help = "Queued operations by their requirements. Scheduling node only.";
+    add("buildbuildbuild_pool_queued_operations", help, |pool| pool.queued as f64);
+    let help = "Slots of the workers that meet the requirements; a worker may count several times. Scheduling node only.";
+    add("buildbuildbuild_pool_slots", help, |pool| pool.slots as f64);
+    let help = "Queue time of the oldest operation with the requirements. Scheduling node only.";
+    add("buildbuildbuild_pool_oldest_wait_seconds", help, |pool| pool.oldest_wait.as_secs_f64());
+}
+
+/// Merges the queues that have the same label, and keeps the longest.
+fn longest(pools: &[PoolState], label: impl Fn(&PoolState) -> String) -> Vec<(String, PoolState)> {
+    let mut merged = BTreeMap::new();
+    for pool in pools {
+        let add = |sum: &mut PoolState| {
+            sum.queued += pool.queued;
+            sum.slots += pool.slots;
+            sum.oldest_wait = sum.oldest_wait.max(pool.oldest_wait);
+        };
+        merged.entry(label(pool)).and_modify(add).or_insert_with(|| pool.clone());
+    }
+    let mut merged: Vec<_> = merged.into_iter().collect();
+    merged.sort_by_key(|(_, pool)| Reverse(pool.queued));
+    merged.truncate(MAX_POOLS);
+    merged
+}
+
+/// The value of the property `Pool`; empty for the default pool.
+fn pool_name(platform: &Platform) -> &str {
+    pools(platform.iter()).next().unwrap_or_default()
+}
+
+/// A queue's requirements as text, without secrets.
+pub(in crate::operator) fn requirements(pool: &PoolState) -> String {
+    let properties = pool.requirement.redacted().map(|(name, value)| format!("{name}={value}"));
+    let mut parts: Vec<_> = properties.collect();
+    if pool.demand.millicpus > 0 {
+        parts.push(format!("cpus={}", pool.demand.millicpus as f64 / 1000.0));
+    }
+    if pool.demand.memory_bytes > 0 {
+        parts.push(format!("memory={}", pool.demand.memory_bytes));
+    }
+    parts.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bbb_scheduler::Demand;
+
+    use super::*;
+
+    fn page(slots: u32, own: OwnWork, scheduled: Option<&Snapshot>) -> String {
+        let mut scrape = Scrape::default();
+        add(&mut scrape, &WorkerOffer::of("node", slots), own, scheduled);
+        scrape.to_string()
+    }
+
+    #[test]
+    fn pools_that_differ_in_a_secret_are_one_redacted_series() {
+        let pools = ["hunter1", "hunter2"].map(|token| PoolState {
+            requirement: [("token".to_owned(), token.to_owned())].into_iter().collect(),
+            queued: 2,
+            ..PoolState::default()
+        });
+        let snapshot = Snapshot { pools: pools.into(), ..Snapshot::default() };
+        let page = page(1, OwnWork::default(), Some(&snapshot));
+        assert!(page.contains("_queued_operations{pool=\"token=<redacted>\"} 4\n"), "{page}");
+        assert!(!page.contains("hunter"), "{page}");
+    }
+
+    #[test]
+    fn only_the_scheduler_exports_cluster_metrics() {
+        let own = OwnWork { busy_slots: 2, accepted: 3 };
+        let elsewhere = page(4, own, None);
+        assert!(elsewhere.contains("\nbuildbuildbuild_slots 4\n"), "{elsewhere}");
+        assert!(elsewhere.contains("\nbuildbuildbuild_busy_slots 2\n"), "{elsewhere}");
+        assert!(elsewhere.contains("\nbuildbuildbuild_accepted_operations 3\n"), "{elsewhere}");
+        assert!(!elsewhere.contains("queued") && !elsewhere.contains("total"), "{elsewhere}");
+        let pool = PoolState {
+            requirement: [("Arch".to_owned(), "a\"b".to_owned())].into_iter().collect(),
+            demand: Demand { millicpus: 500, memory_bytes: 0 },
+            queued: 7,
+            oldest_wait: Duration::from_millis(1500),
+            slots: 9,
+            ..PoolState::default()
+        };
+        let snapshot = Snapshot {
+            queued: 7,
+            granted: 11,
+            waited: Duration::from_millis(2500),
+            pools: vec![PoolState::default(), pool],
+            ..Snapshot::default()
+        };
+        let here = page(4, own, Some(&snapshot));
+        for line in [
+            "buildbuildbuild_queued_operations 7",
+            "bbb_queue_actions{pool=\"\"} 7",
+            "bbb_slots{pool=\"\",state=\"idle\"} 2",
+            "buildbuildbuild_granted_total 11",
+            "buildbuildbuild_waited_seconds_total 2.5",
+            "buildbuildbuild_oldest_wait_seconds 1.5",
+            "buildbuildbuild_pool_queued_operations{pool=\"Arch=a\\\"b,cpus=0.5\"} 7",
+            "buildbuildbuild_pool_slots{pool=\"Arch=a\\\"b,cpus=0.5\"} 9",
+            "buildbuildbuild_pool_slots{pool=\"\"} 0",
+        ] {
+            assert!(here.lines().any(|found| found == line), "{line} in {here}");
+        }
+        // Every sample follows the TYPE line of its metric.
+        let mut told = Vec::new();
+        for line in here.lines() {
+            match line.strip_prefix("# TYPE ") {
+                Some(kind) => told.push(kind.split(' ').next().unwrap()),
+                None if line.starts_with('#') => {}
+                None => {
+                    let name = line.split(['{', ' ']).next().unwrap();
+                    assert_eq!(told.last(), Some(&name), "{here}");
+                }
+            }
+        }
+    }
+}

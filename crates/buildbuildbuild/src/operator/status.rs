@@ -1,0 +1,200 @@
+//! The route `/status`: plain-text answers to an operator's five questions, for `buildbuildbuild status`.
+
+use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
+
+use axum::extract::State;
+use bbb_cluster::{ClusterView, Member};
+use bbb_facts::Timestamp;
+use bbb_html::format::{self, count, micros, percent, plural};
+use bbb_index::{ActionTotals, Build, BuildFilter};
+use bbb_record::LiveAction;
+use tokio::time::timeout;
+
+use super::NodeState;
+
+/// How long the scheduler and the index may take to answer.
+const PATIENCE: Duration = Duration::from_secs(4);
+const HOUR_US: i64 = 3_600_000_000;
+/// The most builds of the last hour that are counted.
+const MAX_BUILDS: usize = 1000;
+/// The most lines of a list.
+const MAX_LISTED: usize = 5;
+const MAX_NAME_CHARS: usize = 60;
+
+pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
+    let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
+    let filter = BuildFilter { since, ..BuildFilter::default() };
+    let (builds, live, scheduled) = tokio::join!(
+        timeout(PATIENCE, node.insight.index.builds(&filter, None, MAX_BUILDS)),
+        timeout(PATIENCE, node.tracker.live(None, None, MAX_LISTED)),
+        node.scheduled(PATIENCE),
+    );
+    let builds = builds.ok().and_then(Result::ok).map(|page| page.builds);
+    let history = |answer: fn(&[Build]) -> Vec<String>| match builds.as_deref() {
+        None => vec!["not known: the index of builds does not answer".to_owned()],
+        Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
+        Some(builds) => answer(builds),
+    };
+    let mut work = vec![scheduled.map_or_else(
+        |error| error,
+        |snapshot| {
+            let slots = snapshot.workers.iter().map(|worker| u64::from(worker.offer.slots)).sum();
+            format!(
+                "{} on workers with {}, {} queued",
+                plural(snapshot.executing as u64, "action"),
+                plural(slots, "slot"),
+                snapshot.queued
+            )
+        },
+    )];
+    let known = builds.as_deref().unwrap_or_default();
+    work.extend(live.unwrap_or_default().iter().map(|action| live_action(action, known)));
+    let mut speed = history(phases);
+    let latency = node.bucket.as_ref().and_then(|bucket| bucket.recent_attempts().latency);
+    speed.extend(latency.map(|time| {
+        format!("this node's latest bucket requests took {} each", format::duration(time))
+    }));
+    let sections = [
+        ("Health", health(&node)),
+        ("Work", work),
+        ("Speed", speed),
+        ("Users", history(users)),
+        ("Cache", history(cache)),
+    ];
+    let mut text = String::new();
+    for (title, lines) in sections {
+        for (line, title) in lines.iter().zip(std::iter::once(title).chain(std::iter::repeat(""))) {
+            // Names come from clients, and must not control the reader's terminal.
+            text += &format!("{title:8}{}\n", line.replace(char::is_control, "\u{fffd}"));
+        }
+    }
+    text
+}
+
+fn health(node: &NodeState) -> Vec<String> {
+    let (state, problem) = node.health.ask();
+    let mut lines = vec![format!("{}: {state}", node.offer.name)];
+    lines.extend(problem);
+    lines.extend(node.view().iter().flat_map(|view| members(view)));
+    lines
+}
+
+fn members(view: &ClusterView) -> Vec<String> {
+    let problem = |Member { id, properties }: &Member| {
+        let load = properties.load;
+        let problems = [
+            (load.disk_full, "disk full".to_owned()),
+            (load.disk_failing, "disk failing".to_owned()),
+            (
+                load.bucket_faults > 0,
+                format!(
+                    "{} failed in the last minute",
+                    plural(load.bucket_faults, "bucket request")
+                ),
+            ),
+            (properties.is_leaving, "stopping".to_owned()),
+        ];
+        problems.into_iter().find(|(has, _)| *has).map(|(_, what)| format!("{}: {what}", id.name))
+    };
+    let mut lines = vec![format!(
+        "{}; {} schedules",
+        plural(view.members().len() as u64, "member"),
+        view.scheduler().id.name
+    )];
+    lines.extend(view.others().filter_map(problem).take(MAX_LISTED));
+    lines.extend(view.departures().iter().take(MAX_LISTED).map(|gone| {
+        let how = if gone.was_announced { "left" } else { "was lost" };
+        format!(
+            "{} {how} {} ago",
+            gone.id.name,
+            format::duration(gone.at.elapsed().unwrap_or_default())
+        )
+    }));
+    lines
+}
+
+fn live_action(action: &LiveAction, builds: &[Build]) -> String {
+    let name =
+        [&action.target, &action.output, &action.action].into_iter().find(|name| !name.is_empty());
+    let name = format::clip(name.map_or("", |name| name), MAX_NAME_CHARS);
+    let place = if action.worker.is_empty() {
+        "queued".to_owned()
+    } else {
+        format!("on {}", action.worker)
+    };
+    let build = builds.iter().find(|build| build.row.invocation == action.invocation);
+    let user = build.map(|build| format!(" of {}", user(build))).unwrap_or_default();
+    let age = micros(Timestamp::now().micros_since(action.queued));
+    format!("{age:>8}  {name}, {place}, for build {}{user}", format::short(&action.invocation))
+}
+
+fn phases(builds: &[Build]) -> Vec<String> {
+    let executed = sum(builds, |totals| totals.executed);
+    if executed == 0 {
+        return vec!["no action was executed in the last hour".to_owned()];
+    }
+    let phases = [
+        ("queue", sum(builds, |it| it.queue_us), "more slots would help"),
+        (
+            "fetch",
+            sum(builds, |it| it.fetch_us),
+            "look at the bucket, the network and --cache_size",
+        ),
+        ("run", sum(builds, |it| it.exec_us), "the commands themselves take the time"),
+        (
+            "upload",
+            sum(builds, |it| it.upload_us),
+            "look at the bucket and the network, or use --write_back",
+        ),
+    ];
+    let means = phases.map(|(name, us, _)| format!("{name} {}", micros(us / executed)));
+    let longest = phases.iter().max_by_key(|(_, us, _)| *us);
+    let mut lines = vec![format!(
+        "mean of {} in the last hour: {}",
+        plural(executed, "action"),
+        means.join(", ")
+    )];
+    lines.extend(longest.map(|(name, _, advice)| format!("the longest phase is {name}: {advice}")));
+    lines
+}
+
+fn users(builds: &[Build]) -> Vec<String> {
+    let mut by_user: HashMap<String, (u64, u64)> = HashMap::new();
+    for build in builds {
+        let (exec_us, builds) = by_user.entry(user(build)).or_default();
+        *exec_us += build.totals.exec_us;
+        *builds += 1;
+    }
+    let mut ranked: Vec<_> = by_user.into_iter().collect();
+    ranked.sort_by_key(|(name, usage)| (Reverse(*usage), name.clone()));
+    let lines = ranked.into_iter().take(MAX_LISTED).map(|(name, (exec_us, builds))| {
+        format!("{name}: {}, commands ran for {}", plural(builds, "build"), micros(exec_us))
+    });
+    lines.collect()
+}
+
+fn cache(builds: &[Build]) -> Vec<String> {
+    let hits = sum(builds, |totals| totals.hits);
+    let all = hits + sum(builds, ActionTotals::misses);
+    let saved = micros(sum(builds, |totals| totals.saved_us));
+    vec![format!(
+        "{} of {} in the last hour were cached ({}), which saved {saved}",
+        count(hits),
+        plural(all, "action"),
+        percent(hits, all)
+    )]
+}
+
+/// Only build events name the user.
+fn user(build: &Build) -> String {
+    let name = match (&*build.row.user_name, &*build.row.tool) {
+        ("", "") => "an unnamed client".to_owned(),
+        ("", tool) => format!("a user of {tool}"),
+        (user, _) => user.to_owned(),
+    };
+    format::clip(&name, MAX_NAME_CHARS)
+}
+
+fn sum(builds: &[Build], value: fn(&ActionTotals) -> u64) -> u64 {
+    builds.iter().map(|build| value(&build.totals)).sum()
+}

@@ -1,0 +1,43 @@
+//! Tells systemd when the node is ready and when it stops, and feeds its watchdog (`sd_notify(3)`).
+//!
+//! Without `NOTIFY_SOCKET` all of this does nothing.
+
+use std::time::Duration;
+
+use bbb_lifecycle::TaskGroup;
+use sd_notify::NotifyState;
+use tokio::time::sleep;
+
+use crate::work::Work;
+
+/// Reports that the port serves, and feeds the watchdog until `tasks` stops.
+pub(crate) fn ready(work: Work, tasks: &TaskGroup) {
+    notify(NotifyState::Ready);
+    let mut timeout_us = 0;
+    if !sd_notify::watchdog_enabled(false, &mut timeout_us) {
+        return;
+    }
+    let stop = tasks.stop();
+    tasks.spawn("watchdog", async move {
+        let feeding = async {
+            loop {
+                // This answers only if the runtime and the task that holds the node's operations are alive.
+                work.own().await;
+                notify(NotifyState::Watchdog);
+                sleep(Duration::from_micros(timeout_us) / 4).await;
+            }
+        };
+        stop.until_requested(feeding).await;
+    });
+}
+
+/// Reports that the drain has begun.
+pub(crate) fn stopping() {
+    notify(NotifyState::Stopping);
+}
+
+fn notify(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(false, &[state]) {
+        tracing::warn!(%error, "Failed to notify the service manager; it may restart the node. Check NOTIFY_SOCKET");
+    }
+}

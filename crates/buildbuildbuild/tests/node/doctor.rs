@@ -1,0 +1,267 @@
+//! The subcommand `doctor` names wrong settings, and finds no fault with right ones.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, UdpSocket},
+    os::unix::fs::PermissionsExt as _,
+    process::Command,
+};
+
+use serde_json::Value;
+
+use crate::rig::Node;
+
+const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
+
+/// A folder in which the doctor runs. Flags of a case take precedence over the variables that make it healthy.
+struct Machine(tempfile::TempDir);
+
+impl Machine {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.0.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
+    }
+
+    /// Each finding as `LEVEL CHECK: TEXT`. `DIR` in a flag stands for the folder.
+    fn findings(&self, flags: &str) -> Vec<String> {
+        let folder = self.0.path().to_str().unwrap();
+        let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+            .args(["doctor", "--json"])
+            .args(flags.replace("DIR", folder).split_whitespace())
+            .current_dir(folder)
+            .env_clear()
+            .envs([
+                ("HOME", folder),
+                ("BBB_LISTEN", "127.0.0.1"),
+                ("BBB_PORT", "0"),
+                ("BBB_BIND_PORT", "0"),
+            ])
+            .envs([
+                ("BBB_AUTOJOIN_UDP", "false"),
+                ("AWS_ACCESS_KEY_ID", "a"),
+                ("AWS_SECRET_ACCESS_KEY", "b"),
+            ])
+            .output()
+            .unwrap();
+        let report: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        assert_eq!(report["ok"], output.status.success());
+        let findings = report["findings"].as_array().unwrap().iter().map(|finding| {
+            let text = |key| finding[key].as_str().unwrap_or_default();
+            assert!(
+                text("level") == "ok" || !text("consequence").is_empty() && !text("fix").is_empty()
+            );
+            format!("{} {}: {}", text("level"), text("check"), text("finding"))
+        });
+        findings.collect()
+    }
+
+    #[track_caller]
+    fn expect(&self, flags: &str, kind: &str, text: &str) {
+        let findings = self.findings(flags);
+        let is_expected = |finding: &String| finding.starts_with(kind) && finding.contains(text);
+        assert!(
+            findings.iter().any(is_expected),
+            "{flags}: no {kind} with {text:?} in {findings:#?}"
+        );
+    }
+}
+
+#[test]
+fn right_settings_have_no_error_and_leave_nothing_behind() {
+    let machine = Machine::new();
+    let findings = machine
+        .findings("--worker_slots=1 --bucket=DIR/bucket --expire_after=30d --autojoin_s3=members");
+    for check in ["settings", "kernel", "sandbox", "ports", "bucket", "clock", "access"] {
+        assert!(
+            findings.iter().any(|it| it.starts_with(&format!("ok {check}"))),
+            "{check}: {findings:#?}"
+        );
+    }
+    assert!(!findings.iter().any(|finding| finding.starts_with("error")), "{findings:#?}");
+    assert_eq!(fs::read_dir(machine.0.path()).unwrap().count(), 1, "only the bucket");
+    assert_eq!(fs::read_dir(machine.0.path().join("bucket/v1/meta/probe")).unwrap().count(), 0);
+}
+
+#[test]
+fn names_wrong_settings_of_the_machine() {
+    let machine = Machine::new();
+    let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+    let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let taken_tcp = format!("--port={}", tcp.local_addr().unwrap().port());
+    let taken_udp = format!("--bucket=DIR/b --bind_port={}", udp.local_addr().unwrap().port());
+    for (flags, kind, text) in [
+        ("--memory=lots", "error settings", "--memory=lots"),
+        ("--memory=900TiB", "warning settings", "lower --memory"),
+        ("--cache_size=900TiB", "warning settings", "lower --cache_size"),
+        ("--worker_slots=4000", "warning settings", "--worker_slots=4000 on"),
+        ("--cache_dir=/proc/cache --cache_size=1GiB", "error disk", "cannot write to --cache_dir"),
+        ("--worker_slots=1 --sandbox=none", "warning sandbox", "turns the sandbox off"),
+        (&taken_tcp, "error ports", "(--listen and --port): Address already in use"),
+        (&taken_udp, "error ports", "(--bind_host and --bind_port): Address already in use"),
+    ] {
+        machine.expect(flags, kind, text);
+    }
+}
+
+#[test]
+fn names_wrong_addresses_and_exposed_secrets() {
+    let machine = Machine::new();
+    machine.write("key", KEY);
+    let mut params = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap();
+    params.not_after = (std::time::SystemTime::now() + std::time::Duration::from_hours(24)).into();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let pem = |label, der: &[u8]| {
+        let text = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, der);
+        format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
+    };
+    let certificate = pem("CERTIFICATE", params.self_signed(&key).unwrap().der());
+    machine.write("tls", &(certificate + &pem("PRIVATE KEY", &key.serialize_der())));
+    // 192.0.2.1 is reserved for documentation. Binding it fails, and nothing is sent to it.
+    for (flags, kind, text) in [
+        ("--listen=192.0.2.1", "error ports", "Cannot assign requested address"),
+        ("--listen=192.0.2.1", "warning access", "can write to the cache"),
+        ("--listen=192.0.2.1 --worker_slots=1", "warning access", "can run commands"),
+        ("--bucket=DIR/b --bind_host=192.0.2.1", "warning access", "can join the cluster"),
+        (
+            "--bucket=DIR/b --advertise_host=192.0.2.1",
+            "error ports",
+            "which other nodes cannot reach",
+        ),
+        (
+            "--bucket=DIR/b --secret_key_file=key",
+            "warning access",
+            "every user may read the secret in key",
+        ),
+        (
+            "--worker_slots=1 --tls_cert=tls --tls_key=/etc/passwd",
+            "warning access",
+            "actions can read the secret in /etc/passwd",
+        ),
+        ("--tls_cert=tls --tls_key=absent", "error tls", "--tls_key=absent"),
+        ("--tls_cert=tls --tls_key=tls", "warning tls", "expires within 14 days"),
+    ] {
+        machine.expect(flags, kind, text);
+    }
+}
+
+/// An S3 server whose clock stands in 2020, and which allows nothing but to write and read single objects.
+fn serve_strict_bucket(listener: &TcpListener) {
+    for stream in listener.incoming() {
+        let mut stream = BufReader::new(stream.unwrap());
+        let head: Vec<_> =
+            (&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+        let length =
+            head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        std::io::copy(&mut (&mut stream).take(length.unwrap_or(0)), &mut std::io::sink()).unwrap();
+        let status = match &head[0] {
+            line if line.contains("/version ") => "404 Not Found",
+            line if line.contains('?') || line.starts_with("DELETE") => "403 Forbidden",
+            _ => "200 OK",
+        };
+        let headers = "ETag: \"a\"\r\nLast-Modified: Wed, 01 Jan 2020 00:00:00 GMT\r\nContent-Length: 0\r\nConnection: close";
+        write!(stream.get_mut(), "HTTP/1.1 {status}\r\n{headers}\r\n\r\n").unwrap();
+    }
+}
+
+#[test]
+fn names_each_problem_of_a_bucket() {
+    let machine = Machine::new();
+    machine.write("newer/v1/meta/version", "buildbuildbuild bucket 9\n");
+    machine.write("file", "");
+    machine.expect(
+        "--bucket=DIR/newer",
+        "error bucket",
+        "has the layout 'buildbuildbuild bucket 9'",
+    );
+    machine.expect("--bucket=DIR/file/b", "error bucket", "cannot be used");
+    machine.expect("--bucket=DIR/b", "warning bucket", "nothing expires");
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags =
+        format!("--bucket=s3://builds --endpoint=http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || serve_strict_bucket(&listener));
+    let findings = machine.findings(&flags);
+    let denied =
+        findings.iter().filter_map(|finding| finding.split_once(" denies ")?.1.split(": ").next());
+    assert_eq!(
+        denied.collect::<Vec<_>>(),
+        ["s3:ListBucket", "s3:AbortMultipartUpload", "s3:DeleteObject"]
+    );
+    assert!(
+        findings
+            .iter()
+            .any(|it| it.starts_with("warning clock") && it.contains("ahead of the bucket"))
+    );
+}
+
+#[tokio::test]
+async fn checks_peers_before_and_while_the_node_runs() {
+    let machine = Machine::new();
+    let bucket = machine.0.path().join("b");
+    let key = format!("--secret_key={KEY}");
+    let peer = Node::start_member(&bucket, &[&key]).await;
+    let flags = format!("--bucket=DIR/b --peer={}", peer.address());
+    machine.expect(&format!("{flags} {key}"), "ok peers", "has the same key");
+    machine.expect(&format!("{flags} {key}x"), "error peers", "another --secret_key");
+    machine.expect(&flags, "warning peers", "does not look for other nodes");
+
+    let port = |node: &Node| format!("--port={}", node.address().rsplit(':').next().unwrap());
+    let apart = Node::start_member(&bucket, &[&key]).await;
+    machine.expect(
+        &format!("{flags} {key} {}", port(&apart)),
+        "error peers",
+        "neither lists the other",
+    );
+    let member = Node::start_member(&bucket, &[&key, &peer.join_flag()]).await;
+    for node in [&peer, &member] {
+        node.await_text("/metrics", "bbb_members 2").await;
+    }
+    machine.expect(
+        &format!("--bucket=DIR/b {key} {}", port(&member)),
+        "ok peers",
+        "see each other",
+    );
+    drop(peer);
+    machine.expect(&format!("{flags} {key}"), "warning peers", "cannot connect to");
+}
+
+#[test]
+fn names_wrong_lines_of_a_bazelrc() {
+    let machine = Machine::new();
+    let guarded = "--required_header=x-key=write --read_only_header=x-key=read --worker_slots=1";
+    machine.write("shared.rc", "build:remote --remote_executor \\\r\n  grpc://node:0\r\n");
+    for (rc, flags, kind, text) in [
+        ("build --jobs=9", "", "error", "sets neither"),
+        ("build --remote_cache=node:0", "", "error", "connects with TLS, and the node has none"),
+        ("build --remote_cache=http://node:0", "", "error", "is no gRPC address"),
+        ("build --remote_cache=grpc://node:9092", "", "warning", "names another port"),
+        ("build --remote_cache=grpc://node:0", "", "warning", "--incompatible_strict_action_env"),
+        (
+            "build --remote_cache=grpc://node:0 --bes_backend=grpc://node:0",
+            "",
+            "warning",
+            "--bes_results_url",
+        ),
+        ("import %workspace%/shared.rc", "", "error", "the node has no slots"),
+        ("import shared.rc\ntry-import absent", guarded, "warning", "--jobs is not set"),
+        (
+            "import shared.rc\ncommon --remote_header=x-key=wrong",
+            guarded,
+            "error",
+            "x-key is missing or wrong",
+        ),
+        ("import shared.rc\nbuild --remote_header X-Key=read", guarded, "error", "may only read"),
+        ("import rc", "", "error", "or itself"),
+    ] {
+        machine.write("rc", rc);
+        machine.expect(&format!("--bazelrc=rc {flags}"), &format!("{kind} bazelrc"), text);
+    }
+}
