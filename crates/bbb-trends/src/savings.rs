@@ -96,13 +96,38 @@ pub enum Subject {
 
 /// The largest savings: in money if there are `prices`, else in slot time.
 pub fn report(db: &Connection, period: Period, prices: Option<&Prices>) -> Result<Report> {
+    let parts = [of_targets(db, period, prices)?, of_tests_and_cluster(db, period, prices)?];
+    Ok(merge(period, prices, parts))
+}
+
+/// One half of a [`report`]. The two halves take about the same time, and can be read side by side.
+pub fn of_targets(db: &Connection, period: Period, prices: Option<&Prices>) -> Result<Vec<Saving>> {
     let mut ranking = Ranking { prices, top: Top::new(MAX_SAVINGS) };
-    let whole = Measured::read(db, period.range())?;
     rollup::TARGETS.by_name(db, period.range(), |target, usage| ranking.target(&target, &usage))?;
-    ranking.cluster(&whole);
+    Ok(ranking.top.into_vec())
+}
+
+/// The other half.
+pub fn of_tests_and_cluster(
+    db: &Connection,
+    period: Period,
+    prices: Option<&Prices>,
+) -> Result<Vec<Saving>> {
+    let mut ranking = Ranking { prices, top: Top::new(MAX_SAVINGS) };
+    ranking.cluster(&Measured::read(db, period.range())?);
     ranking.tests(db, period)?;
     ranking.workers(db, period)?;
-    Ok(Report { period, prices: prices.cloned(), savings: ranking.top.into_vec() })
+    Ok(ranking.top.into_vec())
+}
+
+/// The report that the two halves make.
+pub fn merge(period: Period, prices: Option<&Prices>, halves: [Vec<Saving>; 2]) -> Report {
+    let mut top = Top::new(MAX_SAVINGS);
+    for saving in halves.into_iter().flatten() {
+        // The halves are sorted, and equal estimates keep their order.
+        top.offer(saving.estimate, "", || saving);
+    }
+    Report { period, prices: prices.cloned(), savings: top.into_vec() }
 }
 
 struct Ranking<'a> {

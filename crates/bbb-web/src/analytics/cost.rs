@@ -4,7 +4,7 @@ use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{bytes, count};
 use bbb_html::{Column, Figures, Filters, Nav, Table, Url, empty, section, section_with};
 use bbb_trends::cost::{self, Grouping, Report, Spending};
-use bbb_trends::savings::{Saving, Subject};
+use bbb_trends::savings::{self, Saving, Subject};
 use bbb_trends::{Prices, Resources};
 use maud::{Markup, Render, html};
 
@@ -59,12 +59,13 @@ pub(super) async fn usage(visit: Visit) -> Answer {
 
 pub(super) async fn savings(visit: Visit) -> Answer {
     let period = layout::period(&visit)?;
-    let prices = visit.site.prices.clone();
-    let report = visit
-        .site
-        .index
-        .read(move |db| bbb_trends::savings::report(db, period, prices.as_ref()))
-        .await?;
+    let halves = [savings::of_targets, savings::of_tests_and_cluster].map(|half| {
+        let prices = visit.site.prices.clone();
+        visit.site.index.read(move |db| half(db, period, prices.as_ref()))
+    });
+    let [targets, rest] = halves;
+    let halves = tokio::try_join!(targets, rest)?;
+    let report = savings::merge(period, visit.site.prices.as_ref(), halves.into());
     visit.answer(&report, |report| {
         let page = layout::page(&visit, Nav::Cost, period);
         if report.savings.is_empty() {
