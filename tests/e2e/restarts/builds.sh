@@ -4,8 +4,9 @@
 
 jobs=6
 case ${BBB_PROJECT:-sleeps} in
-  sleeps) project=$work/project patience_s=120 && cp -r "$here/project" "$project" ;;
-  abseil) project=$clients/abseil patience_s=600 ;;
+  sleeps) project=$work/project patience_s=120 waves=1 && cp -r "$here/project" "$project" ;;
+  # Each restart costs a waiting action one of its retries. Compiles vary in length, so some wait through a wave.
+  abseil) project=$clients/abseil patience_s=600 waves=3 ;;
   *) die "BBB_PROJECT is '$BBB_PROJECT', want sleeps or abseil" ;;
 esac
 cd "$project" || die "there is no $project: run scripts/setup-clients abseil"
@@ -45,7 +46,7 @@ work_count() { page "$1" /cluster | sed -nE "s/^    \"$2\": ([0-9]+),?\$/\1/p" |
 
 # progresses NODE: waits until more actions have started than Bazel runs at once, and some are running.
 progresses() {
-  local wanted=$(($(work_count "$1" granted) + jobs + 1)) deadline=$((SECONDS + patience_s))
+  local wanted=$(($(work_count "$1" granted) + waves * jobs + 1)) deadline=$((SECONDS + patience_s))
   until [ "$(work_count "$1" granted)" -ge $wanted ] && [ "$(work_count "$1" executing)" -gt 0 ]; do
     if [ $SECONDS -ge $deadline ] || ! kill -0 "$builds" 2>/dev/null; then return 1; fi
     sleep 0.2

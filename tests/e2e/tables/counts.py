@@ -49,7 +49,11 @@ def page(port, path):
 
 def counted_by_node(port):
     query = urllib.parse.quote("SELECT outcome, count(*) FROM actions GROUP BY 1")
-    return dict(page(port, f"/data.json?q={query}")["answer"]["rows"])
+    counts = dict(page(port, f"/data.json?q={query}")["answer"]["rows"])
+    # The other pages read daily sums instead of rows.
+    total = page(port, "/cache.json")["total"]
+    sums = [counts.get("hit", 0), max(counts.get("miss", 0), counts.get("uploaded", 0))]
+    return counts if [total["hits"], total["misses"]] == sums else {"sums differ": total}
 
 
 deadline = time.monotonic() + DEADLINE_SECONDS
