@@ -145,7 +145,8 @@ fn schema() -> String {
          CREATE INDEX builds_by_day ON builds (day);
          CREATE INDEX builds_by_end ON builds (
              ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us);
-         CREATE INDEX builds_by_start ON builds (started, invocation);
+         CREATE INDEX builds_by_start ON builds (
+             started, invocation, user_name, branch, repo, command, tool, commit_sha, status);
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
          CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
          {rollups}"

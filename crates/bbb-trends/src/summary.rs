@@ -18,17 +18,33 @@ use crate::times::{TimeSums, Times};
 /// The length of each list.
 const MAX_ITEMS: usize = 3;
 
-/// The summary of a week.
+/// The summary of a week. Its two halves can be read side by side.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// The value of `--price`.
     pub prices: Option<Prices>,
+    /// What happened.
+    #[serde(flatten)]
+    pub weeks: Weeks,
+    /// What to do about it.
+    #[serde(flatten)]
+    pub advice: Advice,
+}
+
+/// Two weeks in comparison.
+#[derive(Debug, Serialize)]
+pub struct Weeks {
     /// The week.
     pub week: Week,
     /// The week before.
     pub previous: Week,
     /// The clearest slowdown of the week.
     pub change: Option<Change>,
+}
+
+/// The first lines of three other reports.
+#[derive(Debug, Serialize)]
+pub struct Advice {
     /// The flaky tests that cost the most time.
     pub flaky: Vec<FlakyTest>,
     /// The largest savings.
@@ -54,8 +70,8 @@ pub struct Week {
     pub spending: Spending,
 }
 
-/// The seven days that end with `to`.
-pub fn report(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Report> {
+/// The seven days that end with `to`, and the seven before.
+pub fn weeks(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Weeks> {
     let period = Period::new(to, 7);
     let all = Selection::default();
     let mut detector = Detector::default();
@@ -80,11 +96,13 @@ pub fn report(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Repor
     let previous = week(period.previous())?;
     let week = week(period)?;
     let change = detector.clearest(period.from).map(|window| slowdown::explain(db, &all, &window));
-    Ok(Report {
-        prices: prices.cloned(),
-        week,
-        previous,
-        change: change.transpose()?.filter(|change| change.slower),
+    Ok(Weeks { week, previous, change: change.transpose()?.filter(|change| change.slower) })
+}
+
+/// The advice for the seven days that end with `to`.
+pub fn advice(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Advice> {
+    let period = Period::new(to, 7);
+    Ok(Advice {
         flaky: first(flaky::report(db, period, "")?.tests),
         savings: first(savings::report(db, period, prices)?.savings),
         pools: first(capacity::pools(db, period, Wait::default())?),

@@ -277,7 +277,11 @@ async fn the_summary_separates_weeks_and_bounds_what_clients_report() {
         InvocationRow { wall_us: u64::MAX, analysis_us: u64::MAX, ..build("a", "ci", 0) }.into(),
         InvocationRow { ts: at(-6 * 86_400 - 1), ..build("b", "ci", 3) }.into(),
     ];
-    let report = ask(rows, |db, _| summary::report(db, TODAY, None)).await;
+    let report = ask(rows, |db, _| {
+        summary::advice(db, TODAY, None)?;
+        summary::weeks(db, TODAY, None)
+    })
+    .await;
     assert_eq!((report.week.misses, report.week.times.total_us), (2, 7 * 86_400 * SECOND));
     assert_eq!(report.previous.times.total_us, 3 * SECOND);
 }

@@ -4,12 +4,14 @@ use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Figures, Nav, Url, command, section, section_with};
 use bbb_trends::Day;
 use bbb_trends::capacity::Wait;
-use bbb_trends::summary::{self, Report, Week};
+use bbb_trends::summary::{self, Report, Week, Weeks};
 use maud::{Markup, html};
 use serde::Serialize;
 
 use super::layout::{self, amount, clipped, hours};
 use super::{capacity, change, cost, flaky};
+use crate::error::Result;
+use crate::site::Site;
 use crate::visit::{Answer, Visit};
 
 #[derive(Serialize)]
@@ -23,10 +25,9 @@ struct Summary {
 pub(super) async fn page(visit: Visit) -> Answer {
     let today = layout::today(&visit);
     let to = visit.parsed("to")?.unwrap_or(today);
-    let prices = visit.site.prices.clone();
-    let report = visit.site.index.read(move |db| summary::report(db, to, prices.as_ref())).await?;
+    let report = read(&visit.site, to).await?;
     visit.answer(&Summary { text: text(&report), report }, |summary| {
-        let Report { week, previous, .. } = &summary.report;
+        let Weeks { week, previous, .. } = &summary.report.weeks;
         let neighbours = html! {
             @if is_active(previous) { a.button href=(visit.url.with("to", previous.period.to)) { "Week before" } }
             @if to < today { a.button href=(visit.url.with("to", Day(to.0 + 7).min(today))) { "Week after" } }
@@ -36,22 +37,31 @@ pub(super) async fn page(visit: Visit) -> Answer {
     })
 }
 
+async fn read(site: &Site, to: Day) -> Result<Report> {
+    let prices = site.prices.clone();
+    let weeks = site.index.read(move |db| summary::weeks(db, to, prices.as_ref()));
+    let prices = site.prices.clone();
+    let advice = site.index.read(move |db| summary::advice(db, to, prices.as_ref()));
+    let (weeks, advice) = tokio::try_join!(weeks, advice)?;
+    Ok(Report { prices: site.prices.clone(), weeks, advice })
+}
+
 fn body(visit: &Visit, Summary { text, report }: &Summary) -> Markup {
-    let this_week = |path| Url::new(path).with("days", 7).with("to", report.week.period.to);
+    let this_week = |path| Url::new(path).with("days", 7).with("to", report.weeks.week.period.to);
     let mut figures = Figures::new();
     for (name, now, before) in comparison(report) {
         figures = figures.figure(name, now, before.unwrap_or_default());
     }
     html! {
-        @if let Some(change) = &report.change { (change::banner(change)) }
+        @if let Some(change) = &report.weeks.change { (change::banner(change)) }
         (figures)
-        @if !report.flaky.is_empty() {
-            (section("Most expensive flaky tests", flaky::table(&report.flaky, &this_week("/tests/flaky/logs"))))
+        @if !report.advice.flaky.is_empty() {
+            (section("Most expensive flaky tests", flaky::table(&report.advice.flaky, &this_week("/tests/flaky/logs"))))
         }
-        @if !report.savings.is_empty() {
-            (section("Largest savings", cost::savings_table(&report.savings, report.prices.as_ref())))
+        @if !report.advice.savings.is_empty() {
+            (section("Largest savings", cost::savings_table(&report.advice.savings, report.prices.as_ref())))
         }
-        @if !report.pools.is_empty() { (capacity::pools(&report.pools, Wait::default(), &this_week("/capacity"))) }
+        @if !report.advice.pools.is_empty() { (capacity::pools(&report.advice.pools, Wait::default(), &this_week("/capacity"))) }
         (section_with("As a message", html! { a href=(visit.url.json()) { "JSON for a bot" } }, command(text)))
     }
 }
@@ -76,21 +86,21 @@ fn comparison(report: &Report) -> impl Iterator<Item = (&'static str, String, Op
             },
         ]
     };
-    let comparable = is_active(&report.previous);
-    let pairs = figures(&report.week).into_iter().zip(figures(&report.previous));
+    let comparable = is_active(&report.weeks.previous);
+    let pairs = figures(&report.weeks.week).into_iter().zip(figures(&report.weeks.previous));
     pairs.map(move |((name, now), (_, before))| {
         (name, now, comparable.then(|| format!("was {before}")))
     })
 }
 
 fn text(report: &Report) -> String {
-    let mut lines = vec![format!("Build summary, {}", layout::dates(report.week.period))];
+    let mut lines = vec![format!("Build summary, {}", layout::dates(report.weeks.week.period))];
     lines.extend(comparison(report).map(|(name, now, before)| match before {
         Some(before) => format!("{name}: {now} ({before})"),
         None => format!("{name}: {now}"),
     }));
-    lines.extend(report.change.as_ref().map(change::sentence));
-    for test in &report.flaky {
+    lines.extend(report.weeks.change.as_ref().map(change::sentence));
+    for test in &report.advice.flaky {
         let flakes = plural(test.flakes, "flake");
         lines.push(format!(
             "Flaky: {} ({flakes}, {} lost)",
@@ -98,7 +108,7 @@ fn text(report: &Report) -> String {
             hours(test.lost_us)
         ));
     }
-    for saving in &report.savings {
+    for saving in &report.advice.savings {
         let subject = cost::subject_of(&saving.subject).map(|it| format!(" ({})", clipped(&it.0)));
         let saved = amount(&saving.estimate, report.prices.as_ref());
         lines.push(format!("To save {saved}: {}{}", saving.change, subject.unwrap_or_default()));
