@@ -25,10 +25,19 @@ rm -rf "$work"
 mkdir -p "$work"
 : >"$log"
 
+# make_gates: sets GATES to a new folder in which actions wait for files. It is not in $work, because the checkout may
+# be below /tmp, which actions cannot see.
+GATES=
+make_gates() {
+  GATES=$(mktemp -d /var/tmp/bbb-gates.XXXXXX) && chmod 755 "$GATES"
+  export GATES
+}
+
 ended() {
   stop_nodes
   s3_stop
   bazel_shutdown
+  [ -z "$GATES" ] || rm -rf "$GATES"
   if [ $finished = no ]; then
     echo "NOT OK: the suite exited early"
     failed=$((failed + 1))
