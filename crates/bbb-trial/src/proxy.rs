@@ -9,7 +9,7 @@
 //! - `GET /faults` shows the active faults.
 //! - `GET /counts` returns `name value` lines: requests by kind, responses by status, faults and
 //!   bytes in each direction. `DELETE /counts` also resets them. Requests for recorded data count
-//!   as `insight` instead of their kind.
+//!   as `insight` instead of their kind, and those for the bucket's metadata as `meta`.
 //!
 //! Other requests are forwarded with their original Host header, which signatures cover. Faults are
 //! seeded, but with parallel requests a seed does not reproduce which request fails.
@@ -111,6 +111,14 @@ async fn accept(listener: TcpListener, tasks: TaskGroup, serve: impl Fn(Socket, 
     }
 }
 
+/// The count's name for a request that nodes make on timers, whatever their clients do.
+fn background_name(uri: &Uri) -> Option<&'static str> {
+    // A listing has its prefix in the query, percent-encoded.
+    let uri = uri.to_string().replace("%2F", "/");
+    let folders = [("insight/v1/", "insight"), ("v1/meta/", "meta")];
+    folders.into_iter().find_map(|(folder, name)| uri.contains(folder).then_some(name))
+}
+
 /// Forwards requests to the S3 server and applies faults.
 #[derive(Debug)]
 struct Forwarder {
@@ -133,9 +141,7 @@ impl Forwarder {
 
     async fn answer(&self, request: Request<Incoming>, reset: &AtomicBool) -> Result<Answer, Cut> {
         let kind = Kind::of(request.method(), request.uri(), request.headers());
-        // A listing has its prefix in the query, percent-encoded.
-        let is_insight = request.uri().to_string().replace("%2F", "/").contains("insight/v1/");
-        self.state.count(if is_insight { "insight" } else { kind.name() }, 1);
+        self.state.count(background_name(request.uri()).unwrap_or(kind.name()), 1);
         let latency = self.state.faults().latency;
         if !latency.is_zero() {
             time::sleep(latency).await;

@@ -95,6 +95,18 @@ async fn send(to: SocketAddr, method: Method, path: &str, body: &'static [u8]) -
 }
 
 #[tokio::test]
+async fn counts_background_requests_apart() {
+    let fixture = Fixture::start().await;
+    for path in ["/b/v1/meta/VERSION", "/b?prefix=p%2Fv1%2Fmeta%2Fexpiry", "/b/insight/v1/rows"] {
+        fixture.ask(Method::GET, path, b"").await;
+    }
+    assert_eq!(fixture.count("meta").await, 2);
+    assert_eq!(fixture.count("insight").await, 1);
+    assert_eq!(fixture.count("get").await + fixture.count("list").await, 0);
+    fixture.end().await;
+}
+
+#[tokio::test]
 async fn forwards_and_counts_requests_without_faults() {
     let mut fixture = Fixture::start().await;
     assert_eq!(
