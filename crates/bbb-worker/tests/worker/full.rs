@@ -8,7 +8,7 @@ use bbb_scheduler::{Outcome, Task};
 use bbb_worker::{Executor as _, Report};
 use prost::Message as _;
 
-use crate::rig::{Done, Rig, Tree, command};
+use crate::rig::{Done, Rig, Tree, command, until};
 
 /// Tells the child of the test where its file system is.
 const CHILD_DIR: &str = "BBB_WORKER_FULL_TEST_DIR";
@@ -58,6 +58,9 @@ async fn child_on_a_small_file_system() {
     let filled = outcome(&rig, filling).await;
     assert!(is_the_machines(&filled), "{filled:?}");
     rig.is_clean().await;
+    // The kernel frees an unmounted layer's files later. A write before that would evict the inputs below.
+    until(|| rustix::fs::statvfs(Path::new(&dir)).is_ok_and(|fs| fs.f_bfree > fs.f_blocks / 2))
+        .await;
     let good = action("cat input > out", &["out"]).await;
     let bad = action("exit 3", &[]).await;
     fill(&foreign);
