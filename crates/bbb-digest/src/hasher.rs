@@ -1,7 +1,12 @@
+use ring::digest::{Context, SHA256};
 use sha1::Sha1;
-use sha2::{Digest as _, Sha256, Sha384, Sha512};
+use sha2::{Digest as _, Sha384, Sha512};
 
-use crate::{Digest, Function, sha256tree::Sha256Tree};
+use crate::{
+    Digest, Function, LANES, MIN_LANES,
+    sha256::{self, Sha256},
+    sha256tree::Sha256Tree,
+};
 
 /// Computes a digest incrementally. A clone continues from the same state.
 #[derive(Clone)]
@@ -13,7 +18,9 @@ pub struct Hasher {
 
 #[derive(Clone)]
 enum State {
-    Sha256(Sha256),
+    /// Without SHA extensions, ring's assembly is a third faster than `sha2`.
+    Sha256(Box<Context>),
+    Sha256Lane(Sha256),
     Sha1(Sha1),
     Sha384(Box<Sha384>),
     Sha512(Box<Sha512>),
@@ -26,7 +33,7 @@ impl Hasher {
     /// header.
     pub fn new(function: Function, size_bytes: u64) -> Self {
         let state = match function {
-            Function::Sha256 => State::Sha256(Sha256::new()),
+            Function::Sha256 => State::Sha256(Box::new(Context::new(&SHA256))),
             Function::Sha1 => State::Sha1(Sha1::new()),
             Function::Sha384 => State::Sha384(Box::new(Sha384::new())),
             Function::Sha512 => State::Sha512(Box::new(Sha512::new())),
@@ -37,11 +44,53 @@ impl Hasher {
         Self { state, function, size_bytes: 0 }
     }
 
+    /// Whether this processor gains from [`Self::update_side_by_side`] for this function.
+    pub fn lanes_are_faster(function: Function) -> bool {
+        function == Function::Sha256 && sha256::lanes_are_faster()
+    }
+
+    /// Like [`Self::new`], for a blob that can share vector registers with others. Alone it may be
+    /// hashed more slowly.
+    pub fn for_lanes(function: Function, size_bytes: u64) -> Self {
+        match function {
+            Function::Sha256 => {
+                Self { state: State::Sha256Lane(Sha256::new()), function, size_bytes: 0 }
+            }
+            _ => Self::new(function, size_bytes),
+        }
+    }
+
+    /// Hashes the next bytes of several blobs, until at least one input is used up. Each input is
+    /// shortened by what was hashed. Only hashers from [`Self::for_lanes`] share registers.
+    pub fn update_side_by_side(inputs: &mut [(&mut Self, &[u8])]) {
+        let mut lanes = Vec::with_capacity(LANES);
+        let mut sizes = Vec::with_capacity(LANES);
+        for (hasher, data) in &mut *inputs {
+            if lanes.len() < LANES
+                && let State::Sha256Lane(lane) = &mut hasher.state
+            {
+                sizes.push((&mut hasher.size_bytes, data.len()));
+                lanes.push((lane, data));
+            }
+        }
+        if lanes.len() >= MIN_LANES {
+            sha256::update_lanes(&mut lanes);
+            for ((size_bytes, len), (_, rest)) in sizes.into_iter().zip(lanes) {
+                *size_bytes += (len - rest.len()) as u64;
+            }
+        } else {
+            for (hasher, data) in inputs {
+                hasher.update(std::mem::take(data));
+            }
+        }
+    }
+
     /// Hashes the next bytes.
     pub fn update(&mut self, data: &[u8]) {
         self.size_bytes += data.len() as u64;
         match &mut self.state {
             State::Sha256(hasher) => hasher.update(data),
+            State::Sha256Lane(hasher) => hasher.update(data),
             State::Sha1(hasher) => hasher.update(data),
             State::Sha384(hasher) => hasher.update(data),
             State::Sha512(hasher) => hasher.update(data),
@@ -61,7 +110,8 @@ impl Hasher {
     pub fn finish(self) -> Digest {
         let digest = |hash: &[u8]| Digest::from_hash(self.function, hash, self.size_bytes);
         match self.state {
-            State::Sha256(hasher) => digest(&hasher.finalize()),
+            State::Sha256(hasher) => digest(hasher.finish().as_ref()),
+            State::Sha256Lane(hasher) => digest(&hasher.finish()),
             State::Sha1(hasher) => digest(&hasher.finalize()),
             State::Sha384(hasher) => digest(&hasher.finalize()),
             State::Sha512(hasher) => digest(&hasher.finalize()),
@@ -73,7 +123,38 @@ impl Hasher {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{collection::vec, prelude::*};
+
     use super::*;
+
+    proptest! {
+        /// Blobs start with a partial block, end at different times, and outnumber the lanes.
+        #[test]
+        fn lanes_give_the_digests_of_the_library(
+            blobs in vec((vec(any::<u8>(), 0..700), 0..130usize, prop::bool::weighted(0.9)), 1..20),
+        ) {
+            let mut hashers = Vec::new();
+            let mut rests = Vec::new();
+            for (blob, head_len, in_lanes) in &blobs {
+                let new = if *in_lanes { Hasher::for_lanes } else { Hasher::new };
+                let mut hasher = new(Function::Sha256, blob.len() as u64);
+                let (head, rest) = blob.split_at(blob.len().min(*head_len));
+                hasher.update(head);
+                hashers.push(hasher);
+                rests.push(rest);
+            }
+            let mut inputs: Vec<_> = hashers.iter_mut().zip(rests).collect();
+            while !inputs.is_empty() {
+                let before = inputs.len();
+                Hasher::update_side_by_side(&mut inputs);
+                inputs.retain(|(_, rest)| !rest.is_empty());
+                prop_assert!(inputs.len() < before);
+            }
+            for (hasher, (blob, ..)) in hashers.into_iter().zip(&blobs) {
+                prop_assert_eq!(hasher.finish(), Digest::of(Function::Sha256, blob));
+            }
+        }
+    }
 
     #[test]
     fn gives_the_published_hashes_of_abc() {

@@ -45,7 +45,9 @@ impl Disk {
         digest: Digest,
     ) -> Result<Growing> {
         self.refuse_when_closed()?;
-        let upload = Upload::begin(self, digest, charge(digest.size_bytes())).await?;
+        let upload =
+            Upload::begin(self, digest, self.lanes.begin(digest), charge(digest.size_bytes()))
+                .await?;
         let path = upload.temporary.path().to_owned();
         let opened = path.clone();
         let file = blocking("opening a file", move || {
@@ -91,7 +93,7 @@ impl Disk {
     pub async fn keep(self: &Arc<Self>, instance: &InstanceName, checked: &Checked) -> Result<()> {
         self.refuse_when_closed()?;
         let key = self.blob_key(instance, checked.digest());
-        self.store_pieces(key, [checked.bytes().clone()].into(), |_, _| Ok(())).await
+        self.store_pieces(key, [checked.bytes().clone()].into(), None).await
     }
 
     /// Marks the given blobs as used, if the index has them.
@@ -129,7 +131,7 @@ impl Growing {
     /// [`Error::Full`] or [`Error::Unavailable`]. Earlier bytes stay readable through open readers.
     pub async fn append(self, pieces: Vec<Bytes>) -> Result<Self> {
         let Self { disk, key, upload, reader } = self;
-        let upload = disk.append(key, Some(upload), pieces).await?;
+        let upload = disk.append(key, upload, pieces).await?;
         Ok(Self { disk, key, upload, reader })
     }
 

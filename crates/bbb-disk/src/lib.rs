@@ -16,6 +16,7 @@
 //! implement the storage traits for one instance; `external` accounts for files that other
 //! components keep in the folder. See `docs/durability.md`.
 
+mod batcher;
 mod blobs;
 mod checksums;
 mod evictions;
@@ -24,6 +25,7 @@ mod file;
 mod free_space;
 mod growing;
 mod guard;
+mod hashing;
 mod health;
 mod index;
 mod input;
@@ -43,6 +45,7 @@ mod verify;
 mod view;
 mod write;
 mod write_out;
+mod writers;
 
 use std::{
     fmt, io,
@@ -51,7 +54,6 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    thread,
     time::Duration,
 };
 
@@ -60,7 +62,7 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Notify, watch};
 
 use index::{Index, InstanceId};
 use layout::{Kind, Layout};
@@ -127,8 +129,8 @@ pub struct Disk {
     path_locks: [Mutex<()>; LOCK_STRIPES],
     /// Locks, striped by digest, that let concurrent callers share one hash or copy of a file.
     check_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
-    /// Limits the threads that write small files. More would only contend in the kernel.
-    writers: Semaphore,
+    writers: writers::Writers,
+    lanes: hashing::Lanes,
     /// Held for one batch of evictions, until its files are gone even if the caller stops waiting.
     eviction: Arc<tokio::sync::Mutex<()>>,
     eviction_wanted: Notify,
@@ -251,7 +253,8 @@ impl Disk {
             closed: AtomicBool::new(false),
             path_locks: [const { Mutex::new(()) }; LOCK_STRIPES],
             check_locks: [const { tokio::sync::Mutex::const_new(()) }; LOCK_STRIPES],
-            writers: Semaphore::new(thread::available_parallelism().map_or(4, usize::from)),
+            writers: writers::Writers::new(),
+            lanes: hashing::Lanes::new(),
             eviction: Arc::default(),
             eviction_wanted: Notify::new(),
             small: Cache::with_weighter(10_000, memory_bytes / 4 * 3, BlobWeight),
@@ -397,15 +400,6 @@ impl Disk {
 
 fn stripe_of(digest: Digest) -> usize {
     usize::from(digest.hash()[1]) % LOCK_STRIPES
-}
-
-impl Disk {
-    /// Waits for a permit to write a small file. Acquire it before reserving space, so that waiters
-    /// hold none.
-    async fn write_permit(&self) -> Result<SemaphorePermit<'_>> {
-        let turn = self.writers.acquire().await;
-        turn.map_err(|error| Error::unavailable("writing", io::Error::other(error)))
-    }
 }
 
 impl fmt::Display for Disk {

@@ -80,19 +80,9 @@ impl ActionCache for Results {
         disk.refuse_when_closed()?;
         let key = self.0.key_to_write(Kind::Result, action);
         let result = Arc::new(result);
-        let bytes: Arc<[u8]> = encode(self.0.segment(), action, &result).into();
-        let _guard = disk.write_permit().await?;
-        disk.retry_when_full(action, || {
-            let disk = Arc::clone(disk);
-            let bytes = Arc::clone(&bytes);
-            let result = Arc::clone(&result);
-            async move {
-                let reservation = disk.reserve_file(bytes.len() as u64).await?;
-                blocking("writing a result", move || {
-                    Ok(disk.write_result(&key, &bytes, result, reservation))
-                })
-                .await
-            }
+        let bytes = encode(self.0.segment(), action, &result);
+        disk.write_file(action, bytes.len() as u64, move |disk, reservation| {
+            Ok(disk.write_result(&key, &bytes, Arc::clone(&result), reservation))
         })
         .await
     }

@@ -107,15 +107,27 @@ impl Disk {
         self.reserve(charge(size_bytes)).await
     }
 
-    async fn make_room(self: &Arc<Self>, bytes: u64) -> Result<()> {
-        let (fits, limit_bytes) = {
-            let mut index = self.index();
-            (bytes <= index.limit_bytes() && index.reserve(bytes), index.limit_bytes())
-        };
+    /// Like [`Self::reserve_file`], but only if nothing must be evicted.
+    pub(super) fn try_reserve_file(self: &Arc<Self>, size_bytes: u64) -> Option<Reservation> {
+        let bytes = charge(size_bytes);
+        self.take_free_room(bytes).then(|| Reservation { disk: Arc::clone(self), bytes })
+    }
+
+    fn take_free_room(&self, bytes: u64) -> bool {
+        let mut index = self.index();
+        let fits = bytes <= index.limit_bytes() && index.reserve(bytes);
+        drop(index);
         if fits {
             self.wake_eviction();
+        }
+        fits
+    }
+
+    async fn make_room(self: &Arc<Self>, bytes: u64) -> Result<()> {
+        if self.take_free_room(bytes) {
             return Ok(());
         }
+        let limit_bytes = self.index().limit_bytes();
         let full = || Error::Full {
             size_bytes: bytes,
             what: format!("the limit of {limit_bytes} bytes for {}", self.layout.root().display()),

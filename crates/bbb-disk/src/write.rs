@@ -11,18 +11,19 @@ use std::{
 use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent, zstd};
 use bbb_digest::{Digest, Hasher};
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
 use super::{
     Disk, Reservation, SMALL_BLOB_BYTES, blocking,
     checksums::Checksums,
     file::{self, Temporary},
+    hashing::UploadHash,
     index::{Key, charge},
     space::Evicted,
     write_out::{Unconfirmed, lost_writes},
 };
 
-/// How much of a stream is buffered per write. A shorter stream is written in one step.
+/// How much of a stream is buffered per write. A stream that is no longer is written in one step.
 const FLUSH_BYTES: u64 = 1 << 20;
 
 /// Smaller pieces are copied into one buffer. Each may retain a much larger allocation, such as its
@@ -59,60 +60,55 @@ impl Disk {
             let what = format!("the whole store is limited to {limit_bytes} bytes");
             return Err(Error::Full { size_bytes, what });
         }
-        match (source.encoding, source.content) {
-            (_, SourceContent::File(file)) => self.take_over(key, file).await,
-            (Encoding::Identity, SourceContent::Bytes(bytes)) => {
-                self.store_bytes(key, vec![bytes]).await
+        let bytes_stream = |bytes| stream::once(async { Ok(bytes) }).boxed();
+        let stream = match source.content {
+            SourceContent::File(file) => return self.take_over(key, file).await,
+            SourceContent::Bytes(bytes) if source.encoding == Encoding::Identity => {
+                return self.store_bytes(key, vec![bytes], self.lanes.begin(key.digest)).await;
             }
-            (Encoding::Zstd, SourceContent::Bytes(bytes)) => {
-                let bytes = stream::once(async { Ok(bytes) }).boxed();
-                self.store_stream(key, zstd::decode(bytes, InputError::Bad)).await
-            }
-            (Encoding::Identity, SourceContent::Stream(stream)) => {
-                self.store_stream(
-                    key,
-                    stream.map(|piece| piece.map_err(InputError::Broken)).boxed(),
-                )
-                .await
-            }
-            (Encoding::Zstd, SourceContent::Stream(stream)) => {
-                let stream = stream.map(|piece| piece.map_err(InputError::Broken)).boxed();
-                self.store_stream(key, zstd::decode(stream, InputError::Bad)).await
-            }
-        }
+            SourceContent::Bytes(bytes) => bytes_stream(bytes),
+            SourceContent::Stream(stream) => stream.map_err(InputError::Broken).boxed(),
+        };
+        let stream = match source.encoding {
+            Encoding::Identity => stream,
+            Encoding::Zstd => zstd::decode(stream, InputError::Bad),
+        };
+        // Boxed, so that the future of a small write stays small.
+        Box::pin(self.store_stream(key, stream)).await
     }
 
-    /// Stores a blob that is in memory: one trip to a blocking thread.
-    async fn store_bytes(self: &Arc<Self>, key: Key, pieces: Vec<Bytes>) -> Result<()> {
+    /// Stores a blob that is in memory.
+    async fn store_bytes(
+        self: &Arc<Self>,
+        key: Key,
+        pieces: Vec<Bytes>,
+        mut hash: UploadHash,
+    ) -> Result<()> {
         let digest = key.digest;
         let size_bytes: usize = pieces.iter().map(Bytes::len).sum();
         if size_bytes as u64 != digest.size_bytes() {
             return Err(Error::Mismatch { expected: digest, found: format!("{size_bytes} bytes") });
         }
-        self.store_pieces(key, pieces.into(), check_hash).await
+        let pieces = pieces.into();
+        if hash.in_lanes {
+            self.lanes.update(&mut hash.hasher, &pieces).await?;
+        }
+        self.store_pieces(key, pieces, Some(hash)).await
     }
 
-    /// Stores a blob from memory if `check` accepts it.
+    /// Stores a blob from memory. Without `hash`, the caller has verified it.
     pub(super) async fn store_pieces(
         self: &Arc<Self>,
         key: Key,
         pieces: Arc<[Bytes]>,
-        check: fn(Digest, &[Bytes]) -> Result<()>,
+        hash: Option<UploadHash>,
     ) -> Result<()> {
-        let digest = key.digest;
-        // Held across retries, so that queued writers do not take the space freed for this one.
-        let _guard = self.write_permit().await?;
-        self.retry_when_full(digest, || {
-            let disk = Arc::clone(self);
-            let pieces = Arc::clone(&pieces);
-            async move {
-                let reservation = disk.reserve_file(digest.size_bytes()).await?;
-                blocking("writing a blob", move || {
-                    check(digest, &pieces)?;
-                    Ok(disk.write_pieces(&key, &pieces, reservation))
-                })
-                .await
+        self.write_file(key.digest, key.digest.size_bytes(), move |disk, reservation| {
+            if let Some(mut hash) = hash.clone() {
+                hash.update_unless_in_lanes(&pieces);
+                hash.verify(key.digest)?;
             }
+            Ok(disk.write_pieces(&key, &pieces, reservation))
         })
         .await
     }
@@ -204,7 +200,7 @@ impl Disk {
     }
 
     /// Handles a failed write. Returns `Ok` if it evicted entries and the write should be retried.
-    async fn recover(
+    pub(super) async fn recover(
         self: &Arc<Self>,
         error: io::Error,
         digest: Digest,
@@ -233,6 +229,7 @@ impl Disk {
         mut stream: BoxStream<'static, Result<Bytes, InputError>>,
     ) -> Result<()> {
         let digest = key.digest;
+        let hash = self.lanes.begin(digest);
         let mut upload = None;
         let mut came = 0;
         let mut gathered = Gathered::default();
@@ -244,33 +241,36 @@ impl Disk {
                 return Err(Error::Mismatch { expected: digest, found });
             }
             gathered.push(piece);
-            if gathered.len_bytes >= FLUSH_BYTES {
-                upload = Some(self.append(key, upload, gathered.take()).await?);
+            if gathered.len_bytes >= FLUSH_BYTES && digest.size_bytes() > FLUSH_BYTES {
+                let begun = match upload {
+                    Some(upload) => upload,
+                    None => Upload::begin(self, digest, hash.clone(), 0).await?,
+                };
+                upload = Some(self.append(key, begun, gathered.take()).await?);
             }
         }
         let pieces = gathered.take();
-        let Some(mut upload) = upload else { return self.store_bytes(key, pieces).await };
+        let Some(mut upload) = upload else { return self.store_bytes(key, pieces, hash).await };
         if !pieces.is_empty() {
-            upload = self.append(key, Some(upload), pieces).await?;
+            upload = self.append(key, upload, pieces).await?;
         }
         self.finish(key, upload).await
     }
 
-    /// Appends to an upload, starting it and growing its reservation as needed.
+    /// Appends to an upload, growing its reservation as needed.
     pub(super) async fn append(
         self: &Arc<Self>,
         key: Key,
-        upload: Option<Upload>,
+        mut upload: Upload,
         pieces: Vec<Bytes>,
     ) -> Result<Upload> {
-        let mut upload = match upload {
-            Some(upload) => upload,
-            None => Upload::begin(self, key.digest, 0).await?,
-        };
         let len_bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
-        let wanted = upload.hasher.size_bytes() + len_bytes;
+        let wanted = upload.size_bytes + len_bytes;
         upload.reservation.grow(wanted.saturating_sub(upload.reservation.bytes())).await?;
         let pieces: Arc<[Bytes]> = pieces.into();
+        if upload.hash.in_lanes {
+            self.lanes.update(&mut upload.hash.hasher, &pieces).await?;
+        }
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -290,17 +290,14 @@ impl Disk {
 
     /// Verifies an upload's digest and commits it.
     pub(super) async fn finish(self: &Arc<Self>, key: Key, upload: Upload) -> Result<()> {
-        let Upload { file, temporary, hasher, mut reservation, unconfirmed } = upload;
+        let Upload { file, temporary, hash, mut reservation, unconfirmed, .. } = upload;
         let size_bytes = key.digest.size_bytes();
         reservation.grow(charge(size_bytes).saturating_sub(reservation.bytes())).await?;
         let mtime = self.mtime;
         let temporary = blocking("storing a blob", move || {
-            let found = hasher.finish();
-            if found != key.digest {
-                return Err(Error::Mismatch { expected: key.digest, found: found.to_string() });
-            }
+            hash.verify(key.digest)?;
             file::seal(&file, key.kind, mtime)
-                .map_err(|error| Error::unavailable(format!("storing {found}"), error))?;
+                .map_err(|error| Error::unavailable(format!("storing {}", key.digest), error))?;
             Ok(Arc::new(temporary))
         })
         .await?;
@@ -332,23 +329,13 @@ impl Disk {
             let found = hashed.digest().to_string();
             return Err(Error::Mismatch { expected: digest, found });
         }
-        let hashed = Arc::new(hashed);
-        let is_same = self.retry_when_full(digest, || {
-            let disk = Arc::clone(self);
-            let hashed = Arc::clone(&hashed);
-            async move {
-                let reservation = disk.reserve_file(digest.size_bytes()).await?;
-                blocking("moving a file into the store", move || {
-                    Ok(disk.take_over_blocking(&key, &hashed, reservation))
-                })
-                .await
+        self.write_file(digest, digest.size_bytes(), move |disk, reservation| {
+            match disk.take_over_blocking(&key, &hashed, reservation) {
+                Ok(false) => Err(Error::Mismatch { expected: digest, found: "other bytes".into() }),
+                moved => Ok(moved.map(drop)),
             }
-        });
-        if is_same.await? {
-            Ok(())
-        } else {
-            Err(Error::Mismatch { expected: digest, found: "other bytes".to_owned() })
-        }
+        })
+        .await
     }
 
     /// False if the file no longer holds what was hashed.
@@ -441,24 +428,31 @@ pub(super) struct Upload {
     file: fs::File,
     pub(super) temporary: Temporary,
     pub(super) unconfirmed: Unconfirmed,
-    hasher: Hasher,
+    hash: UploadHash,
+    /// How much is written.
+    size_bytes: u64,
     reservation: Reservation,
 }
 
 impl Upload {
     /// Starts an upload, with `room_bytes` reserved in the store and preallocated in the file
     /// system.
-    pub(super) async fn begin(disk: &Arc<Disk>, digest: Digest, room_bytes: u64) -> Result<Self> {
+    pub(super) async fn begin(
+        disk: &Arc<Disk>,
+        digest: Digest,
+        hash: UploadHash,
+        room_bytes: u64,
+    ) -> Result<Self> {
         disk.retry_when_full(digest, || {
             let disk = Arc::clone(disk);
+            let hash = hash.clone();
             async move {
                 let reservation = disk.reserve(room_bytes).await?;
                 blocking("writing a blob", move || {
                     Ok(Temporary::create(&disk).and_then(|(file, temporary)| {
                         file::allocate(&file, room_bytes)?;
-                        let hasher = Hasher::new(digest.function(), digest.size_bytes());
                         let unconfirmed = disk.write_out.begin();
-                        Ok(Self { file, temporary, unconfirmed, hasher, reservation })
+                        Ok(Self { file, temporary, unconfirmed, hash, size_bytes: 0, reservation })
                     }))
                 })
                 .await
@@ -467,31 +461,17 @@ impl Upload {
         .await
     }
 
-    /// Appends after the bytes hashed so far. Safe to retry after a failure.
+    /// Appends the pieces. Safe to retry after a failure.
     fn append(&mut self, pieces: &[Bytes]) -> io::Result<()> {
-        let mut offset = self.hasher.size_bytes();
+        let mut offset = self.size_bytes;
         for piece in pieces {
             self.file.write_all_at(piece, offset)?;
             offset += piece.len() as u64;
         }
-        for piece in pieces {
-            self.hasher.update(piece);
-            self.unconfirmed.checksums.append(piece);
-        }
+        self.size_bytes = offset;
+        self.hash.update_unless_in_lanes(pieces);
+        pieces.iter().for_each(|piece| self.unconfirmed.checksums.append(piece));
         Ok(())
-    }
-}
-
-fn check_hash(digest: Digest, pieces: &[Bytes]) -> Result<()> {
-    let mut hasher = Hasher::new(digest.function(), digest.size_bytes());
-    for piece in pieces {
-        hasher.update(piece);
-    }
-    let found = hasher.finish();
-    if found == digest {
-        Ok(())
-    } else {
-        Err(Error::Mismatch { expected: digest, found: found.to_string() })
     }
 }
 

@@ -1,0 +1,190 @@
+//! A queue of blocking jobs that few threads work off together.
+//!
+//! Waking a thread costs about as much as writing a small file. Here a thread stays while jobs
+//! wait, and another one starts only when a whole batch is waiting.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex},
+    thread,
+};
+
+use bbb_sync::lock;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task,
+};
+
+/// The most jobs that wait. This bounds the jobs of cancelled callers while the threads are stuck.
+const MAX_WAITING: usize = 256;
+
+/// The cost of a full batch. A job's cost is its share of that.
+pub(super) const BATCH_COST: usize = 1024;
+
+/// The queue and its threads.
+pub(super) struct Batcher<J> {
+    queue: Arc<Mutex<Queue<J>>>,
+    places: Arc<Semaphore>,
+    max_threads: usize,
+    work: fn(&mut Jobs<J>),
+}
+
+struct Queue<J> {
+    waiting: VecDeque<Waiting<J>>,
+    /// The sum over `waiting`.
+    cost: usize,
+    threads: usize,
+}
+
+struct Waiting<J> {
+    job: J,
+    cost: usize,
+    _place: OwnedSemaphorePermit,
+}
+
+/// One thread's access to the queue.
+pub(super) struct Jobs<J> {
+    queue: Arc<Mutex<Queue<J>>>,
+    has_left: bool,
+}
+
+impl<J: Send + 'static> Batcher<J> {
+    /// `work` takes jobs and runs them. It is called again while any are waiting.
+    pub(super) fn new(work: fn(&mut Jobs<J>)) -> Self {
+        Self {
+            queue: Arc::new(Mutex::new(Queue { waiting: VecDeque::new(), cost: 0, threads: 0 })),
+            places: Arc::new(Semaphore::new(MAX_WAITING)),
+            max_threads: thread::available_parallelism().map_or(4, usize::from),
+            work,
+        }
+    }
+
+    /// Queues a job. It is dropped without running if the runtime shuts down or `work` panics.
+    pub(super) async fn submit(&self, job: J, cost: usize) {
+        let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return };
+        let mut queue = lock(&self.queue);
+        queue.waiting.push_back(Waiting { job, cost, _place: place });
+        queue.cost += cost;
+        if queue.threads > 0 && (queue.cost < BATCH_COST || queue.threads >= self.max_threads) {
+            return;
+        }
+        queue.threads += 1;
+        drop(queue);
+        let mut jobs = Jobs { queue: Arc::clone(&self.queue), has_left: false };
+        let work = self.work;
+        task::spawn_blocking(move || {
+            while !jobs.leave_if_none() {
+                work(&mut jobs);
+            }
+        });
+    }
+}
+
+impl<J> Jobs<J> {
+    /// Takes the oldest jobs, until they cost at least `cost` or none is left.
+    pub(super) fn take(&mut self, cost: usize) -> Vec<J> {
+        let mut queue = lock(&self.queue);
+        let target = queue.cost.saturating_sub(cost);
+        let mut jobs = Vec::new();
+        while queue.cost > target
+            && let Some(waiting) = queue.waiting.pop_front()
+        {
+            queue.cost -= waiting.cost;
+            jobs.push(waiting.job);
+        }
+        jobs
+    }
+
+    /// Checks and leaves under one lock, so that no job is left without a thread.
+    fn leave_if_none(&mut self) -> bool {
+        let mut queue = lock(&self.queue);
+        self.has_left = queue.waiting.is_empty();
+        queue.threads -= usize::from(self.has_left);
+        self.has_left
+    }
+}
+
+impl<J> Drop for Jobs<J> {
+    /// If the last thread panicked or never started, drops the waiting jobs so that their callers fail.
+    fn drop(&mut self) {
+        if self.has_left {
+            return;
+        }
+        let mut queue = lock(&self.queue);
+        queue.threads -= 1;
+        if queue.threads == 0 {
+            queue.cost = 0;
+            let abandoned = std::mem::take(&mut queue.waiting);
+            drop(queue);
+            drop(abandoned);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Is told the size of its batch.
+    type Job = Box<dyn FnOnce(usize) + Send>;
+
+    fn batcher() -> Batcher<Job> {
+        Batcher::new(|jobs| {
+            let batch = jobs.take(BATCH_COST);
+            let len = batch.len();
+            batch.into_iter().for_each(|job| job(len));
+        })
+    }
+
+    async fn submit(batcher: &Batcher<Job>, cost: usize) -> oneshot::Receiver<usize> {
+        let (reply, replied) = oneshot::channel();
+        batcher.submit(Box::new(move |len| reply.send(len).unwrap()), cost).await;
+        replied
+    }
+
+    /// Occupies a thread, which panics if the returned sender is dropped.
+    async fn occupy(batcher: &Batcher<Job>) -> mpsc::Sender<()> {
+        let (release, released) = mpsc::channel();
+        let (start, started) = oneshot::channel();
+        let job = move |_| {
+            start.send(()).unwrap();
+            released.recv().unwrap();
+        };
+        batcher.submit(Box::new(job), 1).await;
+        started.await.unwrap();
+        release
+    }
+
+    #[tokio::test]
+    async fn jobs_that_arrive_while_a_thread_works_form_one_batch() {
+        let batcher = batcher();
+        let release = occupy(&batcher).await;
+        let replies = [submit(&batcher, 1).await, submit(&batcher, 1).await];
+        release.send(()).unwrap();
+        for reply in replies {
+            assert_eq!(reply.await, Ok(2));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_full_batch_gets_another_thread() {
+        let batcher = Batcher { max_threads: 2, ..batcher() };
+        let release = occupy(&batcher).await;
+        assert_eq!(submit(&batcher, BATCH_COST).await.await, Ok(1));
+        release.send(()).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_panic_fails_the_waiting_jobs_and_later_ones_run() {
+        let batcher = batcher();
+        let release = occupy(&batcher).await;
+        let waiting = submit(&batcher, 1).await;
+        drop(release);
+        assert!(waiting.await.is_err());
+        assert_eq!(submit(&batcher, 1).await.await, Ok(1));
+    }
+}

@@ -1,0 +1,165 @@
+//! Hashes concurrent uploads side by side, on processors where that is faster.
+//!
+//! An upload that starts while few others are open is hashed alone, by its writer. The others hand
+//! their pieces to a thread that keeps its lanes filled from a queue. Nothing waits for company.
+
+use std::{io, sync::Arc};
+
+use bbb_cas::{Error, Result};
+use bbb_digest::{Digest, Hasher, LANES, MIN_LANES};
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::batcher::{BATCH_COST, Batcher, Jobs};
+
+/// Hashing a smaller blob costs less than handing it to another thread.
+const MIN_BLOB_BYTES: u64 = 32 << 10;
+
+/// How much of each upload is hashed before free lanes are filled again.
+const STEP_LEN: usize = 32 << 10;
+
+const LANE_COST: usize = BATCH_COST / LANES;
+
+/// The hashing threads of a store.
+pub(super) struct Lanes {
+    batcher: Batcher<Job>,
+    /// Each open upload holds one clone.
+    uploads: Arc<()>,
+}
+
+/// The hash of an upload in progress.
+#[derive(Clone)]
+pub(super) struct UploadHash {
+    pub(super) hasher: Hasher,
+    /// Whether [`Lanes::update`] hashes the pieces. Otherwise their writer does.
+    pub(super) in_lanes: bool,
+    _open: Option<Arc<Open>>,
+}
+
+/// Counts an upload as open.
+struct Open {
+    _uploads: Arc<()>,
+}
+
+struct Job {
+    hasher: Hasher,
+    pieces: Arc<[Bytes]>,
+    /// The position of the next byte.
+    piece: usize,
+    offset: usize,
+    reply: oneshot::Sender<Hasher>,
+}
+
+impl Lanes {
+    pub(super) fn new() -> Self {
+        Self { batcher: Batcher::new(work), uploads: Arc::default() }
+    }
+
+    /// Starts the hash of an upload.
+    pub(super) fn begin(&self, digest: Digest) -> UploadHash {
+        let function = digest.function();
+        let may_share = digest.size_bytes() >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
+        let others = Arc::strong_count(&self.uploads) - 1;
+        let in_lanes = may_share && others >= MIN_LANES;
+        let hasher = if in_lanes { Hasher::for_lanes } else { Hasher::new };
+        UploadHash {
+            hasher: hasher(function, digest.size_bytes()),
+            in_lanes,
+            _open: may_share.then(|| Arc::new(Open { _uploads: Arc::clone(&self.uploads) })),
+        }
+    }
+
+    /// Hashes the next pieces of an upload.
+    pub(super) async fn update(&self, hasher: &mut Hasher, pieces: &Arc<[Bytes]>) -> Result<()> {
+        let (reply, replied) = oneshot::channel();
+        let job =
+            Job { hasher: hasher.clone(), pieces: Arc::clone(pieces), piece: 0, offset: 0, reply };
+        self.batcher.submit(job, LANE_COST).await;
+        let replied = replied.await;
+        *hasher =
+            replied.map_err(|error| Error::unavailable("hashing", io::Error::other(error)))?;
+        Ok(())
+    }
+}
+
+impl UploadHash {
+    /// Hashes the next pieces on this thread, unless [`Lanes::update`] has done it.
+    pub(super) fn update_unless_in_lanes(&mut self, pieces: &[Bytes]) {
+        if !self.in_lanes {
+            pieces.iter().for_each(|piece| self.hasher.update(piece));
+        }
+    }
+
+    /// Checks that the bytes hashed have this digest.
+    pub(super) fn verify(self, expected: Digest) -> Result<()> {
+        match self.hasher.finish() {
+            found if found == expected => Ok(()),
+            found => Err(Error::Mismatch { expected, found: found.to_string() }),
+        }
+    }
+}
+
+fn work(jobs: &mut Jobs<Job>) {
+    let mut active: Vec<Job> = Vec::with_capacity(LANES);
+    loop {
+        active.extend(jobs.take((LANES - active.len()) * LANE_COST));
+        if active.is_empty() {
+            return;
+        }
+        for job in active.extract_if(.., |job| job.is_done() || job.reply.is_closed()) {
+            let _cancelled = job.reply.send(job.hasher);
+        }
+        step(&mut active);
+    }
+}
+
+/// Advances the jobs, none of which is done.
+fn step(jobs: &mut [Job]) {
+    let mut inputs = Vec::with_capacity(LANES);
+    for Job { hasher, pieces, piece, offset, .. } in &mut *jobs {
+        let rest = &pieces[*piece][*offset..];
+        let next = &rest[..rest.len().min(STEP_LEN)];
+        *offset += next.len();
+        inputs.push((hasher, next));
+    }
+    Hasher::update_side_by_side(&mut inputs);
+    let unused: Vec<usize> = inputs.iter().map(|(_, rest)| rest.len()).collect();
+    for (job, unused) in jobs.iter_mut().zip(unused) {
+        job.offset -= unused;
+        if job.offset == job.pieces[job.piece].len() {
+            job.piece += 1;
+            job.offset = 0;
+        }
+    }
+}
+
+impl Job {
+    fn is_done(&self) -> bool {
+        self.piece == self.pieces.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_cas::conformance::data;
+    use bbb_digest::Function;
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn concurrent_uploads_get_their_own_digests() {
+        let lanes = Lanes::new();
+        let upload = async |number: usize| {
+            let blob = data(number * 9_973);
+            let pieces: Vec<_> =
+                blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();
+            let mut hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
+            for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
+                lanes.update(&mut hasher, &pieces.into()).await.unwrap();
+            }
+            assert_eq!(hasher.finish(), Digest::of(Function::Sha256, &blob), "upload {number}");
+        };
+        join_all((0..40).map(upload)).await;
+    }
+}
