@@ -5,6 +5,7 @@
 //! use or being read. A tree that is too large for the budget is rejected.
 
 mod memory;
+mod pages;
 mod presence;
 mod reading;
 mod shared;

@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_sync::Budget;
+use bytes::Bytes;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},
     time::timeout,
@@ -91,6 +92,11 @@ impl Reservation {
     pub(super) fn split(&mut self, bytes: u64) -> Self {
         self.bytes = self.bytes.saturating_sub(bytes);
         Self { bytes, reserved: self.reserved.split(bytes) }
+    }
+
+    /// Keeps the reservation until the last clone of `bytes` is dropped.
+    pub(super) fn holding(self, bytes: Bytes) -> Bytes {
+        self.reserved.holding(bytes)
     }
 
     fn check_limit(&self, memory: &TreeMemory, bytes: u64) -> Result<()> {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
+use bytes::Bytes;
 
 use super::Subtree;
 
@@ -43,6 +44,8 @@ struct IndexEntry {
 struct Retained {
     subtree: Arc<Subtree>,
     last_used: u64,
+    /// The answer to `GetTree`, if it was asked for.
+    pages: Option<Arc<[Bytes]>>,
 }
 
 // Dropping a subtree takes the lock, so no method may drop one while holding it.
@@ -69,6 +72,20 @@ impl SubtreeIndex {
     pub(super) fn retain_root(&self, subtree: &Arc<Subtree>) {
         let key = (subtree.instance().clone(), subtree.digest());
         self.state().retain_root(key, subtree);
+    }
+
+    /// The pages of a retained root.
+    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<[Bytes]>> {
+        self.state().entries.get(&(instance.clone(), root))?.retained.as_ref()?.pages.clone()
+    }
+
+    /// Stores the pages of a root, if it is still retained.
+    pub(super) fn keep_pages(&self, instance: &InstanceName, root: Digest, pages: Arc<[Bytes]>) {
+        let mut state = self.state();
+        let entry = state.entries.get_mut(&(instance.clone(), root));
+        if let Some(retained) = entry.and_then(|entry| entry.retained.as_mut()) {
+            retained.pages = Some(pages);
+        }
     }
 
     /// Returns an equal subtree if one is in memory. Otherwise indexes and returns `new`.
@@ -134,7 +151,10 @@ impl State {
                 self.order.remove(&retained.last_used);
                 retained.last_used = self.clock;
             }
-            none => *none = Some(Retained { subtree: Arc::clone(subtree), last_used: self.clock }),
+            none => {
+                let subtree = Arc::clone(subtree);
+                *none = Some(Retained { subtree, last_used: self.clock, pages: None });
+            }
         }
         self.order.insert(self.clock, key);
     }

@@ -167,6 +167,21 @@ async fn descendants_of_a_live_tree_are_not_reread() {
 }
 
 #[tokio::test]
+async fn kept_pages_take_memory_until_their_tree_is_evicted() {
+    let (store, trees) = setup(64 << 10);
+    let root = store.directory(&["file"], &[]);
+    trees.subtree(root).await.unwrap();
+    let free_bytes = trees.cache.memory.budget.free_bytes();
+    let page = Bytes::from(vec![1; 8 << 10]);
+    trees.keep_pages(root, [trees.charge_page(page.clone()).await.unwrap()].into());
+    assert_eq!(*trees.kept_pages(root).unwrap(), [page]);
+    assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - (8 << 10));
+    assert_eq!(trees.charge_page(vec![1; 64 << 10].into()).await, None);
+    assert_idle(&trees);
+    assert_eq!(trees.kept_pages(root), None);
+}
+
+#[tokio::test]
 async fn evicted_trees_are_reread() {
     let (store, trees) = setup(64 << 10);
     let roots: Vec<_> =

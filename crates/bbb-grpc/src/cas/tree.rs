@@ -1,4 +1,6 @@
 //! `GetTree`: the directories of a tree, in pages.
+//!
+//! The pages of a complete tree are kept. Its directories are still checked in every call.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -8,7 +10,8 @@ use bbb_reapi::{
     Directory, Invalid, NodeProperties, proto::reapi::GetTreeRequest, requested_function,
     required_digest,
 };
-use futures::{Stream, stream};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
 use prost::{
     Message as _,
     encoding::{WireType, encode_key, encode_varint},
@@ -53,6 +56,8 @@ struct Position {
     next: usize,
     page_size: usize,
     ended: bool,
+    /// The pages so far, while they are worth keeping and fit in memory.
+    to_keep: Option<Vec<Bytes>>,
 }
 
 async fn pages(
@@ -77,6 +82,10 @@ async fn pages(
     if missing.contains(&root) {
         return Err(not_found(format!("root directory {root} is not stored here")));
     }
+    let is_whole = missing.is_empty() && next == 0 && page_size == MAX_PAGE;
+    if is_whole && let Some(pages) = stores.trees.kept_pages(root) {
+        return Ok(send_kept(pages.to_vec(), context.replies.clone()).left_stream());
+    }
     walk.directories.retain(|(digest, _)| !missing.contains(digest));
     let position = Position {
         stores,
@@ -86,14 +95,27 @@ async fn pages(
         next,
         page_size,
         ended: false,
+        to_keep: is_whole.then(Vec::new),
     };
-    Ok(stream::try_unfold(position, |mut position| async move {
+    let pages = stream::try_unfold(position, |mut position| async move {
         if position.ended {
             Ok(None)
         } else {
             position.page().await.map(|page| Some((page, position)))
         }
-    }))
+    });
+    Ok(pages.right_stream())
+}
+
+/// Kept pages count as replies too, because a slow reader holds them after their eviction.
+fn send_kept(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<Message, Status>> {
+    stream::iter(pages).then(move |page| {
+        let replies = replies.clone();
+        async move {
+            let memory = replies.reserve_reply(page.len() as u64).await?;
+            Ok(Message::encoded(memory.holding(page)))
+        }
+    })
 }
 
 fn root(request: &GetTreeRequest) -> Result<Digest, Invalid> {
@@ -136,7 +158,21 @@ impl Position {
             put_bytes(2, token(self.root, self.next).as_bytes(), &mut page);
         }
         page.shrink_to_fit();
+        let page = Bytes::from(page);
+        self.keep(page.clone()).await;
         Ok(Message::encoded(memory.holding(page)))
+    }
+
+    /// Collects the pages, and hands them to the tree cache after the last one.
+    async fn keep(&mut self, page: Bytes) {
+        let Some(mut pages) = self.to_keep.take() else { return };
+        let Some(page) = self.stores.trees.charge_page(page).await else { return };
+        pages.push(page);
+        if self.ended {
+            self.stores.trees.keep_pages(self.root, pages.into());
+        } else {
+            self.to_keep = Some(pages);
+        }
     }
 }
 

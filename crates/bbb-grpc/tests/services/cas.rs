@@ -270,6 +270,7 @@ async fn trees_come_in_pages() {
     assert_eq!((pages.len(), pages[0].next_page_token.as_str()), (1, ""));
     let all = digests(&pages);
     assert_eq!((all.len(), all[0]), (12, root));
+    assert_eq!(tree(&mut client, root, 0, "").await.unwrap(), pages, "the kept pages are the same");
     let pages = tree(&mut client, root, 5, "").await.unwrap();
     assert_eq!(pages.iter().map(|page| page.directories.len()).collect::<Vec<_>>(), [5, 5, 2]);
     assert_eq!(digests(&pages), all);
