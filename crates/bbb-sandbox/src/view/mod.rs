@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use crate::request::ExecRoot;
@@ -32,6 +32,8 @@ pub struct View {
     is_overlay: bool,
     mount_point: PathBuf,
     original_modes: OriginalModes,
+    /// The parent of the path that was looked up last. Outputs are sorted, so most share it.
+    last_parent: Mutex<Option<(PathBuf, Folder)>>,
 }
 
 /// The metadata of one path in the exec root.
@@ -118,6 +120,7 @@ impl View {
             is_overlay,
             mount_point: mount_point.to_owned(),
             original_modes: Mutex::new(HashMap::new()),
+            last_parent: Mutex::new(None),
         }
     }
 
@@ -128,7 +131,7 @@ impl View {
     /// # Errors
     /// If the host's file system fails.
     pub fn look_up(&self, path: &Path) -> Result<Option<Entry>, ViewError> {
-        self.walk(path).map(|found| found.map(|(entry, _)| entry)).map_err(at(path))
+        self.walk_from_parent(path).map(|found| found.map(|(entry, _)| entry)).map_err(at(path))
     }
 
     /// The entries of the folder at `path`, sorted by name; `None` if there is no folder.
@@ -158,6 +161,25 @@ impl View {
                 layer::open_file(&folder, &name, &self.original_modes).map_err(at(path))
             }
             _ => Ok(None),
+        }
+    }
+
+    /// Like `walk`, but takes one step if the parent is the same folder as last time.
+    fn walk_from_parent(&self, path: &Path) -> io::Result<Option<(Entry, Resolved)>> {
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else {
+            return self.walk(path);
+        };
+        let mut last = self.last_parent.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref().is_none_or(|(last, _)| last != parent) {
+            *last = match self.walk(parent)? {
+                Some((_, Resolved::Folder(folder))) => Some((parent.to_owned(), folder)),
+                _ => None,
+            };
+        }
+        match &*last {
+            Some((_, folder)) => self.step(folder, name),
+            // The parent may be a symlink, which only `walk` follows.
+            None => self.walk(path),
         }
     }
 
