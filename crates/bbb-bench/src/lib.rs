@@ -69,6 +69,9 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             all.extend(series);
         }
     }
+    if let Some(line) = report::mean_ratio(&all) {
+        writeln!(out, "{line}")?;
+    }
     if !skipped.is_empty() {
         writeln!(out, "not offered: {}", skipped.join(", "))?;
     }

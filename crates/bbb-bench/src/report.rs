@@ -230,36 +230,71 @@ pub(crate) fn head() -> String {
     )
 }
 
-/// Median and range of the run-by-run ratio `first / second`.
+/// Between equal servers, this many pairs all favour the same one in one comparison of 16.
+const MIN_PAIRS: usize = 5;
+
+/// Median and range of the run-by-run ratio `first / second`. A star marks a difference that every
+/// one of enough pairs shows.
 pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
     let mut line = format!("    {} / {}:", first.server, second.server);
     let mut known = false;
     const COMPARED: [Figure; 5] = [
         ("calls/s", |f| &mut f.per_second),
         ("p50", |f| &mut f.p50_ms),
-        ("server CPU", |f| &mut f.cpu_ms),
+        SERVER_CPU,
         ("through CPU", |f| &mut f.through_ms),
         ("all CPU", |f| &mut f.all_ms),
     ];
-    for (name, figure) in COMPARED {
-        let of_pair = |(one, two): (&Sample, &Sample)| {
-            let one = (*figure(&mut Figures::of(one)))?;
-            let two = (*figure(&mut Figures::of(two)))?;
-            (two > 0.0).then_some(one / two)
-        };
-        let mut ratios: Vec<f64> =
-            first.runs.iter().zip(&second.runs).filter_map(of_pair).collect();
-        ratios.sort_by(f64::total_cmp);
+    for figure in COMPARED {
+        let ratios = sorted_ratios(first, second, figure);
         let (Some(middle), Some(low), Some(high)) =
             (median(ratios.iter().copied()), ratios.first(), ratios.last())
         else {
             continue;
         };
         known = true;
+        let is_real = ratios.len() >= MIN_PAIRS && (*high < 1.0 || *low > 1.0);
+        let star = if is_real { "*" } else { "" };
         // Writing to a String cannot fail.
-        let _ = write!(line, "  {name} {middle:.2} ({low:.2} to {high:.2})");
+        let _ = write!(line, "  {} {middle:.2} ({low:.2} to {high:.2}){star}", figure.0);
     }
     known.then_some(line)
+}
+
+/// The geometric mean of the median CPU ratios of the first two servers, over all lines that have one.
+pub(crate) fn mean_ratio(all: &[Series]) -> Option<String> {
+    let lines = all.chunk_by(|a, b| a.name == b.name && a.concurrency == b.concurrency);
+    let logarithms: Vec<f64> = lines
+        .filter_map(|line| match line {
+            [first, second, ..] if second.server == "vs" => {
+                median(sorted_ratios(first, second, SERVER_CPU))
+            }
+            _ => None,
+        })
+        .filter(|ratio| *ratio > 0.0)
+        .map(f64::ln)
+        .collect();
+    let count = logarithms.len();
+    let mean = (logarithms.iter().sum::<f64>() / count as f64).exp();
+    (count > 0).then(|| {
+        format!(
+            "server CPU, server / vs: geometric mean {mean:.2} of {count} lines; \
+             * marks a difference that all of at least {MIN_PAIRS} pairs show"
+        )
+    })
+}
+
+const SERVER_CPU: Figure = ("server CPU", |f| &mut f.cpu_ms);
+
+fn sorted_ratios(first: &Series, second: &Series, (_, figure): Figure) -> Vec<f64> {
+    let of_pair = |(one, two): (&Sample, &Sample)| {
+        let one = (*figure(&mut Figures::of(one)))?;
+        let two = (*figure(&mut Figures::of(two)))?;
+        (two > 0.0).then_some(one / two)
+    };
+    let mut ratios: Vec<f64> = first.runs.iter().zip(&second.runs).filter_map(of_pair).collect();
+    ratios.sort_by(f64::total_cmp);
+    ratios
 }
 
 /// A line about the memory of a server.

@@ -205,15 +205,18 @@ impl Fake {
             directory.files.iter().find(|file| file.name == name)?.digest.clone()
         };
         let mut result = ActionResult::default();
-        match command.arguments[0].as_str() {
-            "/bin/true" => {}
-            "/bin/cat" => {
-                let (folders, name) = command.arguments[1].rsplit_once('/').unwrap();
+        let line = command.arguments.join(" ");
+        let printed = line.split_once("/bin/cat ").and_then(|(_, rest)| rest.split(' ').next());
+        match (command.arguments[0].as_str(), printed.filter(|path| path.contains('/'))) {
+            ("/bin/true", _) => {}
+            (_, Some(path)) => {
+                let (folders, name) = path.rsplit_once('/').unwrap();
                 for folder in folders.split('/') {
                     let node = root.directories.iter().find(|node| node.name == folder).unwrap();
                     root = self.load(node.digest.as_ref().unwrap());
                 }
                 result.stdout_digest = file(&root, name);
+                result.output_files = vec![OutputFile::default(); command.output_paths.len()];
             }
             _ if command.output_paths.is_empty() => result.stdout_raw = key.hash.clone().into(),
             _ => {
@@ -355,6 +358,7 @@ async fn corrupt_responses_are_detected() {
         "write-1KiB",
         "write-1MiB",
         "write-zstd-1MiB",
+        "miss-result",
         "update-result",
         "merge",
         "through-find-missing",

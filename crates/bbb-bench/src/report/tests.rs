@@ -68,6 +68,28 @@ fn pairs_are_compared_run_by_run() {
 }
 
 #[test]
+fn only_a_difference_in_all_of_five_pairs_is_marked() {
+    let runs = |own_ms: &[u64]| own_ms.iter().map(|ms| sample(100, 500, *ms, 0)).collect();
+    let theirs = series("vs", runs(&[200; 5]));
+    let is_marked =
+        |own_ms| ratios(&series("server", runs(own_ms)), &theirs).unwrap().contains('*');
+    assert!(is_marked(&[100, 100, 190, 100, 100]));
+    assert!(!is_marked(&[100, 100, 210, 100, 100]));
+    assert!(!is_marked(&[100; 4]));
+}
+
+#[test]
+fn the_mean_of_ratios_is_geometric() {
+    let line = |concurrency, own_ms| {
+        [("server", own_ms), ("vs", 800)]
+            .map(|(name, ms)| Series { concurrency, ..series(name, vec![sample(100, 500, ms, 0)]) })
+    };
+    let all: Vec<_> = [line(1, 800), line(8, 50)].into_iter().flatten().collect();
+    assert!(mean_ratio(&all).unwrap().contains("mean 0.25 of 2 lines"));
+    assert_eq!(mean_ratio(&all[..1]), None);
+}
+
+#[test]
 fn failures_are_shown_with_their_first_message() {
     let mut failing = Sample::default();
     failing.failures.add(&Failure::wrong("story"));

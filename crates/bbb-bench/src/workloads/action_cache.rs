@@ -8,6 +8,7 @@ use bbb_reapi::proto::reapi::{
 };
 use bytes::Bytes;
 use prost::Message;
+use tonic::Code;
 
 use super::row::{Needs, Row};
 use crate::digest::Digest;
@@ -31,6 +32,9 @@ pub(super) fn rows(source: &Arc<Source>) -> Vec<Row> {
     let update = Update(entries, Arc::clone(source));
     vec![
         Row::new("get-result", "GetActionResult of a result with 3 files, a hit", get)
+            .needs(Needs::Results)
+            .default_concurrency(&[64]),
+        Row::new("miss-result", "GetActionResult of an unknown action", Miss(Arc::clone(source)))
             .needs(Needs::Results)
             .default_concurrency(&[64]),
         Row::new("update-result", "UpdateActionResult with 3 files that are there", update)
@@ -154,6 +158,28 @@ impl Calls for GetCalls {
         let index = index as usize % self.requests.len();
         get(target, &self.requests[index], &self.entries.results[index].1).await?;
         Ok(0)
+    }
+}
+
+#[derive(Clone)]
+struct Miss(Arc<Source>);
+
+#[async_trait]
+impl Workload for Miss {
+    async fn prepare(&self, _: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+        Ok(Arc::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl Calls for Miss {
+    async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
+        let action = self.0.function().digest(&self.0.fresh());
+        match get(target, &request(target, &action), &ActionResult::default()).await {
+            Err(Failure::Status { code: Code::NotFound, .. }) => Ok(0),
+            Err(failure) => Err(failure),
+            Ok(()) => Err(Failure::wrong("a result for an unknown action")),
+        }
     }
 }
 

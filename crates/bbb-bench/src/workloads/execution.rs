@@ -32,13 +32,25 @@ pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
         Row::new(
             "execute-inputs-1000",
             "action with 1,000 input files, one of them changed",
-            inputs::Inputs::new(&factory, 1_000),
+            inputs::Inputs::new(&factory, 1_000, 0),
         )
         .calls(300),
         Row::new(
             "execute-inputs-10000",
             "action with 10,000 input files, one of them changed",
-            inputs::Inputs::new(&factory, 10_000),
+            inputs::Inputs::new(&factory, 10_000, 0),
+        )
+        .calls(100),
+        Row::new(
+            "execute-outputs-1000",
+            "as execute-inputs-1000, and writes 201 new files",
+            inputs::Inputs::new(&factory, 1_000, 201),
+        )
+        .calls(100),
+        Row::new(
+            "execute-outputs-10000",
+            "as execute-inputs-10000, and writes 201 new files",
+            inputs::Inputs::new(&factory, 10_000, 201),
         )
         .calls(100),
         Row::new(

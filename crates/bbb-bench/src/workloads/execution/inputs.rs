@@ -26,6 +26,7 @@ const CHANGED: &str = "parent-00/leaf-00/file-00";
 pub(super) struct Inputs {
     factory: ActionFactory,
     files: usize,
+    outputs: usize,
     base: OnceCell<Base>,
 }
 
@@ -38,8 +39,21 @@ struct Base {
 }
 
 impl Inputs {
-    pub(super) fn new(factory: &ActionFactory, files: usize) -> Self {
-        Self { factory: factory.clone(), files, base: OnceCell::new() }
+    pub(super) fn new(factory: &ActionFactory, files: usize, outputs: usize) -> Self {
+        Self { factory: factory.clone(), files, outputs, base: OnceCell::new() }
+    }
+
+    /// Prints the file that changes, and writes outputs that no earlier action has written.
+    fn command(&self) -> Blob {
+        if self.outputs == 0 {
+            return self.factory.command(&["/bin/cat", CHANGED], &[]);
+        }
+        let paths: Vec<_> = (0..self.outputs).map(|index| format!("out/{index:03}")).collect();
+        let paths: Vec<_> = paths.iter().map(String::as_str).collect();
+        let script = format!(
+            r#"id=$(/usr/bin/cksum <{CHANGED}); for path; do echo "$id $path" >"$path"; done; exec /bin/cat {CHANGED}"#
+        );
+        self.factory.command(&[&["/bin/sh", "-c", &script, "sh"], &paths[..]].concat(), &paths)
     }
 
     fn base(&self) -> Base {
@@ -103,13 +117,16 @@ fn file(index: usize, digest: &Digest) -> FileNode {
 }
 
 /// Actions, and what each must print.
-struct InputsCalls(Vec<(Digest, Digest)>);
+struct InputsCalls {
+    actions: Vec<(Digest, Digest)>,
+    outputs: usize,
+}
 
 #[async_trait]
 impl Workload for Inputs {
     async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
         let base = self.base.get_or_init(async || self.base()).await;
-        let command = self.factory.command(&["/bin/cat", CHANGED], &[]);
+        let command = self.command();
         target.upload(&base.blobs).await?;
         target.upload(std::slice::from_ref(&command)).await?;
         let mut actions = Vec::new();
@@ -120,15 +137,19 @@ impl Workload for Inputs {
             blobs.extend(changed);
         }
         target.upload(&blobs).await?;
-        Ok(Arc::new(InputsCalls(actions)))
+        Ok(Arc::new(InputsCalls { actions, outputs: self.outputs }))
     }
 }
 
 #[async_trait]
 impl Calls for InputsCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
-        let (action, content) = &self.0[index as usize];
+        let (action, content) = &self.actions[index as usize];
         let response = execute(target, action).await?;
+        let outputs = response.result.as_ref().map_or(0, |result| result.output_files.len());
+        if outputs != self.outputs {
+            return Err(Failure::wrong(format!("{outputs} outputs, not {}", self.outputs)));
+        }
         if stdout(target, &response).as_ref() == Some(content) && !response.cached_result {
             return Ok(0);
         }
@@ -145,7 +166,7 @@ mod tests {
     #[test]
     fn a_change_touches_one_path_only() {
         let source = Arc::new(Source::new(Function::Sha256));
-        let inputs = Inputs::new(&ActionFactory { source, platform: None }, 10_000);
+        let inputs = Inputs::new(&ActionFactory { source, platform: None }, 10_000, 0);
         let base = inputs.base();
         assert_eq!(base.blobs.len(), 10_000 + 500 + 10 + 1);
         let command = inputs.factory.command(&["/bin/cat", CHANGED], &[]);
