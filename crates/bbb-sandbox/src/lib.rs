@@ -60,7 +60,7 @@ pub use request::{
     DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, Limits, Request,
     Staging, Status, Uncovered, Usage,
 };
-pub use sys::{release_free_memory, use_built_in_resolver};
+pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 pub use view::{Entry, Kind, Origin, View, ViewError};
 
 /// Runs commands.

@@ -251,6 +251,19 @@ pub fn release_free_memory() {
     }
 }
 
+/// Allows two malloc arenas for each processor instead of glibc's eight. Call it before the first thread starts.
+///
+/// The top of each arena keeps up to twice the largest block that the process has ever freed, even after
+/// [`release_free_memory`]. So one large block, such as a compaction's, makes every arena grow by megabytes.
+pub fn limit_malloc_arenas() {
+    #[cfg(target_env = "gnu")]
+    {
+        let processors = std::thread::available_parallelism().map_or(4, usize::from);
+        // SAFETY: `mallopt` has no preconditions, and rejects bad values.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, c_int::try_from(2 * processors).unwrap_or(0)) };
+    }
+}
+
 /// Makes a statically linked glibc resolve host names by `/etc/hosts` and DNS alone. It would otherwise load the host's
 /// NSS modules, which crash if they belong to another glibc. Call it before the first lookup.
 pub fn use_built_in_resolver() {

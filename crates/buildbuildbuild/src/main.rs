@@ -35,6 +35,7 @@ fn main() -> ExitCode {
     // This binary is also the sandbox launcher, which must start before any other thread exists.
     bbb_sandbox::launcher::main_if_launcher();
     bbb_sandbox::use_built_in_resolver();
+    bbb_sandbox::limit_malloc_arenas();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
