@@ -12,9 +12,10 @@
 //! crash it picks a new random time, so that all older files are hashed once more.
 //!
 //! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
-//! evicts, and `write_out` detects writes that never reached the device. `blobs` and `results`
-//! implement the storage traits for one instance; `external` accounts for files that other
-//! components keep in the folder. See `docs/durability.md`.
+//! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
+//! writes that never reached the device. `blobs` and `results` implement the storage traits for one
+//! instance; `external` accounts for files that other components keep in the folder. See
+//! `docs/durability.md`.
 
 mod batcher;
 mod blobs;
