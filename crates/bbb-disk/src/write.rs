@@ -23,7 +23,7 @@ use super::{
     write_out::{Unconfirmed, lost_writes},
 };
 
-/// How much of a stream is buffered per write. A stream that is no longer is written in one step.
+/// How much of a stream is buffered per write. A blob of at most this size is written in one step.
 const FLUSH_BYTES: u64 = 1 << 20;
 
 /// Smaller pieces are copied into one buffer. Each may retain a much larger allocation, such as its
