@@ -31,6 +31,7 @@ mod existence;
 pub mod faulty;
 mod fetch;
 mod folder;
+mod hang_up;
 #[cfg(any(test, feature = "conformance"))]
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
@@ -212,7 +213,8 @@ impl Bucket {
         group: &TaskGroup,
     ) -> Self {
         let keys = Keys::new(&prefix(&settings.location));
-        let store = Arc::new(Store::new(objects, settings.deadline));
+        let store = Store::new(objects, settings.deadline);
+        let store = Arc::new(store.with_space_probe(keys.meta(hang_up::PROBE_NAME)));
         let budget = Arc::new(Budget::new(settings.buffer_bytes, settings.deadline));
         let policy = settings.expire_after.map_or(Policy::KEEP_ALL, Policy::clamped);
         Self {

@@ -76,11 +76,8 @@ impl Upload {
                 let parts = Arc::clone(parts);
                 let id = id.clone();
                 async move {
-                    let send = || {
-                        add(&store.counters.bytes_out, len);
-                        parts.put_part(&key, &id, at, PutPayload::from(part.clone()))
-                    };
-                    Ok((at, Some(store.run(Request::Part, len, send).await?)))
+                    let send = || parts.put_part(&key, &id, at, PutPayload::from(part.clone()));
+                    Ok((at, Some(store.upload(Request::Part, len, send).await?)))
                 }
                 .boxed()
             }

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{
-    Stream, StreamExt as _, TryStreamExt as _,
+    Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use object_store::{
@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     folder::Folder,
+    hang_up,
     retry::{self, Failure},
     stats::{Counters, Request, add},
 };
@@ -117,6 +118,8 @@ pub(super) struct Store {
     /// Set when the server has refused a bulk delete and accepted the same keys one by one.
     pub(super) lacks_bulk_delete: AtomicBool,
     permits: Semaphore,
+    /// The key for the test write of `hang_up.rs`.
+    space_probe: Option<Path>,
 }
 
 impl Store {
@@ -128,7 +131,13 @@ impl Store {
             deadline,
             lacks_bulk_delete: AtomicBool::new(false),
             permits,
+            space_probe: None,
         }
+    }
+
+    /// Writes to `key` to learn whether the server is full when it hangs up on an upload.
+    pub(super) fn with_space_probe(self, key: Path) -> Self {
+        Self { space_probe: Some(key), ..self }
     }
 
     /// The raw client, without retries.
@@ -220,12 +229,39 @@ impl Store {
     ) -> Result<(), Failure> {
         let len = payload.content_length() as u64;
         let put = || {
-            add(&self.counters.bytes_out, len);
             let options = PutOptions { mode: mode.clone(), ..PutOptions::default() };
             self.objects.store.put_opts(key, payload.clone(), options)
         };
-        self.run(Request::Put, len, put).await?;
+        self.upload(Request::Put, len, put).await?;
         Ok(())
+    }
+
+    /// Runs a request that sends a body of `body_bytes`, with retries.
+    pub(super) async fn upload<T, F>(
+        &self,
+        request: Request,
+        body_bytes: u64,
+        mut attempt: impl FnMut() -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        self.run(request, body_bytes, || {
+            add(&self.counters.bytes_out, body_bytes);
+            attempt().or_else(|error| async { Err(self.explained(error, body_bytes).await) })
+        })
+        .await
+    }
+
+    /// Replaces an upload's broken connection by its cause, if that is a full server.
+    async fn explained(&self, error: object_store::Error, body_bytes: u64) -> object_store::Error {
+        match &self.space_probe {
+            Some(key) if hang_up::may_hide_answer(&error, body_bytes) => {
+                self.counters.request(Request::Put);
+                hang_up::full_error(&*self.objects.store, key).await.unwrap_or(error)
+            }
+            _ => error,
+        }
     }
 
     /// Deletes an object. A missing object is not an error.

@@ -1,6 +1,13 @@
 //! The real S3 client against a scripted server that plays the dialects of servers which cannot run in tests.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, Full};
@@ -16,6 +23,9 @@ use super::*;
 
 type Answer = (u16, Bytes);
 
+/// The server closes the connection instead of answering.
+const HANG_UP: Answer = (0, Bytes::new());
+
 /// Answers the requests in which a server differs from the plain one.
 type Dialect = fn(&Parts) -> Option<Answer>;
 
@@ -29,10 +39,13 @@ impl Server {
     async fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-    ) -> hyper::Result<Response<Full<Bytes>>> {
+    ) -> io::Result<Response<Full<Bytes>>> {
         let (request, body) = request.into_parts();
-        let body = body.collect().await?.to_bytes();
+        let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
         let (status, body) = (self.dialect)(&request).unwrap_or_else(|| self.plain(&request, body));
+        if status == HANG_UP.0 {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
         let response = Response::builder()
             .status(status)
             .header("etag", "\"1\"")
@@ -107,6 +120,35 @@ async fn starts_without_conditional_writes() {
         request.headers.contains_key("if-none-match").then(|| error(501, "NotImplemented"))
     });
     assert!(!opened.await.unwrap().honours_conditions());
+}
+
+fn is_large(request: &Parts) -> bool {
+    request.uri.path().ends_with("/large")
+}
+
+#[tokio::test]
+async fn full_server_that_hangs_up_on_a_large_upload_is_reported_as_full() {
+    let opened = open(|request| {
+        let is_probe = request.uri.path().ends_with(hang_up::PROBE_NAME);
+        is_large(request)
+            .then_some(HANG_UP)
+            .or_else(|| is_probe.then(|| error(403, "QuotaExceeded")))
+    });
+    let bucket = opened.await.unwrap();
+    let refused = bucket.store.put(&Path::from("large"), vec![0; 1 << 20].into()).await;
+    assert!(matches!(refused, Err(Failure::Full(_))), "{refused:?}");
+    assert_eq!(bucket.stats().retries, 0);
+}
+
+#[tokio::test]
+async fn upload_is_retried_if_a_server_with_space_hangs_up() {
+    static IS_FIRST: AtomicBool = AtomicBool::new(true);
+    let opened = open(|request| {
+        (is_large(request) && IS_FIRST.swap(false, Ordering::Relaxed)).then_some(HANG_UP)
+    });
+    let bucket = opened.await.unwrap();
+    bucket.store.put(&Path::from("large"), vec![0; 1 << 20].into()).await.unwrap();
+    assert_eq!(bucket.stats().retries, 1);
 }
 
 #[tokio::test]
