@@ -75,14 +75,23 @@ build_binary() {
 
 accepts() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
-# free_port: prints an unused loopback port below the ephemeral range.
+# free_port: prints a port below the ephemeral range that is unused for TCP and UDP. All scripts of a checkout count
+# through the range together, so none gets a port that another is about to bind, or keeps for a node's restart.
 free_port() {
-  local port tries
-  for tries in {1..100}; do
-    port=$((20000 + (RANDOM * 32768 + RANDOM + tries) % 12000))
-    accepts "$port" || { echo "$port" && return; }
+  local file=$clients/last-port lock port tries
+  mkdir -p "$clients"
+  exec {lock}>>"$file"
+  flock "$lock"
+  port=$(<"$file")
+  : "${port:=$((20000 + RANDOM % 12000))}"
+  for ((tries = 0; tries < 100; tries++)); do
+    port=$((20000 + (port - 20000 + 1) % 12000))
+    accepts "$port" || grep -qsE "^ *[0-9]+: [0-9A-F]+:$(printf %04X "$port") " /proc/net/udp /proc/net/udp6 || break
   done
-  die "found no free port"
+  echo "$port" >"$file"
+  exec {lock}>&-
+  [ "$tries" -lt 100 ] || die "found no free port"
+  echo "$port"
 }
 
 # shellcheck disable=SC2034 # read by those who start nodes
