@@ -83,7 +83,7 @@ impl AccessCheck {
             return None;
         }
         let path = request.uri().path();
-        let reason = self.reason(role, path);
+        let reason = self.reason(role, request);
         if let Some(left_out) = self.audit[role as usize].admit() {
             tracing::info!(%client, path, reason, left_out, "Refused a call");
         }
@@ -95,15 +95,23 @@ impl AccessCheck {
         })
     }
 
-    fn reason(&self, role: Role, path: &str) -> String {
+    fn reason(&self, role: Role, request: &Request<Body>) -> String {
         let Some(header) = self.rules.writers.first().filter(|_| role == Role::Anyone) else {
             return "this client may only read the cache; with Bazel: --remote_cache instead of \
                     --remote_executor, and --noremote_upload_local_results"
                 .to_owned();
         };
         let name = &header.name;
-        let flag = if path.contains(build_events::NAME) { "bes_header" } else { "remote_header" };
-        format!("the required header {name} is missing or wrong; with Bazel: --{flag}={name}=VALUE")
+        let advice = if !is_grpc(request.headers()) {
+            format!("with curl: -H '{name}: VALUE'; with buildbuildbuild: --header={name}=VALUE")
+        } else if request.uri().path().contains(build_events::NAME) {
+            format!(
+                "with Bazel: --bes_header={name}=VALUE; Bazel 4 lacks that, so drop its --bes_backend"
+            )
+        } else {
+            format!("with Bazel: --remote_header={name}=VALUE")
+        };
+        format!("the required header {name} is missing or wrong; {advice}")
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn bazelrc(visit: &Visit) -> String {
     ];
     if let Some(name) = &site.endpoint.header_name {
         flags.push(format!("--remote_header={name}=VALUE"));
-        flags.push(format!("--bes_header={name}=VALUE  # not in Bazel 4"));
+        flags.push(format!("--bes_header={name}=VALUE  # Bazel 4: omit all --bes_ lines"));
     }
     if site.access.client_certificates {
         flags.push(CERTIFICATE_FLAGS.to_owned());

@@ -163,7 +163,9 @@ impl Server {
         let others = "/cluster, /distrust, /healthz and /metrics";
         Error::not_found(
             "No such page",
-            format!("The pages are {pages}. A node also has {others}."),
+            format!(
+                "The pages are {pages}. A node also has {others}. A build is at /i/ID, so --bes_results_url ends in /i/."
+            ),
         )
     }
 }

@@ -32,8 +32,15 @@ pub struct Args {
 /// # Errors
 /// If the flags are invalid, or a file exists or cannot be written.
 pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Result<String> {
+    let own_flags = flags;
     let flags = flags::to_flags(completed(&flags.sources, machine), Vec::new())?;
-    let settings = Settings::resolve(&flags, machine)?;
+    let settings =
+        Settings::resolve(&flags, machine).map_err(|refusal| {
+            match Settings::resolve(own_flags, machine) {
+                Ok(_) => anyhow::Error::new(refusal).context("a flag that init adds is refused"),
+                Err(_) => refusal.into(),
+            }
+        })?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let writable = writable_folders(&flags, &settings);
     let mut files = vec![
@@ -164,7 +171,7 @@ fn bazelrc(settings: &Settings) -> String {
         let header = format!("{}={}", header.name, header.value);
         let header = shlex::try_quote(&header).unwrap_or_default();
         options.push(format!("--remote_header={header}"));
-        options.push(format!("--bes_header={header}  # remove this line for Bazel 4"));
+        options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
     }
     if crate::summary::has_client_ca(settings) {
         options.push("--tls_client_certificate=client.pem --tls_client_key=client.key".to_owned());
@@ -180,6 +187,19 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
         .mode(0o600)
         .open(path)?
         .write_all(text.as_bytes())
+}
+
+/// The shell command that asks this node for its status. It reads the secret from the file.
+fn status_command(quoted_dir: &str, settings: &Settings) -> String {
+    let secure = if settings.tls.is_some() { "s" } else { "" };
+    let address = settings.client_address(settings.listen);
+    let status = format!("buildbuildbuild status --server=grpc{secure}://{address}");
+    match settings.access.header() {
+        Some(_) => format!(
+            "(. {quoted_dir}/this-machine.env && {status} --header=\"$BBB_REQUIRED_HEADER\")"
+        ),
+        None => status,
+    }
 }
 
 fn instructions(dir: &Path, settings: &Settings, writable: &[PathBuf]) -> String {
@@ -200,13 +220,15 @@ fn instructions(dir: &Path, settings: &Settings, writable: &[PathBuf]) -> String
             cluster.bind.port()
         )
     });
+    let status = status_command(&dir, settings);
     format!(
         "\
 Wrote {dir}. Its files contain secrets.
 
 Check the settings, then try them:
     buildbuildbuild doctor --config={dir}/this-machine.env --bazelrc={dir}/bazelrc
-    buildbuildbuild --config={dir}/this-machine.env
+    buildbuildbuild --config={dir}/this-machine.env &
+    {status}
 
 Run them as a service, as root. The program must be where all users can run it, such as /usr/local/bin:
     id buildbuildbuild || useradd --system buildbuildbuild

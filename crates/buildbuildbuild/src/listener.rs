@@ -6,7 +6,6 @@ use std::{
     os::fd::{AsFd as _, OwnedFd},
 };
 
-use anyhow::Context as _;
 use tokio::net::{TcpListener, TcpSocket};
 
 /// How many connections the kernel queues for `accept`. It caps this at `net.core.somaxconn`.
@@ -26,19 +25,25 @@ impl BoundPort {
             socket.bind(address)?;
             Ok(Self { address: socket.local_addr()?, socket })
         };
-        bind().with_context(|| failure(address))
+        bind().map_err(|error| failure(address, error))
     }
 
     /// Opens the port. Keep the returned descriptor until the node exits: clients that reconnect during the last steps of
     /// the shutdown then wait in the backlog, instead of using up their retries on refused connections.
     pub(crate) fn listen(self) -> anyhow::Result<(TcpListener, OwnedFd)> {
-        let listener = self.socket.listen(BACKLOG).with_context(|| failure(self.address))?;
-        let backlog =
-            listener.as_fd().try_clone_to_owned().with_context(|| failure(self.address))?;
+        let failed = |error| failure(self.address, error);
+        let listener = self.socket.listen(BACKLOG).map_err(failed)?;
+        let backlog = listener.as_fd().try_clone_to_owned().map_err(failed)?;
         Ok((listener, backlog))
     }
 }
 
-fn failure(address: SocketAddr) -> String {
-    format!("cannot listen on {address} (--listen, --port); use a free port and a local address")
+fn failure(address: SocketAddr, error: io::Error) -> anyhow::Error {
+    let advice = if error.kind() == io::ErrorKind::AddrInUse {
+        "use a free port. A second node on one machine needs its own --port, --bind_port and --cache_dir"
+    } else {
+        "use a free port and a local address"
+    };
+    anyhow::Error::new(error)
+        .context(format!("cannot listen on {address} (--listen, --port); {advice}"))
 }

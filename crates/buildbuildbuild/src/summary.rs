@@ -207,8 +207,9 @@ pub(crate) fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Opti
 
 /// Where everything is kept, and for how long.
 fn bucket_line(bucket: &BucketFlags) -> String {
+    // Another node's longer --expire_after wins.
     let how_long = match bucket.expire_after {
-        Some(age) => format!("for {} since its last use", format_duration(age)),
+        Some(age) => format!("for at least {} since its last use", format_duration(age)),
         None => "forever".to_owned(),
     };
     let write_back =

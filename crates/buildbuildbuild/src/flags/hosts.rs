@@ -1,6 +1,6 @@
 //! Evaluates the go-sockaddr templates of host flags.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::{defaults::Machine, refusal::Refusal};
 
@@ -30,6 +30,12 @@ pub(super) fn host_of(
     match bare {
         "" => Ok(None),
         "localhost" => Ok(Some(Ipv4Addr::LOCALHOST.into())),
+        bare if bare.parse::<SocketAddr>().is_ok() => {
+            let port_flag = flag.strip_suffix("host").unwrap_or_default();
+            let advice =
+                format!("use an IP address without a port; that goes in --{port_flag}port");
+            Err(Refusal::value(flag, template, advice))
+        }
         bare => bare.parse().map(Some).map_err(|_| {
             let many = text.split_whitespace().count() > 1;
             let advice = if many { "use one IP address (| limit 1)" } else { "use an IP address" };

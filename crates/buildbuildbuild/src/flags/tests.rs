@@ -238,7 +238,10 @@ fn invalid_flags_give_one_line_errors() {
         ("--port=+80", "--port=+80: use a port"),
         ("--listen={{ nope }}", "--listen={{ nope }}: column 4: unknown function \"nope\""),
         ("--listen=example.org", "--listen=example.org: use an IP address"),
-        ("--listen=10.0.0.1:80", "--listen=10.0.0.1:80: use an IP address"),
+        (
+            "--listen=10.0.0.1:80",
+            "--listen=10.0.0.1:80: use an IP address without a port; that goes in --port",
+        ),
         ("--listen=1.1.1.1 2.2.2.2", "use one IP address (| limit 1)"),
         ("--listen={{ GetAllInterfaces }}", "gives \"[10.1.2.3/24"),
         ("--required_header=secret", "--required_header=...: use name=value"),

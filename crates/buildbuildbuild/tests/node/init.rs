@@ -31,7 +31,10 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
         "--platform=a=1 2",
         "--platform=b=$",
     ];
-    assert_eq!(run(folder.path(), &line).0, Some(0));
+    let (code, instructions) = run(folder.path(), &line);
+    assert_eq!(code, Some(0));
+    let status = r#"status --server=grpc://127.0.0.1:1234 --header="$BBB_REQUIRED_HEADER""#;
+    assert!(instructions.contains(status), "{instructions}");
     let path = |name: &str| folder.path().join("made").join(name);
     let read = |name| fs::read_to_string(path(name)).unwrap();
     assert_eq!(fs::metadata(path("this-machine.env")).unwrap().permissions().mode() & 0o777, 0o600);
