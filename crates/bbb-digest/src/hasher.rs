@@ -1,3 +1,5 @@
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use ring::digest::{Context, SHA256};
 use sha1::Sha1;
 use sha2::{Digest as _, Sha384, Sha512};
@@ -7,6 +9,13 @@ use crate::{
     sha256::{self, Sha256},
     sha256tree::Sha256Tree,
 };
+
+static HASHED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// The total size of the blobs whose digests this process has computed.
+pub fn hashed_bytes() -> u64 {
+    HASHED_BYTES.load(Relaxed)
+}
 
 /// Computes a digest incrementally. A clone continues from the same state.
 #[derive(Clone)]
@@ -108,6 +117,7 @@ impl Hasher {
 
     /// Returns the digest of all bytes hashed.
     pub fn finish(self) -> Digest {
+        HASHED_BYTES.fetch_add(self.size_bytes, Relaxed);
         let digest = |hash: &[u8]| Digest::from_hash(self.function, hash, self.size_bytes);
         match self.state {
             State::Sha256(hasher) => digest(hasher.finish().as_ref()),

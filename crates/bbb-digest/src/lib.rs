@@ -15,6 +15,6 @@ mod sha256tree;
 
 pub use digest::{Digest, DigestError, MAX_BLOB_SIZE_BYTES};
 pub use function::Function;
-pub use hasher::Hasher;
+pub use hasher::{Hasher, hashed_bytes};
 pub use instance::{InstanceName, InstanceNameError};
 pub use sha256::{LANES, MIN_LANES};

@@ -101,8 +101,10 @@ fn recording(scrape: &mut Scrape, node: &NodeState) {
     scrape.counter("bbb_traces_dropped_total", help, dropped as f64);
 }
 
-/// These have the names that Prometheus's own client libraries use.
+/// The names that start with `process` are those of Prometheus's own client libraries.
 fn own_process(scrape: &mut Scrape) {
+    let help = "Size of the data whose digests the node computed.";
+    scrape.counter("bbb_hashed_bytes_total", help, bbb_digest::hashed_bytes() as f64);
     let help = "CPU time of the node, without its actions.";
     scrape.counter("process_cpu_seconds_total", help, process::cpu_time().as_secs_f64());
     for (name, help, value) in [
