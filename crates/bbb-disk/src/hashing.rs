@@ -30,9 +30,9 @@ pub(super) struct Lanes {
 /// The hash of an upload in progress.
 #[derive(Clone)]
 pub(super) struct UploadHash {
-    pub(super) hasher: Hasher,
+    hasher: Hasher,
     /// Whether [`Lanes::update`] hashes the pieces. Otherwise their writer does.
-    pub(super) in_lanes: bool,
+    in_lanes: bool,
     _open: Option<Arc<Open>>,
 }
 
@@ -69,8 +69,9 @@ impl Lanes {
         }
     }
 
-    /// Hashes the next pieces of an upload.
-    pub(super) async fn update(&self, hasher: &mut Hasher, pieces: &Arc<[Bytes]>) -> Result<()> {
+    /// Hashes the next pieces of an upload that is in lanes, and leaves other uploads to their writers.
+    pub(super) async fn update(&self, hash: &mut UploadHash, pieces: &Arc<[Bytes]>) -> Result<()> {
+        let UploadHash { hasher, in_lanes: true, .. } = hash else { return Ok(()) };
         let (reply, replied) = oneshot::channel();
         let job =
             Job { hasher: hasher.clone(), pieces: Arc::clone(pieces), piece: 0, offset: 0, reply };
@@ -154,11 +155,16 @@ mod tests {
             let blob = data(number * 9_973);
             let pieces: Vec<_> =
                 blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();
-            let mut hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
+            let hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
+            let mut hash = UploadHash { hasher, in_lanes: true, _open: None };
             for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
-                lanes.update(&mut hasher, &pieces.into()).await.unwrap();
+                lanes.update(&mut hash, &pieces.into()).await.unwrap();
             }
-            assert_eq!(hasher.finish(), Digest::of(Function::Sha256, &blob), "upload {number}");
+            assert_eq!(
+                hash.hasher.finish(),
+                Digest::of(Function::Sha256, &blob),
+                "upload {number}"
+            );
         };
         join_all((0..40).map(upload)).await;
     }

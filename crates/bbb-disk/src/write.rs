@@ -90,9 +90,7 @@ impl Disk {
             return Err(Error::Mismatch { expected: digest, found: format!("{size_bytes} bytes") });
         }
         let pieces = pieces.into();
-        if hash.in_lanes {
-            self.lanes.update(&mut hash.hasher, &pieces).await?;
-        }
+        self.lanes.update(&mut hash, &pieces).await?;
         self.store_pieces(key, pieces, Some(hash)).await
     }
 
@@ -268,9 +266,7 @@ impl Disk {
         let wanted = upload.size_bytes + len_bytes;
         upload.reservation.grow(wanted.saturating_sub(upload.reservation.bytes())).await?;
         let pieces: Arc<[Bytes]> = pieces.into();
-        if upload.hash.in_lanes {
-            self.lanes.update(&mut upload.hash.hasher, &pieces).await?;
-        }
+        self.lanes.update(&mut upload.hash, &pieces).await?;
         let mut attempts = 0;
         loop {
             attempts += 1;
