@@ -21,7 +21,6 @@ use prost::Message as _;
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, mpsc},
-    task,
 };
 
 use crate::{
@@ -102,7 +101,7 @@ impl Trees {
             known: HashSet::new(),
             root: Folder::default(),
         };
-        let filled = task::spawn_blocking(move || {
+        let filled = bbb_sync::spawn_blocking(move || {
             fill(&mut sink)?;
             sink.finish(&part)
         });

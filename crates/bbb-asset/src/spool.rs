@@ -18,7 +18,6 @@ use bbb_cas::{Error, HashedFile};
 use bbb_digest::{Function, Hasher};
 use bbb_disk::{Disk, Reservation};
 use bytes::Bytes;
-use tokio::task;
 
 use crate::{Integrity, failure::scratch_error};
 
@@ -252,6 +251,6 @@ async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let worked = task::spawn_blocking(work).await.map_err(io::Error::other);
+    let worked = bbb_sync::spawn_blocking(work).await.map_err(io::Error::other);
     worked.and_then(|worked| worked).map_err(|error| scratch_error(what, BATCH_BYTES as u64, error))
 }

@@ -233,7 +233,7 @@ impl ServerStreamingService<reapi::ExecuteRequest> for Execution {
     fn call(&mut self, _: Request<reapi::ExecuteRequest>) -> Self::Future {
         Box::pin(async {
             let spawned = || Command::new("/bin/true").status();
-            let status = tokio::task::spawn_blocking(spawned).await;
+            let status = bbb_sync::spawn_blocking(spawned).await;
             let status = status.map_err(|error| Status::internal(error.to_string()))??;
             let result = reapi::ActionResult {
                 exit_code: status.code().unwrap_or(-1),

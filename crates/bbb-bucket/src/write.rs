@@ -19,7 +19,6 @@ use futures::{
     stream::{self, BoxStream, FuturesUnordered},
 };
 use object_store::{PutPayload, multipart::PartId};
-use tokio::task;
 
 use super::{
     blocking,
@@ -332,11 +331,11 @@ impl Parts {
 /// Streams a file, reading on blocking threads.
 async fn file_stream(file: &HashedFile) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
     let path = file.path().to_owned();
-    let open = task::spawn_blocking(move || File::open(path));
+    let open = bbb_sync::spawn_blocking(move || File::open(path));
     let file = Arc::new(open.await.map_err(io::Error::other)??);
     let pieces = stream::try_unfold((file, 0), |(file, offset)| async move {
         let from = Arc::clone(&file);
-        let read = task::spawn_blocking(move || {
+        let read = bbb_sync::spawn_blocking(move || {
             let mut piece = vec![0; STEP_BYTES];
             let count = from.read_at(&mut piece, offset)?;
             piece.truncate(count);

@@ -2,8 +2,6 @@
 
 use std::io;
 
-use tokio::task;
-
 use crate::{Error, Result};
 
 /// Runs `work` on a blocking thread. Use it for blocking I/O and for computation longer than 0.5
@@ -15,8 +13,6 @@ pub async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    // Boxed, so that calls with the same result type share one copy of tokio's code.
-    let work: Box<dyn FnOnce() -> Result<T> + Send> = Box::new(work);
-    let done = task::spawn_blocking(work).await;
+    let done = bbb_sync::spawn_blocking(work).await;
     done.map_err(|error| Error::unavailable(what, io::Error::other(error)))?
 }

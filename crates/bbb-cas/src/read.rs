@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use rustix::io::ReadWriteFlags;
-use tokio::{runtime::Handle, task};
+use tokio::runtime::Handle;
 
 use crate::{Blob, Content, Encoding, Error, PinnedFile, Result, buffer::Buffer, zstd};
 
@@ -115,7 +115,7 @@ impl PinnedFile {
             return Ok(buffer.into_bytes());
         }
         let file = self.clone();
-        let rest = task::spawn_blocking(move || file.fill(buffer, read, part.start));
+        let rest = bbb_sync::spawn_blocking(move || file.fill(buffer, read, part.start));
         rest.await.map_err(|error| Error::unavailable("reading a blob", io::Error::other(error)))?
     }
 

@@ -10,10 +10,7 @@ use std::{
 };
 
 use bbb_sync::lock;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task,
-};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The most jobs that wait. This bounds the jobs of cancelled callers while the threads are stuck.
 const MAX_WAITING: usize = 256;
@@ -72,11 +69,12 @@ impl<J: Send + 'static> Batcher<J> {
         drop(queue);
         let mut jobs = Jobs { queue: Arc::clone(&self.queue), has_left: false };
         let work = self.work;
-        task::spawn_blocking(move || {
+        // Each job has its own reply, so nobody waits for the thread.
+        drop(bbb_sync::spawn_blocking(move || {
             while !jobs.leave_if_none() {
                 work(&mut jobs);
             }
-        });
+        }));
     }
 }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bbb_sync::lock;
+use bbb_sync::spawn_blocking;
 use bytes::{Buf as _, Bytes};
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -17,7 +18,6 @@ use prost::Message as _;
 use quick_cache::{Weighter, unsync::Cache};
 use tokio::{
     sync::{OwnedMutexGuard, Semaphore},
-    task::spawn_blocking,
     time::Instant,
 };
 

@@ -76,7 +76,7 @@ pub async fn diff_blobs(cas: &dyn Cas, before: Digest, after: Digest) -> Result<
 }
 
 pub(crate) async fn diff_off_reactor([before, after]: [String; 2]) -> Result<Vec<DiffLine>, Error> {
-    let lines = tokio::task::spawn_blocking(move || diff_text(&before, &after)).await;
+    let lines = bbb_sync::spawn_blocking(move || diff_text(&before, &after)).await;
     lines.map_err(|error| bbb_cas::Error::unavailable("comparing text", error.into()).into())
 }
 

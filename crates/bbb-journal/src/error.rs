@@ -50,5 +50,5 @@ where
     T: Send + 'static,
     E: From<Error> + Send + 'static,
 {
-    tokio::task::spawn_blocking(work).await.map_err(Error::damaged)?
+    bbb_sync::spawn_blocking(work).await.map_err(Error::damaged)?
 }

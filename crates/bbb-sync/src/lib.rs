@@ -6,11 +6,13 @@
 //! | run equal concurrent requests once | [`SingleFlight`] |
 //! | space out retries | [`Backoff`] |
 //! | stop calling what does not answer | [`Breaker`] |
+//! | keep slow work off the async threads | [`spawn_blocking`] |
 //! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
 //!
-//! Nothing here spawns a task or does I/O. Time is tokio's, so tests can pause it.
+//! Nothing here spawns an async task or does I/O. Time is tokio's, so tests can pause it.
 
 mod backoff;
+mod blocking;
 mod breaker;
 mod budget;
 mod mutex;
@@ -19,6 +21,7 @@ mod single_flight;
 mod throttle;
 
 pub use backoff::Backoff;
+pub use blocking::spawn_blocking;
 pub use breaker::{Breaker, Permit};
 pub use budget::{Budget, Reservation};
 pub use mutex::lock;

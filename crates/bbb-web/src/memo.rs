@@ -130,7 +130,7 @@ impl<V> Memo<V> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(Error::unavailable)
+    bbb_sync::spawn_blocking(work).await.map_err(Error::unavailable)
 }
 
 #[cfg(test)]

@@ -313,7 +313,7 @@ impl Emptier {
             return;
         }
         let emptier = self.clone();
-        let emptied = tokio::task::spawn_blocking(move || {
+        let emptied = bbb_sync::spawn_blocking(move || {
             folders.into_iter().for_each(|used| emptier.empty_one(used));
         });
         if emptied.await.is_err() {
@@ -348,7 +348,7 @@ impl Emptier {
 /// Removes large folders until the channel closes.
 async fn remove_all(mut folders: mpsc::Receiver<Used>) {
     while let Some(used) = folders.recv().await {
-        if tokio::task::spawn_blocking(move || remove(&used)).await.is_err() {
+        if bbb_sync::spawn_blocking(move || remove(&used)).await.is_err() {
             tracing::error!("Removal of a large folder panicked; please report this bug");
         }
     }

@@ -99,7 +99,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    match tokio::task::spawn_blocking(work).await {
+    match bbb_sync::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(Error::fault(what, io::Error::other(error))),
     }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bbb_lifecycle::TaskGroup;
+use bbb_sync::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 const RELEASE_MEMORY_EVERY: Duration = Duration::from_secs(30);
 

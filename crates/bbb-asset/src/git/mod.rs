@@ -22,10 +22,7 @@ use bbb_digest::Digest;
 use bbb_disk::Reservation;
 use bbb_sync::with_causes;
 use http::HeaderMap;
-use tokio::{
-    task,
-    time::{self, Instant},
-};
+use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
@@ -73,7 +70,7 @@ pub(crate) async fn fetch(
     let mut reservation = trees.disk.reserve(RESERVE_STEP_BYTES).await.map_err(Failure::Storage)?;
     let supervisor = Supervisor::default();
     let _cancel = supervisor.cancel_on_drop();
-    let fetched = task::spawn_blocking({
+    let fetched = bbb_sync::spawn_blocking({
         let folder = folder.clone();
         move || {
             let git = Git::init(folder, format, settings, limits.bytes, supervisor)?;
@@ -195,7 +192,7 @@ async fn watch(folder: &Path, reservation: &mut Reservation, limit_bytes: u64) -
     loop {
         time::sleep(MEASURE_INTERVAL).await;
         let folder = folder.to_owned();
-        let bytes = task::spawn_blocking(move || bytes_in(&folder)).await.unwrap_or_default();
+        let bytes = bbb_sync::spawn_blocking(move || bytes_in(&folder)).await.unwrap_or_default();
         if bytes > limit_bytes {
             return GitError::TooLarge(limit_bytes).into();
         }

@@ -57,7 +57,7 @@ impl Identity {
     pub(super) async fn check(self: &Arc<Self>) -> Result<()> {
         let failed = |source| object_store::Error::Generic { store: "folder", source };
         let identity = Arc::clone(self);
-        let exists = tokio::task::spawn_blocking(move || identity.marker.try_exists()).await?;
+        let exists = bbb_sync::spawn_blocking(move || identity.marker.try_exists()).await?;
         if exists.map_err(|error| failed(error.into()))? {
             if self.was_missing.swap(false, Relaxed) {
                 tracing::info!("Bucket folder is back");

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bbb_lifecycle::Stop;
-use tokio::{task, time};
+use tokio::time;
 
 use crate::keys::Keys;
 
@@ -26,7 +26,7 @@ pub(super) async fn run(root: PathBuf, stop: Stop) {
     let layout = root.join(Keys::new(&Default::default()).root());
     let mut pause = ABANDONED_AFTER;
     while !stop.is_requested() {
-        let sweeping = task::spawn_blocking({
+        let sweeping = bbb_sync::spawn_blocking({
             let layout = layout.clone();
             let recorded = root.join("insight");
             let stop = stop.clone();

@@ -22,7 +22,7 @@ use object_store::{
     CopyMode, CopyOptions, GetResultPayload, ObjectMeta, ObjectStoreExt as _, PutPayload,
     path::Path,
 };
-use tokio::{sync::Semaphore, task};
+use tokio::sync::Semaphore;
 
 use crate::{
     budget::Budget,
@@ -230,7 +230,7 @@ impl Refresher {
         };
         let now = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
         let times = rustix::fs::Timestamps { last_access: now, last_modification: now };
-        let set = task::spawn_blocking(move || rustix::fs::futimens(&file, &times)).await;
+        let set = bbb_sync::spawn_blocking(move || rustix::fs::futimens(&file, &times)).await;
         match set {
             Ok(Ok(())) => Ok(()),
             // A user who may not set the time may still be allowed to rewrite the file.

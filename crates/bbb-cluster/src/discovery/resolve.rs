@@ -8,7 +8,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use tokio::{sync::Semaphore, task, time};
+use tokio::{sync::Semaphore, time};
 
 use super::host::HostPort;
 
@@ -50,7 +50,7 @@ impl Resolve for SystemResolver {
         let lookups = Arc::clone(&self.lookups);
         let lookup = async move {
             let permit = lookups.acquire_owned().await.map_err(io::Error::other)?;
-            task::spawn_blocking(move || {
+            bbb_sync::spawn_blocking(move || {
                 let addresses = (host, port).to_socket_addrs().map(Iterator::collect);
                 drop(permit);
                 addresses

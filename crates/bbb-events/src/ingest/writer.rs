@@ -7,10 +7,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use bbb_sync::spawn_blocking;
 use bbb_sync::{Throttle, lock, with_causes};
 use bytes::Bytes;
 use prost::Message as _;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     reader::{Received, StreamError},

@@ -19,7 +19,6 @@ use prost::{
     Message as _,
     encoding::{WireType, encode_key, encode_varint},
 };
-use tokio::task;
 use tonic::Status;
 
 use super::CONCURRENT_BLOBS;
@@ -134,7 +133,7 @@ async fn respond(
     let response = if in_memory && !zstd && total <= INLINE_BYTES {
         encode(found, zstd, total)
     } else {
-        task::spawn_blocking(move || encode(found, zstd, total))
+        bbb_sync::spawn_blocking(move || encode(found, zstd, total))
             .await
             .map_err(|error| internal(format!("assembling a batch: {error}")))?
     };

@@ -16,7 +16,6 @@ use prost::{
     Message as _,
     encoding::{WireType, encode_key, encode_varint},
 };
-use tokio::task;
 use tonic::Status;
 
 use crate::{
@@ -145,7 +144,7 @@ impl Position {
         let end = self.walk.directories.len().min(start + self.page_size);
         let entries = self.walk.directories[start..end].to_vec();
         let memory = self.replies.reserve_reply(page_bytes(&entries)).await?;
-        let encoded = task::spawn_blocking(move || encode_page(&entries)).await;
+        let encoded = bbb_sync::spawn_blocking(move || encode_page(&entries)).await;
         let (mut page, taken, noncanonical) =
             encoded.map_err(|error| internal(format!("encoding a tree: {error}")))?;
         for digest in noncanonical {

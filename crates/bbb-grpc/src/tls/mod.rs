@@ -141,7 +141,7 @@ impl ClientTls {
         loop {
             sleep(CHECK_EVERY).await;
             let tls = Arc::clone(&self);
-            let checked = tokio::task::spawn_blocking(move || tls.check(SystemTime::now())).await;
+            let checked = bbb_sync::spawn_blocking(move || tls.check(SystemTime::now())).await;
             let Ok(checked) = checked else { continue };
             match checked {
                 Ok(Checked::Same) => complaint.clear(),

@@ -10,7 +10,6 @@ use bbb_reapi::Invalid;
 use bytes::{Buf as _, Bytes, buf::Reader};
 use flate2::bufread::GzDecoder;
 use futures::stream;
-use tokio::task;
 use tonic::Status;
 
 use super::{
@@ -87,7 +86,7 @@ impl Inflater {
     }
 
     async fn inflate(&mut self, mut member: Box<Member>) -> Result<Bytes, Status> {
-        let work = task::spawn_blocking(move || (member.read(), member)).await;
+        let work = bbb_sync::spawn_blocking(move || (member.read(), member)).await;
         let (piece, member) =
             work.map_err(|error| internal(format!("inflating a message: {error}")))?;
         if member.left_bytes > 0 {

@@ -27,7 +27,7 @@ use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use tokio::{sync::watch, task};
+use tokio::sync::watch;
 
 /// Blobs up to this size are fetched into memory and served only when complete.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
@@ -411,7 +411,7 @@ async fn next_pieces(stream: &mut BoxStream<'static, Result<Bytes>>) -> Result<O
 /// Decodes a small blob on a blocking thread.
 async fn decode(digest: Digest, frames: Bytes) -> Result<Bytes> {
     let decoded =
-        task::spawn_blocking(move || zstd::decode_bytes(&frames, digest.size_bytes() as usize));
+        bbb_sync::spawn_blocking(move || zstd::decode_bytes(&frames, digest.size_bytes() as usize));
     let decoded = decoded.await.map_err(io::Error::other).flatten();
     decoded.map_err(|error| Error::Mismatch {
         expected: digest,

@@ -29,7 +29,6 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::{
     sync::{mpsc, oneshot},
-    task,
     time::{self, Instant},
 };
 
@@ -390,7 +389,7 @@ fn lost(digest: Digest, local_error: Option<Error>) -> Error {
 /// once.
 pub(super) async fn open(digest: Digest, path: PathBuf) -> io::Result<Source> {
     let size_bytes = digest.size_bytes();
-    let opened = task::spawn_blocking(move || {
+    let opened = bbb_sync::spawn_blocking(move || {
         let file = open_stored(&path)?;
         if size_bytes <= SMALL_BYTES {
             read(&file, 0, size_bytes).map(SourceContent::Bytes)
@@ -417,7 +416,7 @@ fn pieces(file: File, size_bytes: u64) -> Pieces {
                 return Ok(None);
             }
             let end = size_bytes.min(start + READ_CHUNK_BYTES);
-            let piece = task::spawn_blocking(move || read(&file, start, end));
+            let piece = bbb_sync::spawn_blocking(move || read(&file, start, end));
             Ok(Some((piece.await.map_err(io::Error::other)??, end)))
         }
     })

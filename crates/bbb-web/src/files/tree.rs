@@ -166,7 +166,7 @@ impl<'a> Source<'a> {
         let digest = bbb_explain::parse_digest(function.name(), packed)
             .ok_or_else(|| Error::bad_request(format!("packed={packed} is not a hash/size.")))?;
         let bytes = stored.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
-        let decoded = tokio::task::spawn_blocking(move || Tree::decode(function, &bytes)).await;
+        let decoded = bbb_sync::spawn_blocking(move || Tree::decode(function, &bytes)).await;
         let tree = decoded.map_err(Error::unavailable)?.map_err(bbb_explain::Error::from)?;
         Ok(Self { stored, packed: Some((digest, tree)) })
     }

@@ -199,7 +199,7 @@ impl Removals {
 }
 
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
-    if tokio::task::spawn_blocking(work).await.is_err() {
+    if bbb_sync::spawn_blocking(work).await.is_err() {
         tracing::error!("Removal of staged trees panicked; please report this bug");
     }
 }

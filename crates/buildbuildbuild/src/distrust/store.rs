@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_storage::{Bucket, write_durably};
-use tokio::{fs, task};
+use tokio::fs;
 
 use super::time;
 
@@ -46,7 +46,8 @@ impl CutoffStore {
             }
             Self::Folder(folder) => {
                 let path = folder.join(NAME);
-                let written = task::spawn_blocking(move || write_durably(&path, line.as_bytes()));
+                let written =
+                    bbb_sync::spawn_blocking(move || write_durably(&path, line.as_bytes()));
                 written.await?.with_context(context)
             }
         }

@@ -44,7 +44,7 @@ impl DiskUsage {
             let reserved = reservation.as_ref().map_or(0, Reservation::bytes);
             let started = Instant::now();
             let usage = self.clone();
-            let bytes = tokio::task::spawn_blocking(move || usage.trim()).await.unwrap_or(reserved);
+            let bytes = bbb_sync::spawn_blocking(move || usage.trim()).await.unwrap_or(reserved);
             let pause = MIN_PAUSE.max(started.elapsed() * PAUSE_PER_SCAN);
             // If the store has no space now, the next scan asks again.
             match &mut reservation {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bbb_sync::Throttle;
-use tokio::{io::ReadBuf, net::UdpSocket, task, time};
+use tokio::{io::ReadBuf, net::UdpSocket, time};
 
 use super::{
     networks::{Networks, Reach},
@@ -65,7 +65,7 @@ impl Transport {
 
     /// Lists the interfaces, binds missing sockets and updates group memberships.
     pub(super) async fn refresh(&mut self) {
-        match time::timeout(LIST_TIMEOUT, task::spawn_blocking(Networks::of_host)).await {
+        match time::timeout(LIST_TIMEOUT, bbb_sync::spawn_blocking(Networks::of_host)).await {
             Ok(Ok(Ok(networks))) => self.networks = networks,
             Ok(Ok(Err(error))) => tracing::debug!(%error, "cannot list network interfaces"),
             Err(_) => tracing::debug!("listing network interfaces timed out"),

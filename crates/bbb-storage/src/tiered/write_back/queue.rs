@@ -9,7 +9,7 @@ use std::{
 use bbb_cas::{ActionCache, ActionResult, Cas, Error, Result, TreeError, Trees};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::Disk;
-use tokio::{sync::Notify, task, time::Instant};
+use tokio::{sync::Notify, time::Instant};
 
 use super::{
     backlog::{Backlog, Hold, PendingWriteBacks},
@@ -111,7 +111,7 @@ impl Queue {
         settings.limit_bytes = settings.limit_bytes.min(disk.stats().limit_bytes / 2);
         let dir = disk.queue_dir();
         let what = format!("opening {}", dir.display());
-        let opened = task::spawn_blocking(move || Journal::open(dir)).await;
+        let opened = bbb_sync::spawn_blocking(move || Journal::open(dir)).await;
         let opened = opened.map_err(io::Error::other).flatten();
         let (journal, entries) = opened.map_err(|error| Error::unavailable(what, error))?;
         let disk = Arc::clone(disk);
@@ -230,7 +230,7 @@ impl Queue {
     pub(super) async fn read_result(&self, entry: &Entry) -> io::Result<Option<ActionResult>> {
         let journal = Arc::clone(&self.journal);
         let entry = entry.clone();
-        task::spawn_blocking(move || journal.result(&entry)).await?
+        bbb_sync::spawn_blocking(move || journal.result(&entry)).await?
     }
 
     /// Whether a result in the backing store takes precedence over this pending one.
@@ -327,6 +327,6 @@ impl State {
 
 /// Runs blocking work off the reactor.
 async fn run<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let done = task::spawn_blocking(work).await;
+    let done = bbb_sync::spawn_blocking(work).await;
     done.map_err(|error| Error::unavailable("writing back", io::Error::other(error)))?
 }

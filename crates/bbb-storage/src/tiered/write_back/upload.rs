@@ -224,7 +224,7 @@ impl Queue {
         // The file goes first, so that a crash cannot leave an older result without the newer one.
         let journal = Arc::clone(&self.journal);
         let file = entry.clone();
-        let _ = tokio::task::spawn_blocking(move || journal.remove(&file)).await;
+        let _ = bbb_sync::spawn_blocking(move || journal.remove(&file)).await;
         // The pin is released outside the lock.
         let _hold = self.state().backlog.remove(&entry);
     }
