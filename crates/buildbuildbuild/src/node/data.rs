@@ -1,0 +1,231 @@
+//! Opens the places where a node keeps data, for `node.rs`: the bucket, the disk and, in a cluster, its peers.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use anyhow::Context as _;
+use bbb_cas::{TrustCutoff, Trusted};
+use bbb_digest::InstanceName;
+use bbb_lifecycle::TaskGroup;
+use bbb_peer::PeerTier;
+use bbb_record::Tracker;
+use bbb_storage::{
+    ActionCache, BackingStore, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings,
+    Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
+    WriteBackSettings,
+};
+
+use crate::{
+    distrust::{Cutoff, CutoffStore},
+    flags::{BucketFlags, Settings, remember_default_cache_size},
+    groups::Groups,
+    insight::Insight,
+    membership::Membership,
+    memory::MemorySplit,
+};
+
+/// The open stores of a node.
+pub(super) struct NodeData {
+    pub(super) memory: MemorySplit,
+    pub(super) bucket: Option<Arc<Bucket>>,
+    pub(super) membership: Option<Membership>,
+    pub(super) disk: Arc<Disk>,
+    pub(super) insight: Insight,
+    pub(super) storage: Storage,
+    pub(super) cutoff: Arc<Cutoff>,
+}
+
+/// The implementation behind the storage traits.
+#[derive(Clone)]
+pub(super) enum Storage {
+    /// The disk of this machine alone.
+    Embedded(Arc<Disk>),
+    /// The disk in front of a bucket.
+    Tiered(Arc<Tiered>),
+}
+
+impl NodeData {
+    /// Opens everything in front of `bucket`. `bound` is the address of the node's port.
+    pub(super) async fn open(
+        settings: &Settings,
+        bound: SocketAddr,
+        bucket: Option<Arc<Bucket>>,
+        memory: MemorySplit,
+        groups: &Groups,
+    ) -> anyhow::Result<Self> {
+        let membership = join_cluster(settings, bound, bucket.as_ref(), memory, groups).await?;
+        let disk = open_disk(settings, memory, &groups.disk).await?;
+        let insight = Insight::start(
+            settings,
+            bucket.as_ref(),
+            &disk,
+            memory.insight_bytes,
+            &groups.insight,
+        )?;
+        let storage = match &bucket {
+            Some(bucket) => {
+                let tier = membership.as_ref().map(|membership| Arc::clone(membership.tier()));
+                let bucket = Arc::clone(bucket);
+                Storage::Tiered(tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?)
+            }
+            None => Storage::Embedded(Arc::clone(&disk)),
+        };
+        let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
+        let cutoff =
+            Cutoff::start(settings.distrust_results_before, stored, &groups.bucket).await?;
+        Ok(Self { memory, bucket, membership, disk, insight, storage, cutoff })
+    }
+}
+
+/// Starts cluster membership, if configured. Discovery starts later.
+async fn join_cluster(
+    settings: &Settings,
+    bound: SocketAddr,
+    bucket: Option<&Arc<Bucket>>,
+    memory: MemorySplit,
+    groups: &Groups,
+) -> anyhow::Result<Option<Membership>> {
+    let (Some(flags), Some(bucket)) = (&settings.cluster, bucket) else { return Ok(None) };
+    let groups = (&groups.gossip, &groups.peers);
+    let hints_bytes = memory.hints_bytes;
+    Membership::start(flags, settings, bound, bucket, hints_bytes, groups).await.map(Some)
+}
+
+/// Connects to the bucket and checks access.
+pub(super) async fn open_bucket(
+    flags: &BucketFlags,
+    settings: &Settings,
+    memory: MemorySplit,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Arc<Bucket>> {
+    let bucket = BucketSettings {
+        concurrency: settings.download_concurrency,
+        buffer_bytes: memory.bucket_bytes,
+        ..flags.settings()
+    };
+    Ok(Bucket::open(bucket, tasks).await?)
+}
+
+/// Puts the local cache in front of the bucket. In a cluster, remote-owned blobs are read through
+/// their owners.
+async fn tiers(
+    disk: &Arc<Disk>,
+    bucket: Arc<Bucket>,
+    peers: Option<Arc<PeerTier>>,
+    settings: &Settings,
+    memory: MemorySplit,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Arc<Tiered>> {
+    let write_back = settings.bucket.as_ref().is_some_and(|flags| flags.write_back);
+    let tiered = TieredSettings {
+        buffer_bytes: memory.fetches_bytes,
+        results_bytes: memory.results_bytes,
+        ..TieredSettings::default()
+    };
+    let tiered = match peers {
+        Some(peers) => {
+            let is_own = Arc::clone(&peers);
+            let own = Arc::clone(&peers);
+            let others = peers;
+            Tiered::new(&tiered, disk, move |name| own.own(name), tasks).with_remote_owned(
+                memory.peers_bytes,
+                move |digest| is_own.is_own(digest),
+                move |name, own| others.others(name, own),
+                tasks,
+            )
+        }
+        None => {
+            let backing = move |name: &InstanceName| BackingStore {
+                cas: bucket.cas(name),
+                results: bucket.action_cache(name),
+            };
+            Tiered::new(&tiered, disk, backing, tasks)
+        }
+    };
+    let write_back = if write_back {
+        WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() }
+    } else {
+        // An earlier run may have had the flag.
+        WriteBackSettings::leftovers()
+    };
+    let tiered = tiered.with_write_back(write_back, tasks).await;
+    let tiered = tiered.context("cannot resume pending write-backs (--cache_dir)")?;
+    Ok(Arc::new(tiered))
+}
+
+impl Storage {
+    pub(super) fn tiered(&self) -> Option<&Arc<Tiered>> {
+        match self {
+            Self::Embedded(_) => None,
+            Self::Tiered(tiered) => Some(tiered),
+        }
+    }
+
+    fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
+        match self {
+            Self::Embedded(disk) => disk.cas(instance),
+            Self::Tiered(tiered) => tiered.cas(instance),
+        }
+    }
+
+    fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
+        match self {
+            Self::Embedded(disk) => disk.action_cache(instance),
+            Self::Tiered(tiered) => tiered.action_cache(instance),
+        }
+    }
+
+    pub(super) fn local_files(&self, instance: &InstanceName) -> Arc<dyn LocalFiles> {
+        match self {
+            Self::Embedded(disk) => disk.local_files(instance),
+            Self::Tiered(tiered) => tiered.local_files(instance),
+        }
+    }
+}
+
+/// Opens the disk tier.
+async fn open_disk(
+    settings: &Settings,
+    memory: MemorySplit,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Arc<Disk>> {
+    let disk_settings = DiskSettings {
+        memory_bytes: memory.blobs_bytes - memory.history_bytes(),
+        ..DiskSettings::new(&settings.cache_dir, settings.cache_size_bytes)
+    };
+    let tasks = tasks.clone();
+    // Opening blocks on disk I/O, but does not wait for the index to load.
+    let disk = bbb_sync::spawn_blocking(move || Disk::open(disk_settings, &tasks)).await?;
+    let disk = disk.context("cannot open the store (--cache_dir)")?;
+    remember_default_cache_size(&settings.cache_dir).context(
+        "cannot write to the store's folder (--cache_dir); check its permissions and free space",
+    )?;
+    Ok(disk)
+}
+
+/// Whether `--sync_writes` applies: the disk acknowledges writes, not a bucket.
+fn must_sync(settings: &Settings) -> bool {
+    settings.sync_writes && settings.bucket.as_ref().is_none_or(|flags| flags.write_back)
+}
+
+/// The stores of each instance. A result is served only if it is trusted and all its blobs exist.
+pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) -> Arc<Instances> {
+    let storage = data.storage.clone();
+    let synced = must_sync(settings).then(|| Arc::clone(&data.disk));
+    let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
+    let cache = Arc::new(TreeCache::new(data.memory.trees_bytes));
+    Arc::new(Instances::new(move |name| {
+        let mut cas = storage.cas(name);
+        let mut results = storage.action_cache(name);
+        if let Some(disk) = &synced {
+            cas = Arc::new(Synced::new(cas, disk, name));
+            results = Arc::new(Synced::new(results, disk, name));
+        }
+        let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
+        let results = Arc::new(Trusted::new(results, Arc::clone(&cutoff)));
+        let tracker = tracker.clone();
+        let name = name.clone();
+        let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees))
+            .on_incomplete(move |action| tracker.found_incomplete(name.clone(), action));
+        Stores { cas, action_cache: Arc::new(complete), trees }
+    }))
+}

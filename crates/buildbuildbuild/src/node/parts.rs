@@ -1,0 +1,142 @@
+//! Starts what stands between a node's stores and its port, for `node.rs`: the scheduler, the
+//! recording of actions, logs, build events and remote assets.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use bbb_asset::Assets;
+use bbb_lifecycle::TaskGroup;
+use bbb_record::Tracker;
+use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
+use bbb_storage::Instances;
+use bbb_telemetry::{Telemetry, TraceExporter};
+use bbb_worker::default_prefetch;
+
+use super::data::{NodeData, instances};
+use crate::{
+    assets::assets,
+    build_events::BuildEvents,
+    flags::Settings,
+    groups::Groups,
+    health::NodeHealth,
+    logs::NodeLogs,
+    membership::Membership,
+    sampling::Sampler,
+    services::{self, Dependencies},
+    work::Work,
+};
+
+/// The running parts that the worker and the services use.
+pub(super) struct Parts {
+    pub(super) work: Work,
+    pub(super) instances: Arc<Instances>,
+    pub(super) offer: WorkerOffer,
+    pub(super) logs: NodeLogs,
+    telemetry: Arc<Telemetry>,
+    tracker: Tracker,
+    build_events: BuildEvents,
+    assets: Assets,
+}
+
+impl Parts {
+    pub(super) fn start(
+        settings: &Settings,
+        data: &NodeData,
+        groups: &Groups,
+    ) -> anyhow::Result<Self> {
+        let NodeData { memory, disk, insight, .. } = data;
+        let bucket = data.bucket.as_ref();
+        let membership = data.membership.as_ref();
+        let work = start_scheduling(settings, membership, groups);
+        let recorder = insight.recorder.clone();
+        let telemetry = telemetry(settings, &groups.insight)?;
+        let history_bytes = memory.history_bytes() as usize;
+        let tracker =
+            Tracker::new(recorder.clone(), Arc::clone(&telemetry), work.dispatch(), history_bytes);
+        let instances = instances(settings, data, tracker.clone());
+        tracker.spawn(Arc::clone(&instances), &groups.recording);
+        let offer = offer(settings)?;
+        let sampler = Sampler {
+            recorder,
+            work: work.clone(),
+            disk: Arc::clone(disk),
+            bucket: bucket.cloned(),
+            offer: offer.clone(),
+        };
+        sampler.spawn(&groups.recording);
+        let name = &settings.node_name;
+        let stop = groups.log_readers.stop();
+        let logs = NodeLogs::start(name, disk, bucket, membership, &instances, &groups.tiers, stop)
+            .context(
+                "cannot create the log folder (--cache_dir); check its permissions and free space",
+            )?;
+        let view = || membership.map(Membership::view);
+        let build_events =
+            BuildEvents::start(settings, insight, &instances, view(), memory.events_bytes, groups)?;
+        let max_bytes = services::max_blob_bytes(settings);
+        let assets =
+            assets(&settings.fetch, disk, bucket, view(), &instances, max_bytes, &groups.assets);
+        Ok(Self { work, instances, offer, logs, telemetry, tracker, build_events, assets })
+    }
+
+    /// Lends everything to the services and pages.
+    pub(super) fn dependencies<'a>(
+        &'a self,
+        settings: &'a Settings,
+        data: &'a NodeData,
+        health: &'a NodeHealth,
+    ) -> Dependencies<'a> {
+        Dependencies {
+            settings,
+            memory: data.memory,
+            disk: &data.disk,
+            bucket: data.bucket.as_ref(),
+            tiered: data.storage.tiered(),
+            instances: &self.instances,
+            work: &self.work,
+            offer: &self.offer,
+            health,
+            tracker: &self.tracker,
+            telemetry: &self.telemetry,
+            logs: &self.logs,
+            assets: &self.assets,
+            build_events: &self.build_events,
+            cutoff: &data.cutoff,
+            insight: &data.insight,
+            cluster: data.membership.as_ref().zip(data.storage.tiered()),
+        }
+    }
+}
+
+/// Starts this node's own scheduler, or its share of the cluster's.
+fn start_scheduling(settings: &Settings, membership: Option<&Membership>, groups: &Groups) -> Work {
+    let limits = Limits { worker_wait: settings.worker_wait, ..Limits::default() };
+    match membership {
+        Some(membership) => {
+            Work::Shared(membership.share_work(limits, &groups.scheduler, &groups.peers))
+        }
+        None => Work::Alone(Scheduler::start(&groups.scheduler, limits)),
+    }
+}
+
+/// Starts the export of traces, if configured.
+fn telemetry(settings: &Settings, tasks: &TaskGroup) -> anyhow::Result<Arc<Telemetry>> {
+    let start = |traces| TraceExporter::start(traces, &settings.node_name, tasks);
+    let traces = settings.traces.clone().map(start).transpose();
+    let traces = traces.context("cannot set up the client for --otlp_endpoint")?;
+    Ok(Arc::new(Telemetry { traces, ..Telemetry::default() }))
+}
+
+/// The worker's offer to the scheduler: all cores, and the machine's memory minus `--memory`.
+fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
+    let slots = u32::try_from(settings.worker_slots)?;
+    Ok(WorkerOffer {
+        platform: settings.platform.iter().cloned().collect(),
+        prefetch: default_prefetch(slots),
+        capacity: Demand {
+            millicpus: 1000 * settings.cores as u64,
+            memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),
+        },
+        ..WorkerOffer::of(settings.node_name.clone(), slots)
+    })
+}
