@@ -46,6 +46,10 @@ impl Activity {
     pub(super) fn ended(&self) -> u64 {
         self.ended.load(Ordering::Relaxed)
     }
+
+    pub(super) fn open(&self) -> u64 {
+        self.started().saturating_sub(self.ended())
+    }
 }
 
 /// A call that is open until this is dropped.

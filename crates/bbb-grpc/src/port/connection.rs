@@ -1,8 +1,8 @@
 //! Serves HTTP on one identified connection, and decides when to close it.
 
-use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, body::Body};
+use axum::{BoxError, Router, body::Body};
 use bbb_lifecycle::Stop;
 use futures::TryFutureExt as _;
 use hyper::{body::Incoming, service::service_fn};
@@ -20,6 +20,7 @@ use tower::ServiceExt as _;
 
 use super::{
     call::{Activity, OpenCall},
+    coalesce::coalesce,
     drain::Drain,
     metrics::CallMetrics,
 };
@@ -33,6 +34,10 @@ const MAX_CONCURRENT_STREAMS: u32 = 1_024;
 
 /// The maximum HTTP/2 frame size.
 const MAX_FRAME_BYTES: u32 = 256 << 10;
+
+/// A connection buffers its answers in one part in this many of its window's size, up to the maximum.
+const WRITE_BUFFER_PART: u32 = 4;
+const MAX_WRITE_BUFFER_BYTES: u32 = 256 << 10;
 
 /// The most that a call's headers may take, in bytes.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
@@ -111,19 +116,22 @@ impl Connection<'_> {
             })
         };
         let builder = builder(version, window_bytes);
+        let buffer_bytes = (window_bytes / WRITE_BUFFER_PART).min(MAX_WRITE_BUFFER_BYTES);
+        let (io, flusher) = coalesce(io, buffer_bytes as usize);
+        let has_many_calls = || activity.open() > 1;
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
         let is_evicted = tokio::select! {
-            ended = connection.as_mut() => return log_end(from, ended),
+            ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
             () = stop.requested() => false,
             Ok(()) = redirects.changed() => false,
             () = eviction(evictions, &activity) => true,
         };
         connection.as_mut().graceful_shutdown();
         tokio::select! {
-            ended = connection => log_end(from, ended),
+            ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
             () = flushed(&activity), if is_evicted => {}
             () = async { stop.requested().await; sleep(CLOSE_GRACE).await } => {
-                let calls = activity.started().saturating_sub(activity.ended());
+                let calls = activity.open();
                 if calls > 0 {
                     tracing::info!(%from, calls, "Interrupting open calls because the node stops");
                 }
@@ -157,8 +165,8 @@ async fn flushed(activity: &Activity) {
     }
 }
 
-fn log_end(from: SocketAddr, ended: Result<(), Box<dyn std::error::Error + Send + Sync>>) {
-    if let Err(error) = ended {
+fn log_end(from: SocketAddr, ended: io::Result<Result<(), BoxError>>) {
+    if let Err(error) = ended.unwrap_or_else(|error| Err(error.into())) {
         tracing::debug!(%from, %error, "Connection ended with an error");
     }
 }

@@ -18,6 +18,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 mod acceptor;
 mod call;
+mod coalesce;
 mod connection;
 mod drain;
 mod failure_log;

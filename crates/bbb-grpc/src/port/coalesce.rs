@@ -1,0 +1,247 @@
+//! Merges the small writes of a connection into few large ones. Used by `connection`.
+//!
+//! h2 writes and flushes once for each data frame, and most clients allow frames of only 16 KiB. Each
+//! write is a system call and a TCP segment or TLS record, which costs more than copying the frame.
+//! So [`Coalescing`] ignores flushes, and [`Flusher::run`] flushes whenever the connection goes idle.
+
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice},
+    pin::{Pin, pin},
+    sync::{Arc, Mutex},
+    task::{Context, Poll, ready},
+};
+
+use bbb_sync::lock;
+use bytes::{Buf as _, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// A larger write is passed on without a copy.
+const MAX_COPIED_BYTES: usize = 32 << 10;
+
+/// The socket as the HTTP library sees it. Written bytes are sent only while its [`Flusher`] runs.
+pub(super) struct Coalescing<I>(Arc<Mutex<Buffered<I>>>);
+
+/// Sends what was written to a [`Coalescing`].
+pub(super) struct Flusher<I>(Arc<Mutex<Buffered<I>>>);
+
+struct Buffered<I> {
+    io: I,
+    unsent: BytesMut,
+    limit_bytes: usize,
+}
+
+/// Wraps `io` in a buffer of at most `limit_bytes`.
+pub(super) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<I>) {
+    let shared = Arc::new(Mutex::new(Buffered { io, unsent: BytesMut::new(), limit_bytes }));
+    (Coalescing(Arc::clone(&shared)), Flusher(shared))
+}
+
+impl<I: AsyncWrite + Unpin> Flusher<I> {
+    /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While
+    /// `expects_more` holds, tasks that are ready to run get one turn to add to the write.
+    ///
+    /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does not accept at once is lost.
+    pub(super) async fn run<T>(
+        &self,
+        connection: impl Future<Output = T>,
+        expects_more: impl Fn() -> bool,
+    ) -> io::Result<T> {
+        let mut connection = pin!(connection);
+        let mut has_yielded = false;
+        poll_fn(|context| {
+            let ended = connection.as_mut().poll(context);
+            let mut buffered = lock(&self.0);
+            if let Poll::Ready(ended) = ended {
+                let _best_effort = buffered.poll_flush(context);
+                return Poll::Ready(Ok(ended));
+            }
+            let is_little = (1..MAX_COPIED_BYTES).contains(&buffered.unsent.len());
+            if is_little && !has_yielded && expects_more() {
+                has_yielded = true;
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            // A full socket keeps `has_yielded`, or its task would spin.
+            has_yielded = true;
+            ready!(buffered.poll_flush(context))?;
+            has_yielded = false;
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl<I: AsyncWrite + Unpin> Buffered<I> {
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            match ready!(Pin::new(&mut self.io).poll_write(context, &self.unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                sent => self.unsent.advance(sent),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send(context))?;
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+}
+
+impl<I: AsyncWrite + Unpin> AsyncWrite for Coalescing<I> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let buffered = &mut *lock(&self.0);
+        let len: usize = slices.iter().map(|slice| slice.len()).sum();
+        if len > MAX_COPIED_BYTES.min(buffered.limit_bytes) {
+            ready!(buffered.poll_send(context))?;
+            return Pin::new(&mut buffered.io).poll_write_vectored(context, slices);
+        }
+        if buffered.unsent.len() + len > buffered.limit_bytes {
+            ready!(buffered.poll_send(context))?;
+        }
+        slices.iter().for_each(|slice| buffered.unsent.extend_from_slice(slice));
+        Poll::Ready(Ok(len))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffered = lock(&self.0);
+        ready!(buffered.poll_send(context))?;
+        Pin::new(&mut buffered.io).poll_shutdown(context)
+    }
+}
+
+impl<I: AsyncRead + Unpin> AsyncRead for Coalescing<I> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).io).poll_read(context, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, time::Duration};
+
+    use futures::FutureExt as _;
+    use proptest::prelude::*;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _, duplex},
+        time::timeout,
+    };
+
+    use super::*;
+
+    /// Records the size of each write.
+    #[derive(Default)]
+    struct Sizes(Vec<usize>);
+
+    impl AsyncWrite for Sizes {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.0.push(bytes.len());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[test]
+    fn flushed_frames_leave_together_up_to_the_limit() {
+        let (mut io, flusher) = coalesce(Sizes::default(), 64 << 10);
+        let connection = async {
+            for len in [16 << 10; 5].into_iter().chain([40 << 10, 9, 9]) {
+                io.write_all(&vec![0; len]).await.unwrap();
+                io.flush().await.unwrap();
+            }
+            pending::<()>().await;
+        };
+        assert!(flusher.run(connection, || false).now_or_never().is_none());
+        assert_eq!(lock(&flusher.0).io.0, [64 << 10, 16 << 10, 40 << 10, 18]);
+    }
+
+    /// Paused time advances only while no task is ready, so the timeout shows that the task sleeps.
+    #[tokio::test(start_paused = true)]
+    async fn a_full_socket_does_not_keep_the_task_busy() {
+        let (near, _far) = duplex(4);
+        let (mut io, flusher) = coalesce(near, 1 << 10);
+        io.write_all(b"more than fits").await.unwrap();
+        let running = flusher.run(pending::<()>(), || true);
+        assert!(timeout(Duration::from_secs(1), running).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_ends_the_connection() {
+        let (mut io, flusher) = coalesce(duplex(4).0, 1 << 10);
+        io.write_all(b"lost").await.unwrap();
+        let error = flusher.run(pending::<()>(), || true).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
+    }
+
+    proptest! {
+        /// Each write waits for the reader's reply, so one that is held back would hang.
+        #[test]
+        fn every_write_arrives_in_order_without_a_flush(
+            rounds in prop::collection::vec(prop::collection::vec(0..50_000_usize, 1..4), 1..4),
+            limit_bytes in 0..100_000_usize,
+            socket_bytes in 1_000..100_000_usize,
+            expects_more: bool,
+        ) {
+            let (near, mut far) = duplex(socket_bytes);
+            let (mut io, flusher) = coalesce(near, limit_bytes);
+            let piece = |len: &usize| vec![*len as u8; *len];
+            let connection = async {
+                for round in &rounds {
+                    for len in round {
+                        io.write_all(&piece(len)).await.unwrap();
+                    }
+                    io.read_u8().await.unwrap();
+                }
+            };
+            let client = async {
+                for round in &rounds {
+                    let expected: Vec<u8> = round.iter().flat_map(piece).collect();
+                    let mut found = vec![0; expected.len()];
+                    far.read_exact(&mut found).await.unwrap();
+                    assert!(found == expected);
+                    far.write_u8(0).await.unwrap();
+                }
+            };
+            let both = async { tokio::join!(flusher.run(connection, || expects_more), client).0 };
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+            runtime.block_on(async { timeout(Duration::from_secs(1), both).await })??;
+        }
+    }
+}
