@@ -116,48 +116,47 @@ impl Digest {
     /// The hash in lowercase hexadecimal.
     pub fn hex(&self) -> Hex {
         let mut digits = [0; MAX_HASH_LEN * 2];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(self.hash()) {
-            pair[0] = HEX_DIGITS[usize::from(byte >> 4)];
-            pair[1] = HEX_DIGITS[usize::from(byte & 15)];
+        let halves = digits.as_chunks_mut().0.iter_mut().zip(self.hash.as_chunks().0);
+        for (digits, bytes) in halves.take(self.function.hash_len().div_ceil(HALF_LEN)) {
+            print_half(bytes, digits);
         }
         Hex { digits, len: self.function.hash_len() * 2 }
     }
 }
 
-const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
+/// Requests carry thousands of digests. Hashes are converted in halves of this many bytes, by loops that have a fixed
+/// length and no branches, so that the compiler vectorizes them. Most hashes have only one half.
+const HALF_LEN: usize = MAX_HASH_LEN / 2;
 
-/// Decodes lowercase hexadecimal into a zero-padded hash. Requests carry thousands of digests, so
-/// this decodes eight digits at a time and checks validity once, at the end.
-fn parse_hex(hex: &[u8]) -> Option<[u8; MAX_HASH_LEN]> {
-    let mut hash = [0; MAX_HASH_LEN];
-    let (groups, rest) = hex.as_chunks::<8>();
-    let mut last = [HEX_DIGITS[0]; 8];
-    last[..rest.len()].copy_from_slice(rest);
-    let mut invalid = 0;
-    // The last group is padded with '0' digits, which decode to the hash's zero padding.
-    for (bytes, digits) in hash.as_chunks_mut::<4>().0.iter_mut().zip(groups.iter().chain([&last]))
-    {
-        *bytes = parse_eight(*digits, &mut invalid);
+fn print_half(bytes: &[u8; HALF_LEN], digits: &mut [u8; 2 * HALF_LEN]) {
+    let digit = |value: u8| value + if value < 10 { b'0' } else { b'a' - 10 };
+    for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(bytes) {
+        *pair = [digit(byte >> 4), digit(byte & 15)];
     }
-    (invalid == 0).then_some(hash)
 }
 
-/// Decodes eight digits in parallel within one `u64`. Sets bits in `invalid` if any of them is not
-/// lowercase hexadecimal.
-fn parse_eight(digits: [u8; 8], invalid: &mut u64) -> [u8; 4] {
-    /// A one in each byte.
-    const ONES: u64 = 0x0101_0101_0101_0101;
-    let text = u64::from_le_bytes(digits);
-    // Bit 6 marks a letter. The low nibble of 'a' is 1, so letters need 9 more.
-    let values = (text & (0x0f * ONES)) + 9 * (text >> 6 & ONES);
-    // A digit is valid if its value is below 16 and encodes back to the same character.
-    let letters = (values + 6 * ONES) >> 4 & ONES;
-    let printed = values + u64::from(b'0') * ONES + u64::from(b'a' - b'0' - 10) * letters;
-    *invalid |= printed ^ text | values & (0xf0 * ONES);
-    // Merge neighbouring nibbles into bytes, then pack the four bytes together.
-    let pairs = (values << 4 | values >> 8) & 0x00ff_00ff_00ff_00ff;
-    let fours = (pairs | pairs >> 8) & 0x0000_ffff_0000_ffff;
-    ((fours | fours >> 16) as u32).to_le_bytes()
+/// Decodes lowercase hexadecimal into a zero-padded hash.
+fn parse_hex(hex: &[u8]) -> Option<[u8; MAX_HASH_LEN]> {
+    let mut hash = [0; MAX_HASH_LEN];
+    for (bytes, digits) in hash.as_chunks_mut().0.iter_mut().zip(hex.chunks(2 * HALF_LEN)) {
+        let mut padded = [b'0'; 2 * HALF_LEN];
+        padded[..digits.len()].copy_from_slice(digits);
+        *bytes = parse_half(&padded)?;
+    }
+    Some(hash)
+}
+
+fn parse_half(digits: &[u8; 2 * HALF_LEN]) -> Option<[u8; HALF_LEN]> {
+    let is_digit = |digit: u8| (digit.wrapping_sub(b'0') < 10) | (digit.wrapping_sub(b'a') < 6);
+    let invalid = digits.iter().fold(0, |invalid, digit| invalid | u8::from(!is_digit(*digit)));
+    let mut bytes = [0; HALF_LEN];
+    for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks().0) {
+        let pair = u16::from_le_bytes(*pair);
+        // Bit 6 marks a letter. The low nibble of 'a' is 1, so letters need 9 more.
+        let values = (pair & 0x0f0f) + 9 * (pair >> 6 & 0x0101);
+        *byte = (values << 4 | values >> 8) as u8;
+    }
+    (invalid == 0).then_some(bytes)
 }
 
 /// A hash in lowercase hexadecimal, stored inline.
@@ -171,7 +170,12 @@ impl Hex {
     /// The digits.
     pub fn as_str(&self) -> &str {
         // Only hexadecimal digits are ever written here, so the fallback is never taken.
-        str::from_utf8(&self.digits[..self.len]).unwrap_or_default()
+        str::from_utf8(self.as_bytes()).unwrap_or_default()
+    }
+
+    /// The digits in ASCII.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.digits[..self.len]
     }
 }
 
@@ -275,7 +279,7 @@ mod tests {
                 hex[at] = character;
                 let hex = String::from_utf8(hex).unwrap();
                 let parsed = Digest::parse(Function::Sha256, &hex, 1);
-                if HEX_DIGITS.contains(&character) {
+                if b"0123456789abcdef".contains(&character) {
                     assert_eq!(parsed.unwrap().hex().as_str(), hex);
                 } else {
                     assert_eq!(parsed, Err(DigestError::NotHexadecimal), "{hex}");

@@ -123,6 +123,7 @@ impl DiskCas {
         let is_complete = disk.is_complete();
         let mut missing = Vec::new();
         let mut unsure = Vec::new();
+        let count = digests.len();
         for digests in digests.chunks(LOOKUPS_AT_ONCE) {
             let mut index = disk.index();
             for digest in digests {
@@ -132,7 +133,12 @@ impl DiskCas {
                 let key = self.0.key(Kind::Blob, *digest);
                 match key.and_then(|key| index.use_entry(&key)) {
                     Some(known) if known.checked => {}
-                    None if is_complete => missing.push(*digest),
+                    None if is_complete => {
+                        if missing.is_empty() {
+                            missing.reserve_exact(count);
+                        }
+                        missing.push(*digest);
+                    }
                     Some(_) | None => unsure.push(*digest),
                 }
             }
