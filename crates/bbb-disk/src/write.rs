@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
 use super::{
-    Disk, Reservation, SMALL_BLOB_BYTES, blocking,
+    Disk, Reservation, blocking,
     checksums::Checksums,
     file::{self, Temporary},
     hashing::UploadHash,
@@ -29,6 +29,10 @@ const FLUSH_BYTES: u64 = 1 << 20;
 /// Smaller pieces are copied into one buffer. Each may retain a much larger allocation, such as its
 /// decode buffer, and a client can send arbitrarily small ones.
 const SMALL_PIECE_BYTES: usize = 16 << 10;
+
+/// A written blob up to this size also stays in memory. These are mostly actions, commands and directories, which
+/// are read next. Larger ones are kept once they have been read.
+const MAX_KEPT_BYTES: u64 = 16 << 10;
 
 /// The most attempts to write on a full file system, where other writers may take the freed space
 /// first.
@@ -132,7 +136,7 @@ impl Disk {
             Some(unconfirmed),
             reservation,
             || {
-                if key.digest.size_bytes() <= SMALL_BLOB_BYTES {
+                if key.digest.size_bytes() <= MAX_KEPT_BYTES {
                     // Copy the bytes, because a piece may retain a large message.
                     self.small.insert((key.instance, key.digest), pieces.concat().into());
                 }
