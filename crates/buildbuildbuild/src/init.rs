@@ -150,22 +150,14 @@ fn unit(program: &Path, writable: &[PathBuf]) -> String {
 }
 
 fn bazelrc(settings: &Settings) -> String {
-    let secure = if settings.tls.is_some() { "s" } else { "" };
-    let address = settings.client_address(settings.listen);
-    let own_pages = format!(
-        "http{secure}://{}",
-        settings.client_address(settings.pages.listen.unwrap_or(address))
-    );
+    let server = settings.grpc_url(settings.listen);
     let role = if crate::summary::takes_actions(settings) { "executor" } else { "cache" };
     let mut options = vec![
-        format!("--remote_{role}=grpc{secure}://{address}"),
+        format!("--remote_{role}={server}"),
         format!("--jobs={}", (2 * settings.worker_slots).max(50)),
         "--incompatible_strict_action_env".to_owned(),
-        format!("--bes_backend=grpc{secure}://{address}"),
-        format!(
-            "--bes_results_url={}/i/",
-            settings.pages.public_url.as_ref().unwrap_or(&own_pages)
-        ),
+        format!("--bes_backend={server}"),
+        format!("--bes_results_url={}/i/", settings.pages_url(settings.listen)),
     ];
     if let Some(header) = settings.access.header() {
         let header = format!("{}={}", header.name, header.value);
@@ -174,7 +166,7 @@ fn bazelrc(settings: &Settings) -> String {
         options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
     }
     if crate::summary::has_client_ca(settings) {
-        options.push("--tls_client_certificate=client.pem --tls_client_key=client.key".to_owned());
+        options.push(CLIENT_CERTIFICATE.to_owned());
     }
     format!("build {}\n", options.join("\nbuild "))
 }
@@ -189,11 +181,16 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
+/// Bazel and the subcommands have the same flags for a client's certificate.
+const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
+
 /// The shell command that asks this node for its status. It reads the secret from the file.
 fn status_command(quoted_dir: &str, settings: &Settings) -> String {
-    let secure = if settings.tls.is_some() { "s" } else { "" };
-    let address = settings.client_address(settings.listen);
-    let status = format!("buildbuildbuild status --server=grpc{secure}://{address}");
+    let mut status =
+        format!("buildbuildbuild status --server={}", settings.grpc_url(settings.listen));
+    if crate::summary::has_client_ca(settings) {
+        status = format!("{status} {CLIENT_CERTIFICATE}");
+    }
     match settings.access.header() {
         Some(_) => format!(
             "(. {quoted_dir}/this-machine.env && {status} --header=\"$BBB_REQUIRED_HEADER\")"

@@ -77,7 +77,6 @@ pub fn summary(
 
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
-    let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
     let role = if takes_actions(settings) { "executor" } else { "cache" };
     let header = settings.access.header().map_or(String::new(), |header| {
         format!(" --remote_header={}=<the value of --required_header>", header.name)
@@ -88,22 +87,19 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
         ""
     };
     format!(
-        "listens on {bound}; use it with: bazel build --remote_{role}={scheme}://{}{header}{certificate} //...",
-        settings.client_address(bound)
+        "listens on {bound}; use it with: bazel build --remote_{role}={}{header}{certificate} //...",
+        settings.grpc_url(bound)
     )
 }
 
 /// Where the pages are, and the flags that put a build on them.
 fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let pages = &settings.pages;
-    let secure = if settings.tls.is_some() { "s" } else { "" };
-    let own = format!("http{secure}://{}", settings.client_address(pages.listen.unwrap_or(bound)));
-    let url = pages.public_url.as_ref().unwrap_or(&own);
-    let backend = format!("grpc{secure}://{}", settings.client_address(bound));
+    let url = settings.pages_url(bound);
+    let backend = settings.grpc_url(bound);
     let header = settings.access.header().map_or(String::new(), |header| {
         format!(" --bes_header={}=<the value of --required_header>", header.name)
     });
-    (pages.mode != PagesMode::Off).then(|| {
+    (settings.pages.mode != PagesMode::Off).then(|| {
         format!("shows builds at {url}/ if you add: --bes_backend={backend} --bes_results_url={url}/i/{header}")
     })
 }

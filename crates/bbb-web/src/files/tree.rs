@@ -12,6 +12,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use crate::error::{Error, Result};
+use crate::memo::blocking;
 use crate::parts::{file_name, first_of};
 use crate::stored::{Stored, digest_text};
 use crate::urls;
@@ -166,8 +167,8 @@ impl<'a> Source<'a> {
         let digest = bbb_explain::parse_digest(function.name(), packed)
             .ok_or_else(|| Error::bad_request(format!("packed={packed} is not a hash/size.")))?;
         let bytes = stored.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
-        let decoded = bbb_sync::spawn_blocking(move || Tree::decode(function, &bytes)).await;
-        let tree = decoded.map_err(Error::unavailable)?.map_err(bbb_explain::Error::from)?;
+        let decoded = blocking(move || Tree::decode(function, &bytes)).await?;
+        let tree = decoded.map_err(bbb_explain::Error::from)?;
         Ok(Self { stored, packed: Some((digest, tree)) })
     }
 

@@ -226,6 +226,22 @@ impl Settings {
         SocketAddr::new(host, bound.port())
     }
 
+    /// The URL to show gRPC clients of a node that listens on `bound`.
+    pub(crate) fn grpc_url(&self, bound: SocketAddr) -> String {
+        self.url("grpc", bound)
+    }
+
+    /// The URL of the pages of a node that listens on `bound`, without a slash at the end.
+    pub(crate) fn pages_url(&self, bound: SocketAddr) -> String {
+        let own = || self.url("http", self.pages.listen.unwrap_or(bound));
+        self.pages.public_url.clone().unwrap_or_else(own)
+    }
+
+    fn url(&self, scheme: &str, bound: SocketAddr) -> String {
+        let secure = if self.tls.is_some() { "s" } else { "" };
+        format!("{scheme}{secure}://{}", self.client_address(bound))
+    }
+
     /// The settings of a sandbox whose actions work in `folder`.
     pub fn sandbox_config(&self, folder: &Path) -> bbb_sandbox::Config {
         bbb_sandbox::Config {
