@@ -4,10 +4,9 @@ use std::fmt;
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bytes::{Bytes, BytesMut};
-use futures::TryStreamExt as _;
+use bytes::Bytes;
 
-use crate::{Blob, Content, Error, Result, Source, Wanted};
+use crate::{Blob, Error, Result, Source, Wanted};
 
 /// Content-addressed storage.
 ///
@@ -54,16 +53,7 @@ pub trait CasExt: Cas {
             let what = format!("blob {digest} is larger than {limit_bytes} bytes");
             return Err(Error::Full { size_bytes, what });
         }
-        let blob = self.get(digest, Wanted::ALL).await?;
-        if let Content::Bytes(bytes) = blob.content {
-            return Ok(bytes);
-        }
-        let mut stream = blob.into_stream();
-        let mut bytes = BytesMut::with_capacity(size_bytes as usize);
-        while let Some(chunk) = stream.try_next().await? {
-            bytes.extend_from_slice(&chunk);
-        }
-        Ok(bytes.freeze())
+        self.get(digest, Wanted::ALL).await?.into_bytes().await
     }
 }
 

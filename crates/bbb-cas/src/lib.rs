@@ -36,6 +36,7 @@ pub use read::READ_CHUNK_BYTES;
 pub use segment::segment;
 pub use source::{HashedFile, Source, SourceContent};
 pub use trees::{
-    Found, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees, Walk,
+    Found, KeptPages, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
+    Walk,
 };
 pub use trusted::{TrustCutoff, Trusted};

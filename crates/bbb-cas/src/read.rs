@@ -21,6 +21,22 @@ use crate::{Blob, Content, Encoding, Error, PinnedFile, Result, buffer::Buffer, 
 pub const READ_CHUNK_BYTES: u64 = 512 << 10;
 
 impl Blob {
+    /// The decoded bytes of a whole blob.
+    ///
+    /// # Errors
+    /// If the content cannot be read or decoded.
+    pub async fn into_bytes(self) -> Result<Bytes> {
+        if let Self { encoding: Encoding::Identity, content: Content::Bytes(bytes), .. } = self {
+            return Ok(bytes);
+        }
+        let mut bytes = Vec::with_capacity(self.size_bytes as usize);
+        let mut stream = self.into_stream();
+        while let Some(piece) = stream.try_next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes.into())
+    }
+
     /// The decoded bytes of the range that was asked for, in pieces of at most about a megabyte.
     pub fn into_stream(self) -> BoxStream<'static, Result<Bytes>> {
         let stream = match self.content {

@@ -27,7 +27,7 @@ use crate::{
     action_cache,
     asset::Asset,
     build_events,
-    bytestream::{self, Uploads},
+    bytestream::{self, CompressedBlobs, Uploads},
     capabilities, cas,
     health::{self, GrpcHealth, Health},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
@@ -61,6 +61,7 @@ pub struct Budgets {
     uploads: Budget,
     /// Requests compressed with gzip, until they are inflated.
     gzip: Budget,
+    compressed: CompressedBlobs,
 }
 
 /// Replies get one part in this many of the request memory.
@@ -80,7 +81,14 @@ impl Budgets {
             replies: Budget::new(reply_bytes),
             uploads: Budget::new(upload_bytes),
             gzip: Budget::new(gzip_bytes),
+            compressed: CompressedBlobs::new(0),
         }
+    }
+
+    /// Keeps up to `bytes` of blobs that were compressed for a reader, for the next one.
+    #[must_use]
+    pub fn with_compressed_blobs(self, bytes: u64) -> Self {
+        Self { compressed: CompressedBlobs::new(bytes), ..self }
     }
 }
 
@@ -215,7 +223,12 @@ impl Services {
         };
         let uploads = Arc::new(Uploads::new(budgets.uploads.clone()));
         let router = Router::new()
-            .merge(bytestream::routes(context(), Arc::clone(&uploads), logs))
+            .merge(bytestream::routes(
+                context(),
+                Arc::clone(&uploads),
+                budgets.compressed.clone(),
+                logs,
+            ))
             .merge(cas::routes(context()));
         Self {
             router,

@@ -15,7 +15,7 @@ pub(crate) struct MemorySplit {
     pub(crate) uploads_bytes: u64,
     /// HTTP/2 flow control windows.
     pub(crate) windows_bytes: u64,
-    /// Small blobs and results that are kept in memory.
+    /// Blobs and results that are kept in memory.
     pub(crate) blobs_bytes: u64,
     /// Cached trees and trees being loaded.
     pub(crate) trees_bytes: u64,
@@ -87,6 +87,16 @@ impl MemorySplit {
     /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.
     pub(crate) const fn history_bytes(self) -> u64 {
         self.blobs_bytes / 4
+    }
+
+    /// The part of `blobs_bytes` for blobs that were compressed for readers.
+    pub(crate) const fn compressed_bytes(self) -> u64 {
+        self.blobs_bytes / 4
+    }
+
+    /// The rest of `blobs_bytes`, which the disk store gets.
+    pub(crate) const fn disk_store_bytes(self) -> u64 {
+        self.blobs_bytes - self.history_bytes() - self.compressed_bytes()
     }
 
     /// Scales a table of shares to bytes.

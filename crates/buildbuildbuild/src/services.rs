@@ -72,7 +72,8 @@ impl Dependencies<'_> {
         scheduler: &TaskGroup,
     ) -> anyhow::Result<Port> {
         let memory = self.memory;
-        let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes);
+        let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes)
+            .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
         let clients = self.clients(&budgets)?.with_pages(self.pages(calls.clone())).with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)

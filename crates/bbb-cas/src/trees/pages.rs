@@ -1,4 +1,4 @@
-//! Keeps the encoded pages of `GetTree` with a cached tree, within the same memory budget.
+//! Keeps the answer to `GetTree` with a cached tree, within the same memory budget.
 
 use std::sync::Arc;
 
@@ -7,23 +7,40 @@ use bytes::Bytes;
 
 use super::{Trees, memory::Reservation};
 
+/// The encoded pages of a whole tree, which depend on nothing but its digest.
+#[derive(Debug)]
+pub struct KeptPages {
+    /// The pages, in order.
+    pub pages: Vec<Bytes>,
+    /// The directories in them. The store may have lost some since.
+    pub directories: Vec<Digest>,
+    _directories_memory: Reservation,
+}
+
 impl Trees {
-    /// The pages that were kept for `root`.
-    pub fn kept_pages(&self, root: Digest) -> Option<Arc<[Bytes]>> {
+    /// The pages that were kept for `root`. Counts as a use of the cached tree.
+    pub fn kept_pages(&self, root: Digest) -> Option<Arc<KeptPages>> {
+        self.cache.index.find_and_retain(&self.instance, root)?;
         self.cache.index.pages(&self.instance, root)
     }
 
     /// Counts `page` against the budget until its last clone is dropped. Returns `None` instead of
     /// waiting for memory.
     pub async fn charge_page(&self, page: Bytes) -> Option<Bytes> {
-        let mut reservation = Reservation::default();
-        let fits = self.grow(&mut reservation, page.len() as u64, None).await.ok()?;
-        fits.then(|| reservation.holding(page))
+        Some(self.reserve_now(page.len()).await?.holding(page))
     }
 
-    /// Keeps pages from [`Self::charge_page`] until `root` is evicted. They must describe the whole
-    /// tree, and so depend on nothing but its digest.
-    pub fn keep_pages(&self, root: Digest, pages: Arc<[Bytes]>) {
-        self.cache.index.keep_pages(&self.instance, root, pages);
+    /// Keeps pages from [`Self::charge_page`] until `root` is evicted, if there is memory for the list of their directories.
+    pub async fn keep_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
+        if let Some(memory) = self.reserve_now(size_of_val(&*directories)).await {
+            let kept = KeptPages { pages, directories, _directories_memory: memory };
+            self.cache.index.keep_pages(&self.instance, root, Arc::new(kept));
+        }
+    }
+
+    async fn reserve_now(&self, bytes: usize) -> Option<Reservation> {
+        let mut reservation = Reservation::default();
+        let fits = self.grow(&mut reservation, bytes as u64, None).await.ok()?;
+        fits.then_some(reservation)
     }
 }

@@ -9,9 +9,8 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bytes::Bytes;
 
-use super::Subtree;
+use super::{KeptPages, Subtree};
 
 /// Includes the instance name, to keep instances isolated.
 type Key = (InstanceName, Digest);
@@ -45,7 +44,7 @@ struct Retained {
     subtree: Arc<Subtree>,
     last_used: u64,
     /// The answer to `GetTree`, if it was asked for.
-    pages: Option<Arc<[Bytes]>>,
+    pages: Option<Arc<KeptPages>>,
 }
 
 // Dropping a subtree takes the lock, so no method may drop one while holding it.
@@ -75,12 +74,12 @@ impl SubtreeIndex {
     }
 
     /// The pages of a retained root.
-    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<[Bytes]>> {
+    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<KeptPages>> {
         self.state().entries.get(&(instance.clone(), root))?.retained.as_ref()?.pages.clone()
     }
 
     /// Stores the pages of a root, if it is still retained.
-    pub(super) fn keep_pages(&self, instance: &InstanceName, root: Digest, pages: Arc<[Bytes]>) {
+    pub(super) fn keep_pages(&self, instance: &InstanceName, root: Digest, pages: Arc<KeptPages>) {
         let mut state = self.state();
         let entry = state.entries.get_mut(&(instance.clone(), root));
         if let Some(retained) = entry.and_then(|entry| entry.retained.as_mut()) {

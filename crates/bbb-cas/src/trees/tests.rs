@@ -173,12 +173,14 @@ async fn kept_pages_take_memory_until_their_tree_is_evicted() {
     trees.subtree(root).await.unwrap();
     let free_bytes = trees.cache.memory.budget.free_bytes();
     let page = Bytes::from(vec![1; 8 << 10]);
-    trees.keep_pages(root, [trees.charge_page(page.clone()).await.unwrap()].into());
-    assert_eq!(*trees.kept_pages(root).unwrap(), [page]);
-    assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - (8 << 10));
+    let pages = vec![trees.charge_page(page.clone()).await.unwrap()];
+    trees.keep_pages(root, pages, vec![root; 64]).await;
+    assert_eq!(trees.kept_pages(root).unwrap().pages, [page]);
+    let kept_bytes = (8 << 10) + 64 * size_of::<Digest>() as u64;
+    assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - kept_bytes);
     assert_eq!(trees.charge_page(vec![1; 64 << 10].into()).await, None);
     assert_idle(&trees);
-    assert_eq!(trees.kept_pages(root), None);
+    assert!(trees.kept_pages(root).is_none());
 }
 
 #[tokio::test]

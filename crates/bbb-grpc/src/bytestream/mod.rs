@@ -23,6 +23,7 @@ use crate::{
     wire::{Message, Request, Response, unary},
 };
 
+mod compressed;
 mod decoder;
 mod logs;
 mod message;
@@ -30,18 +31,20 @@ mod read;
 mod uploads;
 mod write;
 
+pub(crate) use compressed::CompressedBlobs;
 pub use uploads::Uploads;
 
 /// The service's name.
 pub const NAME: &str = "google.bytestream.ByteStream";
 
 /// The routes of the service.
-pub fn routes(
+pub(crate) fn routes(
     context: ServiceContext,
     uploads: Arc<Uploads>,
+    compressed: CompressedBlobs,
     logs: Option<Arc<dyn Logs>>,
 ) -> Router {
-    let service = Arc::new(ByteStream { context, uploads, logs });
+    let service = Arc::new(ByteStream { context, uploads, compressed, logs });
     let reader = Arc::clone(&service);
     let writer = Arc::clone(&service);
     let asker = service;
@@ -63,6 +66,7 @@ pub fn routes(
 struct ByteStream {
     context: ServiceContext,
     uploads: Arc<Uploads>,
+    compressed: CompressedBlobs,
     /// `None` if logs are not served.
     logs: Option<Arc<dyn Logs>>,
 }
@@ -73,7 +77,8 @@ impl ByteStream {
         self.context
             .wire
             .one_message(request, async |message, deadline| {
-                read::read(&self.context, &meter, self.logs.as_deref(), message, deadline).await
+                let logs = self.logs.as_deref();
+                read::read(&self.context, &meter, &self.compressed, logs, message, deadline).await
             })
             .await
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    logs,
+    CompressedBlobs, logs,
     message::{DATA, MAX_DATA_BYTES},
 };
 use crate::{
@@ -26,6 +26,7 @@ use crate::{
 pub(super) async fn read(
     context: &ServiceContext,
     meter: &Meter<'_>,
+    kept: &CompressedBlobs,
     logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
@@ -52,9 +53,24 @@ pub(super) async fn read(
     let blob = blob.map_err(|error| error.into_status())?;
     let range = wanted.within(resource.digest.size_bytes());
     meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
-    match resource.compressor {
-        Compressor::Identity => identity(blob, context.wire.budget(), deadline).await,
-        Compressor::Zstd => Ok(stream_of(compressed(blob, context.wire.budget()), deadline)),
+    let budget = context.wire.budget();
+    if resource.compressor == Compressor::Identity {
+        return identity(blob, budget, deadline).await;
+    }
+    let memory =
+        CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
+    let Some(memory) = memory else { return Ok(stream_of(compressed(blob, budget), deadline)) };
+    let frame = kept.get((resource.instance, resource.digest), blob).await;
+    // A slow reader holds the frame after its eviction, so it counts here too.
+    Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
+}
+
+/// Sends bytes that are in memory; few without a stream.
+fn send(bytes: Bytes, deadline: Option<Instant>) -> Response {
+    if bytes.len() <= MAX_DATA_BYTES {
+        unary(Message::of_bytes(DATA, bytes))
+    } else {
+        streaming(cut(bytes), deadline)
     }
 }
 
@@ -87,9 +103,7 @@ async fn identity(
 ) -> Result<Response, Status> {
     let mut first = None;
     match (&mut blob.content, blob.encoding) {
-        (Content::Bytes(bytes), Encoding::Identity) if bytes.len() <= MAX_DATA_BYTES => {
-            return Ok(unary(Message::of_bytes(DATA, bytes.clone())));
-        }
+        (Content::Bytes(bytes), Encoding::Identity) => return Ok(send(bytes.clone(), deadline)),
         (Content::File(file), Encoding::Identity) => {
             let piece = read_piece(file, budget).await.map_err(Error::into_status)?;
             if file.range.is_empty() {

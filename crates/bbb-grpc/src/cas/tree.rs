@@ -71,6 +71,13 @@ async fn pages(
     };
     let next = position(root, &request.page_token).map_err(|error| error.into_status())?;
     let stores = context.stores(&request.instance_name)?;
+    let wants_all = next == 0 && page_size == MAX_PAGE;
+    if wants_all && let Some(kept) = stores.trees.kept_pages(root) {
+        let missing = stores.cas.find_missing(&kept.directories).await;
+        if missing.map_err(|error| error.into_status())?.is_empty() {
+            return Ok(send_kept(kept.pages.clone(), context.replies.clone()).left_stream());
+        }
+    }
     let mut walk = stores.trees.walk(root).await.map_err(|error| error.into_status())?;
     // A cached directory may have been evicted from the store. The check also counts as a use.
     let digests: Vec<Digest> = walk.directories.iter().map(|(digest, _)| *digest).collect();
@@ -81,10 +88,7 @@ async fn pages(
     if missing.contains(&root) {
         return Err(not_found(format!("root directory {root} is not stored here")));
     }
-    let is_whole = missing.is_empty() && next == 0 && page_size == MAX_PAGE;
-    if is_whole && let Some(pages) = stores.trees.kept_pages(root) {
-        return Ok(send_kept(pages.to_vec(), context.replies.clone()).left_stream());
-    }
+    let is_whole = wants_all && missing.is_empty();
     walk.directories.retain(|(digest, _)| !missing.contains(digest));
     let position = Position {
         stores,
@@ -168,7 +172,8 @@ impl Position {
         let Some(page) = self.stores.trees.charge_page(page).await else { return };
         pages.push(page);
         if self.ended {
-            self.stores.trees.keep_pages(self.root, pages.into());
+            let directories = self.walk.directories.iter().map(|(digest, _)| *digest).collect();
+            self.stores.trees.keep_pages(self.root, pages, directories).await;
         } else {
             self.to_keep = Some(pages);
         }

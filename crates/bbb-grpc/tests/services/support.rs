@@ -240,7 +240,7 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = TaskGroup::new("services");
-        let budgets = Budgets::new(room.requests, room.uploads);
+        let budgets = Budgets::new(room.requests, room.uploads).with_compressed_blobs(16 << 20);
         let served = Services::new(settings, &budgets, Arc::clone(&instances));
         Port::new(room.windows, served).serve(listener, &tasks);
         let channel = Endpoint::new(format!("http://{address}")).unwrap();

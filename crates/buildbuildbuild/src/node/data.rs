@@ -189,7 +189,7 @@ async fn open_disk(
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Disk>> {
     let disk_settings = DiskSettings {
-        memory_bytes: memory.blobs_bytes - memory.history_bytes(),
+        memory_bytes: memory.disk_store_bytes(),
         ..DiskSettings::new(&settings.cache_dir, settings.cache_size_bytes)
     };
     let tasks = tasks.clone();
