@@ -116,47 +116,60 @@ impl Digest {
     /// The hash in lowercase hexadecimal.
     pub fn hex(&self) -> Hex {
         let mut digits = [0; MAX_HASH_LEN * 2];
-        let halves = digits.as_chunks_mut().0.iter_mut().zip(self.hash.as_chunks().0);
-        for (digits, bytes) in halves.take(self.function.hash_len().div_ceil(HALF_LEN)) {
-            print_half(bytes, digits);
+        let groups = digits.as_chunks_mut().0.iter_mut().zip(self.hash.as_chunks().0);
+        for (digits, bytes) in groups.take(self.function.hash_len().div_ceil(4)) {
+            *digits = print_eight(*bytes);
         }
         Hex { digits, len: self.function.hash_len() * 2 }
     }
 }
 
-/// Requests carry thousands of digests. Hashes are converted in halves of this many bytes, by loops that have a fixed
-/// length and no branches, so that the compiler vectorizes them. Most hashes have only one half.
-const HALF_LEN: usize = MAX_HASH_LEN / 2;
+/// A one in each byte. Hashes are converted eight digits at a time within one `u64`. Plain loops would depend on
+/// vectorization, which the release profile turns off.
+const ONES: u64 = 0x0101_0101_0101_0101;
 
-fn print_half(bytes: &[u8; HALF_LEN], digits: &mut [u8; 2 * HALF_LEN]) {
-    let digit = |value: u8| value + if value < 10 { b'0' } else { b'a' - 10 };
-    for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(bytes) {
-        *pair = [digit(byte >> 4), digit(byte & 15)];
-    }
+/// The digits of eight values below 16, one in each byte.
+const fn digits_of(values: u64) -> u64 {
+    let letters = (values + 6 * ONES) >> 4 & ONES;
+    values + b'0' as u64 * ONES + (b'a' - b'0' - 10) as u64 * letters
 }
 
-/// Decodes lowercase hexadecimal into a zero-padded hash.
+fn print_eight(bytes: [u8; 4]) -> [u8; 8] {
+    // Spread the four bytes apart, then split each into its nibbles.
+    let bytes = u64::from(u32::from_le_bytes(bytes));
+    let fours = (bytes | bytes << 16) & 0x0000_ffff_0000_ffff;
+    let pairs = (fours | fours << 8) & 0x00ff_00ff_00ff_00ff;
+    digits_of((pairs >> 4 | pairs << 8) & (0x0f * ONES)).to_le_bytes()
+}
+
+/// Decodes lowercase hexadecimal into a zero-padded hash. Requests carry thousands of digests, so
+/// this decodes eight digits at a time and checks validity once, at the end.
 fn parse_hex(hex: &[u8]) -> Option<[u8; MAX_HASH_LEN]> {
     let mut hash = [0; MAX_HASH_LEN];
-    for (bytes, digits) in hash.as_chunks_mut().0.iter_mut().zip(hex.chunks(2 * HALF_LEN)) {
-        let mut padded = [b'0'; 2 * HALF_LEN];
-        padded[..digits.len()].copy_from_slice(digits);
-        *bytes = parse_half(&padded)?;
+    let (groups, rest) = hex.as_chunks::<8>();
+    let mut last = [b'0'; 8];
+    last[..rest.len()].copy_from_slice(rest);
+    let mut invalid = 0;
+    // The last group is padded with '0' digits, which decode to the hash's zero padding.
+    for (bytes, digits) in hash.as_chunks_mut::<4>().0.iter_mut().zip(groups.iter().chain([&last]))
+    {
+        *bytes = parse_eight(*digits, &mut invalid);
     }
-    Some(hash)
+    (invalid == 0).then_some(hash)
 }
 
-fn parse_half(digits: &[u8; 2 * HALF_LEN]) -> Option<[u8; HALF_LEN]> {
-    let is_digit = |digit: u8| (digit.wrapping_sub(b'0') < 10) | (digit.wrapping_sub(b'a') < 6);
-    let invalid = digits.iter().fold(0, |invalid, digit| invalid | u8::from(!is_digit(*digit)));
-    let mut bytes = [0; HALF_LEN];
-    for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks().0) {
-        let pair = u16::from_le_bytes(*pair);
-        // Bit 6 marks a letter. The low nibble of 'a' is 1, so letters need 9 more.
-        let values = (pair & 0x0f0f) + 9 * (pair >> 6 & 0x0101);
-        *byte = (values << 4 | values >> 8) as u8;
-    }
-    (invalid == 0).then_some(bytes)
+/// Decodes eight digits in parallel within one `u64`. Sets bits in `invalid` if any of them is not
+/// lowercase hexadecimal.
+fn parse_eight(digits: [u8; 8], invalid: &mut u64) -> [u8; 4] {
+    let text = u64::from_le_bytes(digits);
+    // Bit 6 marks a letter. The low nibble of 'a' is 1, so letters need 9 more.
+    let values = (text & (0x0f * ONES)) + 9 * (text >> 6 & ONES);
+    // A digit is valid if its value is below 16 and encodes back to the same character.
+    *invalid |= digits_of(values) ^ text | values & (0xf0 * ONES);
+    // Merge neighbouring nibbles into bytes, then pack the four bytes together.
+    let pairs = (values << 4 | values >> 8) & 0x00ff_00ff_00ff_00ff;
+    let fours = (pairs | pairs >> 8) & 0x0000_ffff_0000_ffff;
+    ((fours | fours >> 16) as u32).to_le_bytes()
 }
 
 /// A hash in lowercase hexadecimal, stored inline.
