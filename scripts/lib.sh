@@ -5,6 +5,9 @@
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Real clients and the projects they build; kept between runs.
 clients=${BBB_CLIENTS:-$root/target/clients}
+# Python clients start many times. They keep their bytecode here, whatever the environment says.
+export PYTHONPYCACHEPREFIX=$clients/bytecode
+unset PYTHONDONTWRITEBYTECODE
 
 say() { printf '== %s\n' "$*"; }
 warn() { printf 'warning: %s\n' "$*" >&2; }
