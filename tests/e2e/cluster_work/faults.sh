@@ -131,7 +131,8 @@ drains() {
   for name in n1 n2 n3; do
     sleep 1.5
     node_signal "$name" TERM
-    check "drains: $name ends" wait_for_exit "$name" 20
+    # It waits for its clients' actions, and one compile can take half a minute beside other suites.
+    check "drains: $name ends before its --drain_timeout" wait_for_exit "$name" 90
     node "$name"
     check "drains: $name is back" together 20 n1 n2 n3
   done

@@ -30,7 +30,7 @@ node() {
   shift
   # Warnings are expected in its log.
   part=$lan work=$work/faulty net_node "$name" --worker_slots=$node_slots --sandbox="$BBB_SANDBOX" --secret_key="$key" \
-    --join=10.0.0.1:7946,10.0.0.2:7946,10.0.0.3:7946 "${s3_flags[@]}" "$@"
+    --drain_timeout=120s --join=10.0.0.1:7946,10.0.0.2:7946,10.0.0.3:7946 "${s3_flags[@]}" "$@"
 }
 # whole: restores the cluster of n1, n2 and n3 behind the load balancer.
 whole() {
