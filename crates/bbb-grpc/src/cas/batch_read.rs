@@ -13,8 +13,8 @@ use bbb_reapi::{
     requested_function,
 };
 use bbb_record::Transfer;
-use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use prost::{
     Message as _,
     encoding::{WireType, encode_key, encode_varint},
@@ -112,12 +112,7 @@ async fn data(blob: Blob) -> Result<Data, Error> {
         (Encoding::Identity, Content::File(file)) => Ok(Data::File(file)),
         (encoding, content) => {
             // Bounded by the batch size limit.
-            let stream = Blob { size_bytes: blob.size_bytes, encoding, content }.into_stream();
-            let bytes = stream.try_fold(BytesMut::new(), |mut bytes, piece| async move {
-                bytes.extend_from_slice(&piece);
-                Ok(bytes)
-            });
-            Ok(Data::Bytes(bytes.await?.freeze()))
+            Blob { encoding, content, ..blob }.into_bytes().await.map(Data::Bytes)
         }
     }
 }
