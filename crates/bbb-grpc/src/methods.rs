@@ -111,4 +111,9 @@ impl Method {
         let &(name, needs, ends) = methods.iter().find(|(known, ..)| *known == name)?;
         Some(Self { service: service.rsplit('.').next()?, name, needs, ends })
     }
+
+    /// Whether a call asks for one thing, so that it computes little before it answers or waits.
+    pub(crate) fn is_lookup(self) -> bool {
+        matches!(self.name, "GetActionResult" | "GetCapabilities" | "Read")
+    }
 }

@@ -65,13 +65,13 @@ impl OpenCall {
     /// Starts to track a call.
     pub(super) fn start<B>(
         request: &Request<B>,
+        method: Option<Method>,
         activity: &Arc<Activity>,
         drain: &Drain,
         metrics: Option<&CallMetrics>,
         stop: &Stop,
     ) -> Self {
         activity.started.fetch_add(1, Ordering::Relaxed);
-        let method = Method::at(request.uri().path());
         let measurement = metrics.zip(method).map(|(metrics, method)| metrics.start(method));
         let kind = method.map_or(Ends::Transfer, |method| method.ends);
         let guard = match kind {

@@ -7,7 +7,7 @@ use bbb_lifecycle::Stop;
 use futures::TryFutureExt as _;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    rt::{TokioIo, TokioTimer},
     server::conn::auto,
 };
 use tokio::{
@@ -22,11 +22,13 @@ use super::{
     call::{Activity, OpenCall},
     coalesce::coalesce,
     drain::Drain,
+    executor::CallExecutor,
     metrics::CallMetrics,
 };
 use crate::{
     client::CertificateName,
     limits::{STREAM_WINDOW_BYTES, WaitBudget},
+    methods::Method,
 };
 
 /// How many calls one connection may have open at once.
@@ -99,6 +101,8 @@ impl Connection<'_> {
         } = self;
         let activity = Arc::new(Activity::default());
         let mut redirects = drain.redirects.subscribe();
+        let executor = CallExecutor::default();
+        let builder = builder(version, window_bytes, executor.clone());
         let service = {
             let connect_info = TcpConnectInfo { local_addr: None, remote_addr: Some(from) };
             let wait_budget = WaitBudget::of_window(u64::from(window_bytes));
@@ -110,12 +114,14 @@ impl Connection<'_> {
                 if let Some(name) = &certificate_name {
                     request.extensions_mut().insert(name.clone());
                 }
-                let call = OpenCall::start(&request, &activity, &drain, metrics.as_ref(), &stop);
+                let method = Method::at(request.uri().path());
+                executor.announce(method);
+                let call =
+                    OpenCall::start(&request, method, &activity, &drain, metrics.as_ref(), &stop);
                 let response = router.clone().oneshot(request.map(Body::new));
                 response.map_ok(|response| call.respond(response))
             })
         };
-        let builder = builder(version, window_bytes);
         let buffer_bytes = (window_bytes / WRITE_BUFFER_PART).min(MAX_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize);
         let has_many_calls = || activity.open() > 1;
@@ -171,9 +177,12 @@ fn log_end(from: SocketAddr, ended: io::Result<Result<(), BoxError>>) {
     }
 }
 
-fn builder(version: Version, window_bytes: u32) -> auto::Builder<TokioExecutor> {
-    // Calls belong to their connection: it waits for them, and they end with it.
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn builder(
+    version: Version,
+    window_bytes: u32,
+    executor: CallExecutor,
+) -> auto::Builder<CallExecutor> {
+    let mut builder = auto::Builder::new(executor);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -21,6 +21,7 @@ mod call;
 mod coalesce;
 mod connection;
 mod drain;
+mod executor;
 mod failure_log;
 mod handshake;
 mod metrics;
