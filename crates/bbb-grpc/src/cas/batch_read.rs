@@ -29,8 +29,9 @@ use crate::{
     wire::{Message, Request, Response, digest_field},
 };
 
-/// Responses up to this size may be encoded on the async runtime's thread.
-const INLINE_BYTES: u64 = 256 << 10;
+/// Responses up to this size may be encoded on the async runtime's thread. Copying them costs about as much as
+/// waking another thread.
+const INLINE_BYTES: u64 = 1 << 20;
 
 /// The overhead per blob in a response, in bytes: mostly its digest.
 const ENTRY_BYTES: u64 = 100;
@@ -139,33 +140,39 @@ async fn respond(
 /// The encoded `BatchReadBlobsResponse`; may block.
 fn encode(found: Vec<Found>, zstd: bool, total: u64) -> Vec<u8> {
     let mut response = Vec::with_capacity(total as usize + found.len() * ENTRY_BYTES as usize);
-    let mut entry = Vec::new();
+    // An entry's fields before and after its data, which is copied only once.
+    let mut head = Vec::new();
+    let mut tail = Vec::new();
     let is_brief = found.len() > MAX_EXPLAINED;
     for Found { digest, data } in found {
-        entry.clear();
-        digest_field(1, &digest, &mut entry);
-        match data.and_then(|data| readable(digest, data, zstd)) {
+        head.clear();
+        tail.clear();
+        digest_field(1, &digest, &mut head);
+        let data = match data.and_then(|data| readable(digest, data, zstd)) {
             Ok((data, encoding)) => {
-                encode_key(2, WireType::LengthDelimited, &mut entry);
-                encode_varint(data.len() as u64, &mut entry);
-                entry.extend_from_slice(&data);
-                put_message(3, &rpc::Status::default(), &mut entry);
+                encode_key(2, WireType::LengthDelimited, &mut head);
+                encode_varint(data.len() as u64, &mut head);
+                put_message(3, &rpc::Status::default(), &mut tail);
                 if encoding == Encoding::Zstd {
-                    encode_key(4, WireType::Varint, &mut entry);
-                    encode_varint(compressor::Value::Zstd as u64, &mut entry);
+                    encode_key(4, WireType::Varint, &mut tail);
+                    encode_varint(compressor::Value::Zstd as u64, &mut tail);
                 }
+                data
             }
             Err(error) => {
                 let mut status = error.into_message();
                 if is_brief {
                     status = rpc::Status { code: status.code, ..Default::default() };
                 }
-                put_message(3, &status, &mut entry);
+                put_message(3, &status, &mut tail);
+                Bytes::new()
             }
-        }
+        };
         encode_key(1, WireType::LengthDelimited, &mut response);
-        encode_varint(entry.len() as u64, &mut response);
-        response.extend_from_slice(&entry);
+        encode_varint((head.len() + data.len() + tail.len()) as u64, &mut response);
+        for part in [&head[..], &data, &tail] {
+            response.extend_from_slice(part);
+        }
     }
     response
 }
