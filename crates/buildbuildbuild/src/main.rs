@@ -31,11 +31,14 @@ const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
 const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
+/// The largest message that most clients send.
+const REUSED_BLOCK_BYTES: usize = 4 << 20;
+
 fn main() -> ExitCode {
     // This binary is also the sandbox launcher, which must start before any other thread exists.
     bbb_sandbox::launcher::main_if_launcher();
     bbb_sandbox::use_built_in_resolver();
-    bbb_sandbox::limit_malloc_arenas();
+    tune_allocator();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -44,6 +47,14 @@ fn main() -> ExitCode {
             ExitCode::from(if error.is::<Refusal>() { REFUSED } else { 1 })
         }
     }
+}
+
+/// Sets up glibc's allocator, before the first thread starts.
+fn tune_allocator() {
+    bbb_sandbox::limit_malloc_arenas();
+    // Each arena keeps twice the largest block that was ever freed (mallopt(3), M_MMAP_THRESHOLD). With less, every large
+    // call returns its buffers to the kernel, and the next one takes a fault for each page.
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(REUSED_BLOCK_BYTES)));
 }
 
 fn run() -> anyhow::Result<()> {
