@@ -88,6 +88,6 @@ build_through() {
     cd "$clients/abseil" || exit
     rm -f "$work/grpc"
     bz work clean && bz work build --remote_executor="$1" --spawn_strategy=remote --remote_timeout=60 "${retries[@]}" \
-      --jobs=6 --experimental_remote_grpc_log="$work/grpc" --action_env="SEED=$seed-$2" "${targets[@]}"
+      --config=slow --jobs=6 --experimental_remote_grpc_log="$work/grpc" --action_env="SEED=$seed-$2" "${targets[@]}"
   )
 }
