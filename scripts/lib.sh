@@ -76,13 +76,6 @@ build_binary() {
   [ -x "$binary" ] || die "$binary is not there or cannot be run"
 }
 
-# static_flags TRIPLE: prints the compiler flags for a static binary.
-static_flags() {
-  printf %s '-C target-feature=+crt-static'
-  # On x86-64, Rust's default linker is LLD, which can merge equal functions and pack relocations.
-  [[ $1 != x86_64-* || $(uname -m) != x86_64 ]] || printf %s ' -C link-arg=-Wl,--icf=all,-z,pack-relative-relocs'
-}
-
 accepts() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 # free_port: prints a port below the ephemeral range that is unused for TCP and UDP. All scripts of a checkout count
@@ -142,18 +135,6 @@ await_node() {
     fi
     [ $SECONDS -lt $deadline ] || die "node $name does not answer on port $port; its log is $said"
     sleep 0.1
-  done
-}
-
-# await_members COUNT NAME...: waits until each of these nodes sees a cluster of that size.
-await_members() {
-  local count=$1 name deadline=$((SECONDS + 60))
-  shift
-  for name in "$@"; do
-    until [ "$(curl -fsS --noproxy '*' "http://127.0.0.1:${node_port[$name]}/metrics" | sed -n 's/^bbb_members //p')" = "$count" ]; do
-      [ $SECONDS -lt $deadline ] || die "node $name does not see $count members"
-      sleep 0.1
-    done
   done
 }
 
