@@ -1,7 +1,7 @@
 //! Starts the HTTP/2 calls of one connection. Used by `connection`.
 //!
-//! Each call is a task. For a lookup that is answered from memory, making that task and waking a thread for it costs more
-//! than the answer. So the connection polls a lookup once itself, and makes a task only if the lookup has to wait.
+//! Each call is a task. For a lookup that is answered from memory, making that task and waking a thread for it is up to a
+//! quarter of the cost. So the connection polls a lookup once itself, and makes a task only if the lookup has to wait.
 
 use std::{
     panic::AssertUnwindSafe,
