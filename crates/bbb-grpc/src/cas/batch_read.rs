@@ -29,8 +29,7 @@ use crate::{
     wire::{Message, Request, Response, digest_field},
 };
 
-/// Responses up to this size may be encoded on the async runtime's thread. Copying them costs about as much as
-/// waking another thread.
+/// Responses up to this size may be encoded on the async runtime's thread.
 const INLINE_BYTES: u64 = 1 << 20;
 
 /// The overhead per blob in a response, in bytes: mostly its digest.
