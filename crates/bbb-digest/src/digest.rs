@@ -116,60 +116,22 @@ impl Digest {
     /// The hash in lowercase hexadecimal.
     pub fn hex(&self) -> Hex {
         let mut digits = [0; MAX_HASH_LEN * 2];
-        let groups = digits.as_chunks_mut().0.iter_mut().zip(self.hash.as_chunks().0);
-        for (digits, bytes) in groups.take(self.function.hash_len().div_ceil(4)) {
-            *digits = print_eight(*bytes);
-        }
-        Hex { digits, len: self.function.hash_len() * 2 }
+        let len = self.function.hash_len() * 2;
+        // Fails only if the lengths do not agree.
+        let _ = const_hex::encode_to_slice(self.hash(), &mut digits[..len]);
+        Hex { digits, len }
     }
 }
 
-/// A one in each byte. Hashes are converted eight digits at a time within one `u64`. Plain loops would depend on
-/// vectorization, which the release profile turns off.
-const ONES: u64 = 0x0101_0101_0101_0101;
-
-/// The digits of eight values below 16, one in each byte.
-const fn digits_of(values: u64) -> u64 {
-    let letters = (values + 6 * ONES) >> 4 & ONES;
-    values + b'0' as u64 * ONES + (b'a' - b'0' - 10) as u64 * letters
-}
-
-fn print_eight(bytes: [u8; 4]) -> [u8; 8] {
-    // Spread the four bytes apart, then split each into its nibbles.
-    let bytes = u64::from(u32::from_le_bytes(bytes));
-    let fours = (bytes | bytes << 16) & 0x0000_ffff_0000_ffff;
-    let pairs = (fours | fours << 8) & 0x00ff_00ff_00ff_00ff;
-    digits_of((pairs >> 4 | pairs << 8) & (0x0f * ONES)).to_le_bytes()
-}
-
-/// Decodes lowercase hexadecimal into a zero-padded hash. Requests carry thousands of digests, so
-/// this decodes eight digits at a time and checks validity once, at the end.
+/// Decodes the lowercase hexadecimal digits of a hash, and pads it with zeros.
 fn parse_hex(hex: &[u8]) -> Option<[u8; MAX_HASH_LEN]> {
+    /// Of all hexadecimal digits, only uppercase letters lack this bit.
+    const LOWERCASE: u64 = u64::from_ne_bytes([0x20; 8]);
     let mut hash = [0; MAX_HASH_LEN];
-    let (groups, rest) = hex.as_chunks::<8>();
-    let mut last = [b'0'; 8];
-    last[..rest.len()].copy_from_slice(rest);
-    let mut invalid = 0;
-    // The last group is padded with '0' digits, which decode to the hash's zero padding.
-    for (bytes, digits) in hash.as_chunks_mut::<4>().0.iter_mut().zip(groups.iter().chain([&last]))
-    {
-        *bytes = parse_eight(*digits, &mut invalid);
-    }
-    (invalid == 0).then_some(hash)
-}
-
-/// Decodes eight digits in parallel within one `u64`. Sets bits in `invalid` if any of them is not
-/// lowercase hexadecimal.
-fn parse_eight(digits: [u8; 8], invalid: &mut u64) -> [u8; 4] {
-    let text = u64::from_le_bytes(digits);
-    // Bit 6 marks a letter. The low nibble of 'a' is 1, so letters need 9 more.
-    let values = (text & (0x0f * ONES)) + 9 * (text >> 6 & ONES);
-    // A digit is valid if its value is below 16 and encodes back to the same character.
-    *invalid |= digits_of(values) ^ text | values & (0xf0 * ONES);
-    // Merge neighbouring nibbles into bytes, then pack the four bytes together.
-    let pairs = (values << 4 | values >> 8) & 0x00ff_00ff_00ff_00ff;
-    let fours = (pairs | pairs >> 8) & 0x0000_ffff_0000_ffff;
-    ((fours | fours >> 16) as u32).to_le_bytes()
+    const_hex::decode_to_slice(hex, &mut hash[..hex.len() / 2]).ok()?;
+    // The digits of every function come in whole groups of eight.
+    let groups = hex.as_chunks().0.iter().map(|group| u64::from_ne_bytes(*group));
+    (groups.fold(LOWERCASE, |all, group| all & group) == LOWERCASE).then_some(hash)
 }
 
 /// A hash in lowercase hexadecimal, stored inline.
@@ -279,23 +241,29 @@ mod tests {
             parse(&hex.as_str()[1..], 0),
             Err(DigestError::HashLength { found: 63, .. })
         ));
+        assert_eq!(
+            parse(&format!("0x{}", &hex.as_str()[2..]), 0),
+            Err(DigestError::NotHexadecimal)
+        );
         let multibyte = "é".repeat(32);
         assert_eq!(parse(&multibyte, 0), Err(DigestError::NotHexadecimal));
     }
 
     #[test]
     fn rejects_non_hex_characters_at_every_position() {
-        let good = Digest::of(Function::Sha256, b"x").hex();
-        for at in 0..good.as_str().len() {
-            for character in 0..128 {
-                let mut hex = good.as_str().as_bytes().to_vec();
-                hex[at] = character;
-                let hex = String::from_utf8(hex).unwrap();
-                let parsed = Digest::parse(Function::Sha256, &hex, 1);
-                if b"0123456789abcdef".contains(&character) {
-                    assert_eq!(parsed.unwrap().hex().as_str(), hex);
-                } else {
-                    assert_eq!(parsed, Err(DigestError::NotHexadecimal), "{hex}");
+        for function in Function::ALL {
+            let good = Digest::of(function, b"x").hex();
+            for at in 0..good.as_str().len() {
+                for character in 0..128 {
+                    let mut hex = good.as_str().as_bytes().to_vec();
+                    hex[at] = character;
+                    let hex = String::from_utf8(hex).unwrap();
+                    let parsed = Digest::parse(function, &hex, 1);
+                    if b"0123456789abcdef".contains(&character) {
+                        assert_eq!(parsed.unwrap().hex().as_str(), hex);
+                    } else {
+                        assert_eq!(parsed, Err(DigestError::NotHexadecimal), "{hex}");
+                    }
                 }
             }
         }

@@ -1,15 +1,14 @@
 //! SHA-256 of several messages side by side, one in each lane of the vector registers.
 //!
-//! Without the processor's SHA extensions this hashes about three times as many bytes a second as
+//! Without the processor's SHA extensions this hashes two to four times as many bytes a second as
 //! one message at a time. Libraries hide the state that the lanes need, so padding is done here.
 
-#[cfg(target_arch = "x86_64")]
-mod avx2;
 mod constants;
+#[cfg(target_arch = "x86_64")]
+mod lanes;
 
 use std::array;
 
-use multiversion::{multiversion, target::match_target};
 use sha2::block_api::compress256;
 
 use constants::INITIAL_STATE;
@@ -23,12 +22,12 @@ type State = [u32; 8];
 const BLOCK_LEN: usize = size_of::<Block>();
 
 /// With fewer messages, hashing one after the other is faster.
-pub const MIN_LANES: usize = 3;
+pub const MIN_LANES: usize = 2;
 
 /// Whether this processor hashes SHA-256 faster in lanes.
 pub(crate) fn lanes_are_faster() -> bool {
     #[cfg(target_arch = "x86_64")]
-    return is_x86_feature_detected!("avx2") && !is_x86_feature_detected!("sha");
+    return lanes::Instructions::available().next().is_some() && !is_x86_feature_detected!("sha");
     #[cfg(not(target_arch = "x86_64"))]
     false
 }
@@ -106,10 +105,10 @@ pub(crate) fn update_lanes(inputs: &mut [(&mut Sha256, &mut &[u8])]) {
 }
 
 /// Adds the blocks of each lane to its state. All lanes must have equally many.
-#[multiversion(targets("x86_64+avx2"))]
 fn compress_lanes(states: &mut [State; LANES], blocks: [&[Block]; LANES]) {
-    match_target! {
-        "x86_64+avx2" => avx2::compress(states, blocks),
-        _ => states.iter_mut().zip(blocks).for_each(|(state, blocks)| compress256(state, blocks)),
+    #[cfg(target_arch = "x86_64")]
+    if let Some(fastest) = lanes::Instructions::available().next() {
+        return fastest.compress(states, blocks);
     }
+    states.iter_mut().zip(blocks).for_each(|(state, blocks)| compress256(state, blocks));
 }
