@@ -1,6 +1,6 @@
 //! The gRPC methods that clients can call, with the role that each needs and what ends a call of it.
 
-use Ends::{Operation, Subscription, Transfer};
+use Ends::{Lookup, Operation, Subscription, Transfer};
 use Role::{Anyone, Reader, Writer};
 
 /// What a client may do. Each role includes the ones before it.
@@ -23,6 +23,8 @@ pub(crate) enum Ends {
     Subscription,
     /// It ends when its data has been moved.
     Transfer,
+    /// Like a transfer, of one thing. It computes little before it answers or waits.
+    Lookup,
 }
 
 /// One gRPC method.
@@ -40,12 +42,12 @@ type Service = (&'static str, &'static [(&'static str, Role, Ends)]);
 const SERVICES: &[Service] = &[
     (
         "build.bazel.remote.execution.v2.ActionCache",
-        &[("GetActionResult", Reader, Transfer), ("UpdateActionResult", Writer, Transfer)],
+        &[("GetActionResult", Reader, Lookup), ("UpdateActionResult", Writer, Transfer)],
     ),
     (
         "google.bytestream.ByteStream",
         &[
-            ("Read", Reader, Transfer),
+            ("Read", Reader, Lookup),
             ("Write", Writer, Transfer),
             ("QueryWriteStatus", Reader, Transfer),
         ],
@@ -67,7 +69,7 @@ const SERVICES: &[Service] = &[
         "build.bazel.remote.execution.v2.Execution",
         &[("Execute", Writer, Operation), ("WaitExecution", Reader, Operation)],
     ),
-    ("build.bazel.remote.execution.v2.Capabilities", &[("GetCapabilities", Reader, Transfer)]),
+    ("build.bazel.remote.execution.v2.Capabilities", &[("GetCapabilities", Reader, Lookup)]),
     (
         "google.devtools.build.v1.PublishBuildEvent",
         &[
@@ -110,10 +112,5 @@ impl Method {
         let (service, methods) = SERVICES.iter().find(|(known, _)| *known == service)?;
         let &(name, needs, ends) = methods.iter().find(|(known, ..)| *known == name)?;
         Some(Self { service: service.rsplit('.').next()?, name, needs, ends })
-    }
-
-    /// Whether a call asks for one thing, so that it computes little before it answers or waits.
-    pub(crate) fn is_lookup(self) -> bool {
-        matches!(self.name, "GetActionResult" | "GetCapabilities" | "Read")
     }
 }

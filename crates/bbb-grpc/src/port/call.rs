@@ -76,10 +76,10 @@ impl OpenCall {
         let kind = method.map_or(Ends::Transfer, |method| method.ends);
         let guard = match kind {
             Ends::Operation => drain.operations.register(),
-            Ends::Transfer => drain.transfers.register(),
+            Ends::Transfer | Ends::Lookup => drain.transfers.register(),
             Ends::Subscription => None,
         };
-        let interrupt = (kind != Ends::Transfer).then(|| {
+        let interrupt = matches!(kind, Ends::Operation | Ends::Subscription).then(|| {
             let is_bazel = kind == Ends::Operation
                 && request_metadata::is_bazel(&request_metadata::of(request.headers()));
             interruption(stop.clone(), drain.clone(), is_bazel).boxed()

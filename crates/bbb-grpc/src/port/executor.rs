@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use hyper::rt::Executor;
 use hyper_util::rt::TokioExecutor;
 
-use crate::methods::Method;
+use crate::methods::{Ends, Method};
 
 /// Runs the calls of a connection. They belong to it: it waits for them, and they end with it.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,8 @@ pub(super) struct CallExecutor {
 impl CallExecutor {
     /// Names the method of the next call. hyper executes each call right after it has passed the request to the service.
     pub(super) fn announce(&self, method: Option<Method>) {
-        self.next_is_lookup.store(method.is_some_and(Method::is_lookup), Ordering::Relaxed);
+        let is_lookup = method.is_some_and(|method| method.ends == Ends::Lookup);
+        self.next_is_lookup.store(is_lookup, Ordering::Relaxed);
     }
 }
 
