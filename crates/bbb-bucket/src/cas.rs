@@ -4,7 +4,9 @@
 use std::{collections::HashSet, fmt, future::Future, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_cas::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
+use bbb_cas::{
+    Blob, Cas, Content, Encoding, Error, Result, Source, SourceStream, Wanted, checked::Hashing,
+};
 use bbb_digest::{Digest, InstanceName};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,6 +33,17 @@ impl BucketCas {
         Self { bucket: Arc::clone(bucket), instance: instance.clone() }
     }
 
+    async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+        if digest.is_empty() {
+            return Ok(());
+        }
+        if digest.size_bytes() == 0 {
+            let found = "no bytes, which have a different hash".to_owned();
+            return Err(Error::Mismatch { expected: digest, found });
+        }
+        self.place(digest).write(source, hashing).await
+    }
+
     fn place(&self, digest: Digest) -> BlobObject {
         let key = self.bucket.keys.entry(Kind::Blob, &self.instance, digest);
         let id = Id::of(&key);
@@ -53,14 +66,11 @@ impl Cas for BucketCas {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        if digest.is_empty() {
-            return Ok(());
-        }
-        if digest.size_bytes() == 0 {
-            let found = "no bytes, which have a different hash".to_owned();
-            return Err(Error::Mismatch { expected: digest, found });
-        }
-        self.place(digest).write(source).await
+        self.store(digest, source, Hashing::Needed).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.store(digest, stream.into(), Hashing::Skipped).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
@@ -83,6 +93,10 @@ impl Cas for BucketCas {
             .try_filter_map(|missing| async move { Ok(missing) })
             .try_collect()
             .await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        true
     }
 }
 

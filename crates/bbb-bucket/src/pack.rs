@@ -26,7 +26,9 @@ const SAMPLE_BYTES: usize = 128 << 10;
 /// Encodes one blob into an object.
 pub(super) struct Packer {
     digest: Digest,
-    hasher: Hasher,
+    /// `None` if the caller verifies the bytes.
+    hasher: Option<Hasher>,
+    decoded_bytes: u64,
     chunk_bytes: usize,
     /// The decoded bytes of the chunk that is not full yet.
     chunk: Vec<u8>,
@@ -70,9 +72,10 @@ impl Packer {
         };
         Ok(Self {
             digest,
-            hasher: Hasher::new(digest.function(), digest.size_bytes()),
+            hasher: Some(Hasher::new(digest.function(), digest.size_bytes())),
+            decoded_bytes: 0,
             chunk_bytes: chunk_bytes as usize,
-            chunk: Vec::new(),
+            chunk: Vec::with_capacity(chunk_bytes.min(digest.size_bytes()) as usize),
             chunks: Vec::new(),
             segments: Vec::new(),
             body_bytes: 0,
@@ -80,22 +83,18 @@ impl Packer {
         })
     }
 
+    /// Leaves verification to the caller, except for the size.
+    pub(super) fn skip_hashing(&mut self) {
+        self.hasher = None;
+    }
+
     /// Consumes the next input and appends the bytes to store to `out`.
-    pub(super) fn feed(&mut self, mut piece: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn feed(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Result<()> {
         if let Form::Frames(_) = self.form {
             return self.feed_frames(piece, out);
         }
-        self.take(piece.len())?;
-        self.hasher.update(piece);
-        while !piece.is_empty() {
-            let (now, rest) = piece.split_at(piece.len().min(self.chunk_bytes - self.chunk.len()));
-            self.chunk.extend_from_slice(now);
-            piece = rest;
-            if self.chunk.len() == self.chunk_bytes {
-                self.store_chunk(out)?;
-            }
-        }
-        Ok(())
+        self.take(piece)?;
+        self.fill_chunks(piece, out)
     }
 
     /// Appends the last chunk and the index. Fails if the blob does not match its digest.
@@ -114,9 +113,13 @@ impl Packer {
         if !self.chunk.is_empty() {
             self.store_chunk(out)?;
         }
-        let found = mem::replace(&mut self.hasher, Hasher::new(digest.function(), 0)).finish();
-        if found != digest {
-            return Err(Error::Mismatch { expected: digest, found: found.to_string() });
+        let found = match self.hasher.take().map(Hasher::finish) {
+            Some(found) => (found != digest).then(|| found.to_string()),
+            None => (self.decoded_bytes != digest.size_bytes())
+                .then(|| format!("{} bytes", self.decoded_bytes)),
+        };
+        if let Some(found) = found {
+            return Err(Error::Mismatch { expected: digest, found });
         }
         if !self.is_small() {
             out.extend_from_slice(&self.index().encode(digest));
@@ -150,15 +153,18 @@ impl Packer {
         }
     }
 
-    /// Fails if `more` bytes would exceed the digest's size.
-    fn take(&self, more: usize) -> Result<()> {
+    /// Counts and hashes the next decoded bytes. Fails if they exceed the digest's size.
+    fn take(&mut self, decoded: &[u8]) -> Result<()> {
         let expected = self.digest;
-        if self.hasher.size_bytes() + more as u64 > expected.size_bytes() {
+        self.decoded_bytes += decoded.len() as u64;
+        if self.decoded_bytes > expected.size_bytes() {
             let found = format!("more than {} bytes", expected.size_bytes());
-            Err(Error::Mismatch { expected, found })
-        } else {
-            Ok(())
+            return Err(Error::Mismatch { expected, found });
         }
+        if let Some(hasher) = &mut self.hasher {
+            hasher.update(decoded);
+        }
+        Ok(())
     }
 
     /// Hashes the current chunk and emits it, unless the client's frames are stored instead.
@@ -229,15 +235,15 @@ impl Packer {
             out.extend_from_slice(&piece[..taken]);
             piece = &piece[taken..];
             self.body_bytes += taken as u64;
-            self.take(decoded)?;
-            self.hasher.update(&buffer[..decoded]);
-            self.chunk_frames(&buffer[..decoded], out)?;
+            self.take(&buffer[..decoded])?;
+            self.fill_chunks(&buffer[..decoded], out)?;
             self.end_frame(buffer)?;
         }
         Ok(())
     }
 
-    fn chunk_frames(&mut self, mut decoded: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    /// Adds decoded bytes to the current chunk, and stores each chunk that becomes full.
+    fn fill_chunks(&mut self, mut decoded: &[u8], out: &mut Vec<u8>) -> Result<()> {
         while !decoded.is_empty() {
             let (now, rest) =
                 decoded.split_at(decoded.len().min(self.chunk_bytes - self.chunk.len()));
@@ -254,7 +260,7 @@ impl Packer {
     fn end_frame(&mut self, buffer: Vec<u8>) -> Result<()> {
         let Form::Frames(frames) = &mut self.form else { return Ok(()) };
         frames.buffer = buffer;
-        let decoded_end = self.hasher.size_bytes();
+        let decoded_end = self.decoded_bytes;
         let before = self.segments.last().map_or(0, |segment| segment.decoded_end);
         let is_long = decoded_end - before >= self.chunk_bytes as u64;
         let is_last = decoded_end == self.digest.size_bytes() && decoded_end > before;

@@ -236,6 +236,7 @@ impl Reader {
         form: Encoding,
     ) -> Result<Self> {
         let (ranges, unpacker) = plan(&place, index, &meta, &wanted, form)?;
+        let unpacker = Arc::new(Mutex::new(unpacker));
         let damage_history = DamageHistory::default();
         let damaged_at = 0;
         let changes = 0;
@@ -354,8 +355,7 @@ impl Reader {
     async fn follow_change(&mut self) -> Result<()> {
         self.changes += 1;
         if self.changes > MAX_CHANGES || self.form == Encoding::Zstd {
-            let source = io::Error::other(Failure::Condition);
-            return Err(Error::unavailable(format!("reading {}", self.place.digest), source));
+            return Err(self.changed());
         }
         let at = self.unpacker().checked();
         self.resume_at(at).await
@@ -365,9 +365,19 @@ impl Reader {
     async fn resume_at(&mut self, at: u64) -> Result<()> {
         let (index, meta) = self.place.index().await?;
         let wanted = at.max(self.wanted.start)..self.wanted.end;
-        (self.ranges, self.unpacker) = plan(&self.place, &index, &meta, &wanted, self.form)?;
-        self.meta = meta;
+        let (ranges, mut unpacker) = plan(&self.place, &index, &meta, &wanted, self.form)?;
+        if !unpacker.continue_hash(&mut self.unpacker()) {
+            return Err(self.changed());
+        }
+        (self.ranges, self.meta) = (ranges, meta);
+        *self.unpacker() = unpacker;
         Ok(())
+    }
+
+    /// The error of a read that cannot follow a change of the object.
+    fn changed(&self) -> Error {
+        let source = io::Error::other(Failure::Condition);
+        Error::unavailable(format!("reading {}", self.place.digest), source)
     }
 
     fn unpacker(&self) -> MutexGuard<'_, Unpacker> {
@@ -382,7 +392,7 @@ fn plan(
     meta: &ObjectMeta,
     wanted: &Range<u64>,
     form: Encoding,
-) -> Result<(Ranges, Arc<Mutex<Unpacker>>)> {
+) -> Result<(Ranges, Unpacker)> {
     let chunk_bytes = index.chunk_bytes();
     let from = wanted.start - wanted.start % chunk_bytes;
     let to = wanted.end.next_multiple_of(chunk_bytes).min(index.size_bytes);
@@ -395,5 +405,5 @@ fn plan(
         .map_err(|error| Error::unavailable("creating a decoder", error))?;
     let Bucket { store, budget, .. } = &*place.bucket;
     let ranges = Ranges::new(store, budget, &place.key, meta.e_tag.clone(), body);
-    Ok((ranges, Arc::new(Mutex::new(unpacker))))
+    Ok((ranges, unpacker))
 }

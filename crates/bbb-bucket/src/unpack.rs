@@ -109,6 +109,12 @@ impl Unpacker {
         self.has_digest_mismatch
     }
 
+    /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this unpacker begins elsewhere.
+    pub(super) fn continue_hash(&mut self, earlier: &mut Self) -> bool {
+        self.whole = earlier.whole.take();
+        self.whole.as_ref().is_none_or(|whole| whole.size_bytes() == self.at)
+    }
+
     /// Queues the next bytes of the body.
     pub(super) fn feed(&mut self, fetch: Fetch) {
         self.input.push_back(fetch);

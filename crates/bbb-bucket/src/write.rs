@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent};
+use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent, checked::Hashing};
 use bbb_sync::Reservation;
 use bytes::Bytes;
 use futures::{
@@ -48,7 +48,7 @@ const MAX_PARTS_SENDING: usize = 3;
 
 impl BlobObject {
     /// Stores the blob.
-    pub(super) async fn write(&self, source: Source) -> Result<()> {
+    pub(super) async fn write(&self, source: Source, hashing: Hashing) -> Result<()> {
         if let SourceContent::File(file) = &source.content
             && file.digest() != self.digest
         {
@@ -63,7 +63,7 @@ impl BlobObject {
         if !is_small && self.bucket.exists(self.key.clone(), self.id).await? {
             return Ok(());
         }
-        let feed = self.feed_of(source).await?;
+        let feed = self.feed_of(source, hashing).await?;
         if is_small {
             self.write_small(feed).await?;
         } else {
@@ -73,7 +73,11 @@ impl BlobObject {
         Ok(())
     }
 
-    async fn feed_of(&self, source: Source) -> Result<Feed> {
+    async fn feed_of(&self, source: Source, hashing: Hashing) -> Result<Feed> {
+        let mut packer = Packer::new(self.digest, source.encoding, self.bucket.settings.compress)?;
+        if hashing == Hashing::Skipped {
+            packer.skip_hashing();
+        }
         let pieces = match source.content {
             SourceContent::Bytes(bytes) => stream::once(async { Ok(bytes) }).boxed(),
             SourceContent::Stream(stream) => stream,
@@ -81,7 +85,6 @@ impl BlobObject {
                 .await
                 .map_err(|error| Error::unavailable(format!("reading {}", self.digest), error))?,
         };
-        let packer = Packer::new(self.digest, source.encoding, self.bucket.settings.compress)?;
         let limit_bytes = match source.encoding {
             // One extra byte reveals a source that is too long.
             Encoding::Identity => self.digest.size_bytes() + 1,
@@ -252,7 +255,7 @@ impl Parts {
         let bucket = Arc::clone(&self.place.bucket);
         let part_bytes = self.part_bytes;
         let taken = self.while_sending(bucket.budget.parts.take(part_bytes)).await?;
-        Ok(Part { bytes: Vec::new(), taken })
+        Ok(Part { bytes: Vec::with_capacity(part_bytes as usize + STEP_BYTES), taken })
     }
 
     /// Sends all full parts and returns the remainder.
@@ -261,7 +264,7 @@ impl Parts {
             let rest = part.bytes.split_off(self.part_bytes as usize);
             self.send(part).await?;
             part = self.next_part().await?;
-            part.bytes = rest;
+            part.bytes.extend_from_slice(&rest);
         }
         Ok(part)
     }

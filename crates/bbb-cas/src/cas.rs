@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::Digest;
 use bytes::Bytes;
 
-use crate::{Blob, Error, Result, Source, Wanted};
+use crate::{Blob, Error, Result, Source, SourceStream, Wanted};
 
 /// Content-addressed storage.
 ///
@@ -32,12 +32,27 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// write leaves no partial or unverified blob.
     async fn put(&self, digest: Digest, source: Source) -> Result<()>;
 
+    /// Like [`Self::put`], for uncompressed bytes that the caller hashes, so that the store need only count them. The
+    /// stream must reach the blob's size only if it matches `digest`, as one from [`verify`](crate::checked::verify) does.
+    ///
+    /// # Errors
+    /// As for [`Self::put`].
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.put(digest, stream.into()).await
+    }
+
     /// Returns the digests that are not stored, without duplicates. Counts as a use of the others,
     /// which stay readable for the store's guaranteed lifetime.
     ///
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>>;
+
+    /// Whether the read of a whole blob delivers its last byte only if the blob matches its digest. A cache in front
+    /// of such a store need not hash the blob again.
+    fn verifies_reads(&self) -> bool {
+        false
+    }
 }
 
 /// Convenience methods for every [`Cas`].

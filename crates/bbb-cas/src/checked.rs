@@ -1,12 +1,22 @@
-//! Verifies in-memory blobs for the stores, without stalling the async runtime.
+//! Verifies blobs for the stores, without stalling the async runtime.
 
 use bbb_digest::{Digest, Hasher};
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
 use crate::{Error, Result, blocking::blocking};
 
 /// The largest input that is hashed inline, which takes a fraction of a millisecond.
 const MAX_INLINE_HASH_BYTES: usize = 128 << 10;
+
+/// Whether a store hashes what it is given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hashing {
+    /// As in [`Cas::put`](crate::Cas::put).
+    Needed,
+    /// As in [`Cas::put_verified`](crate::Cas::put_verified).
+    Skipped,
+}
 
 /// A whole blob in memory whose hash was checked.
 #[derive(Clone, Debug)]
@@ -32,6 +42,12 @@ impl Checked {
         }
     }
 
+    /// Wraps bytes that this process has verified already, as in a store that [verifies its
+    /// reads](crate::Cas::verifies_reads).
+    pub fn verified(digest: Digest, bytes: Bytes) -> Self {
+        Self { digest, bytes }
+    }
+
     /// The verified digest.
     pub fn digest(&self) -> Digest {
         self.digest
@@ -41,6 +57,43 @@ impl Checked {
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
+}
+
+/// Passes on the stream of a whole blob, but withholds its last piece unless the digest matches. It then ends with
+/// [`Error::Mismatch`], converted by `convert`.
+pub fn verify<E: Send + 'static>(
+    digest: Digest,
+    input: BoxStream<'static, Result<Bytes, E>>,
+    convert: impl Fn(Error) -> E + Clone + Send + 'static,
+) -> BoxStream<'static, Result<Bytes, E>> {
+    let hasher = Hasher::new(digest.function(), digest.size_bytes());
+    stream::try_unfold(Some((input, hasher)), move |state| {
+        let convert = convert.clone();
+        async move {
+            let Some((mut input, mut hasher)) = state else { return Ok(None) };
+            let mut last = Bytes::new();
+            while let Some(piece) = input.try_next().await? {
+                if hasher.size_bytes() + piece.len() as u64 > digest.size_bytes() {
+                    let found = format!("more than {} bytes", digest.size_bytes());
+                    return Err(convert(Error::Mismatch { expected: digest, found }));
+                }
+                hasher = hash(hasher, piece.clone()).await.map_err(convert.clone())?;
+                if hasher.size_bytes() < digest.size_bytes() {
+                    return Ok(Some((piece, Some((input, hasher)))));
+                }
+                if !piece.is_empty() {
+                    last = piece;
+                }
+            }
+            match hasher.finish() {
+                found if found == digest => Ok(Some((last, None))),
+                found => {
+                    Err(convert(Error::Mismatch { expected: digest, found: found.to_string() }))
+                }
+            }
+        }
+    })
+    .boxed()
 }
 
 /// Feeds `piece` to `hasher`, on a blocking thread if it is large.
@@ -57,4 +110,35 @@ pub async fn hash(mut hasher: Hasher, piece: Bytes) -> Result<Hasher> {
         Ok(hasher)
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::identity;
+
+    use bbb_digest::Function;
+    use futures::executor::block_on_stream;
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_stream_reaches_the_size_only_if_it_matches(
+            blob in vec(0..2u8, 1..4),
+            pieces in vec(vec(0..2u8, 0..3), 0..4),
+        ) {
+            let digest = Digest::of(Function::Sha256, &blob);
+            let input = stream::iter(pieces.clone()).map(|piece| Ok(piece.into())).boxed();
+            let (passed, errors): (Vec<_>, Vec<_>) =
+                block_on_stream(verify(digest, input, identity)).partition(Result::is_ok);
+            let passed: Vec<u8> = passed.into_iter().flatten().flatten().collect();
+            if pieces.concat() == blob {
+                prop_assert_eq!((passed, errors.len()), (blob, 0));
+            } else {
+                prop_assert!(passed.len() < blob.len());
+                prop_assert!(matches!(errors[..], [Err(Error::Mismatch { .. })]), "{errors:?}");
+            }
+        }
+    }
 }

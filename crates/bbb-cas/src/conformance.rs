@@ -42,6 +42,7 @@ pub async fn cas(cas: Arc<dyn Cas>) {
     ranges_match_the_whole_blob(&*cas).await;
     bad_sources_keep_nothing(&*cas).await;
     stores_hashed_files(&*cas).await;
+    stores_verified_streams_only_if_whole(&*cas).await;
     concurrent_identical_puts_succeed(Arc::clone(&cas)).await;
     find_missing_deduplicates(&*cas).await;
 }
@@ -139,6 +140,19 @@ async fn every_size_and_form_round_trips(cas: &dyn Cas) {
                 cas.put(digest, source(&bytes, form)).await.unwrap();
             }
         }
+    }
+}
+
+async fn stores_verified_streams_only_if_whole(cas: &dyn Cas) {
+    for len in [100, 5 << 20] {
+        let bytes = Bytes::from(data(len));
+        let digest = Digest::of(Function::Sha256, &bytes);
+        let pieces = |end| stream::iter([Ok(bytes.slice(..50)), Ok(bytes.slice(50..end))]).boxed();
+        let short = cas.put_verified(digest, pieces(len - 1)).await;
+        assert!(matches!(short, Err(Error::Mismatch { .. })), "{short:?}");
+        assert_missing(cas, digest).await;
+        cas.put_verified(digest, pieces(len)).await.unwrap();
+        assert_there(cas, digest, &bytes).await;
     }
 }
 

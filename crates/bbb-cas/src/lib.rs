@@ -34,7 +34,7 @@ pub use error::{Error, Result};
 pub use instances::{Instances, Stores};
 pub use read::READ_CHUNK_BYTES;
 pub use segment::segment;
-pub use source::{HashedFile, Source, SourceContent};
+pub use source::{HashedFile, Source, SourceContent, SourceStream};
 pub use trees::{
     Found, KeptPages, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
     Walk,

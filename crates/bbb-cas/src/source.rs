@@ -23,12 +23,15 @@ pub struct Source {
     pub content: SourceContent,
 }
 
+/// The pieces of a blob to store.
+pub type SourceStream = BoxStream<'static, io::Result<Bytes>>;
+
 /// A blob's bytes, in whichever form the caller has them.
 pub enum SourceContent {
     /// In memory.
     Bytes(Bytes),
     /// A stream, which is complete if it ends without an error.
-    Stream(BoxStream<'static, io::Result<Bytes>>),
+    Stream(SourceStream),
     /// In an uncompressed local file, which the store may move.
     File(HashedFile),
 }
@@ -96,6 +99,12 @@ impl From<Bytes> for Source {
 impl From<Vec<u8>> for Source {
     fn from(bytes: Vec<u8>) -> Self {
         Bytes::from(bytes).into()
+    }
+}
+
+impl From<SourceStream> for Source {
+    fn from(stream: SourceStream) -> Self {
+        Self { encoding: Encoding::Identity, content: SourceContent::Stream(stream) }
     }
 }
 

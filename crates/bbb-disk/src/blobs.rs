@@ -3,20 +3,23 @@
 
 use std::{
     fmt,
-    hash::{BuildHasher as _, RandomState},
+    hash::BuildHasher as _,
     io,
     sync::{Arc, atomic::Ordering},
 };
 
 use async_trait::async_trait;
-use bbb_cas::{Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent, Wanted};
+use bbb_cas::{
+    Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent, SourceStream, Wanted,
+    checked::Hashing,
+};
 use bbb_digest::Digest;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use hashbrown::HashTable;
+use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::{
-    SMALL_BLOB_BYTES, blocking, guard::ReadGuard, layout::Kind, read::Opened,
+    SMALL_BLOB_BYTES, blocking, guard::ReadGuard, index::Key, layout::Kind, read::Opened,
     verify::MetadataCheck, view::View,
 };
 
@@ -52,7 +55,7 @@ impl Cas for DiskCas {
                 return Err(Error::Missing(digest));
             };
             if size_bytes <= SMALL_BLOB_BYTES
-                && let Some(bytes) = disk.small.get(&(key.instance, digest))
+                && let Some(bytes) = disk.small.get((key.instance, digest))
             {
                 return Ok(slice(bytes));
             }
@@ -60,7 +63,7 @@ impl Cas for DiskCas {
             let Some(pin) = disk.pin(&key) else { continue };
             match disk.open_entry(key, checksums.clone()).await? {
                 Opened::Bytes(bytes) => {
-                    disk.small.insert((key.instance, digest), bytes.clone());
+                    disk.small.insert_read((key.instance, digest), bytes.clone());
                     return Ok(slice(bytes));
                 }
                 Opened::File(file) => {
@@ -77,24 +80,11 @@ impl Cas for DiskCas {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.0.disk.refuse_when_closed()?;
-        if digest.is_empty() {
-            return match source.content {
-                SourceContent::Bytes(bytes)
-                    if source.encoding == Encoding::Identity && !bytes.is_empty() =>
-                {
-                    Err(Error::Mismatch {
-                        expected: digest,
-                        found: format!("{} bytes", bytes.len()),
-                    })
-                }
-                _ => Ok(()),
-            };
-        }
-        if self.0.find(Kind::Blob, digest).await?.is_some() {
-            return Ok(());
-        }
-        self.0.disk.store(self.0.key_to_write(Kind::Blob, digest), source).await
+        self.store(digest, source, Hashing::Needed).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.store(digest, stream.into(), Hashing::Skipped).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
@@ -117,6 +107,27 @@ impl Cas for DiskCas {
 }
 
 impl DiskCas {
+    async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+        self.0.disk.refuse_when_closed()?;
+        if digest.is_empty() {
+            return match source.content {
+                SourceContent::Bytes(bytes)
+                    if source.encoding == Encoding::Identity && !bytes.is_empty() =>
+                {
+                    Err(Error::Mismatch {
+                        expected: digest,
+                        found: format!("{} bytes", bytes.len()),
+                    })
+                }
+                _ => Ok(()),
+            };
+        }
+        if self.0.find(Kind::Blob, digest).await?.is_some() {
+            return Ok(());
+        }
+        self.0.disk.store(self.0.key_to_write(Kind::Blob, digest), source, hashing).await
+    }
+
     /// Returns the digests that the index knows to be missing, and those that need a check on disk.
     fn look_up(&self, digests: &[Digest]) -> (Vec<Digest>, Vec<Digest>) {
         let disk = &self.0.disk;
@@ -125,12 +136,14 @@ impl DiskCas {
         let mut unsure = Vec::new();
         let count = digests.len();
         for digests in digests.chunks(LOOKUPS_AT_ONCE) {
+            let instance = self.0.id();
             let mut index = disk.index();
             for digest in digests {
                 if digest.is_empty() {
                     continue;
                 }
-                let key = self.0.key(Kind::Blob, *digest);
+                let key =
+                    instance.map(|instance| Key { instance, kind: Kind::Blob, digest: *digest });
                 match key.and_then(|key| index.use_entry(&key)) {
                     Some(known) if known.checked => {}
                     None if is_complete => {
@@ -179,7 +192,7 @@ impl DiskCas {
 /// Removes duplicates, keeping the first of each. The table stores indices because digests are
 /// large.
 fn remove_duplicates(digests: &mut Vec<Digest>) {
-    let hasher = RandomState::new();
+    let hasher = DefaultHashBuilder::default();
     let mut firsts = HashTable::<u32>::with_capacity(digests.len());
     let mut kept = 0;
     for at in 0..digests.len() {

@@ -17,6 +17,7 @@ use super::{
     checksums::Checksums,
     file::{self, Temporary},
     guard::ReadGuard,
+    hashing::UploadHash,
     index::{Key, charge},
     layout::{ESCAPE, Kind},
     write::Upload,
@@ -93,7 +94,7 @@ impl Disk {
     pub async fn keep(self: &Arc<Self>, instance: &InstanceName, checked: &Checked) -> Result<()> {
         self.refuse_when_closed()?;
         let key = self.blob_key(instance, checked.digest());
-        self.store_pieces(key, [checked.bytes().clone()].into(), None).await
+        self.store_bytes(key, vec![checked.bytes().clone()], UploadHash::Skipped).await
     }
 
     /// Marks the given blobs as used, if the index has them.
@@ -123,6 +124,11 @@ impl Growing {
     /// The growing file. The caller must tell its readers how much has been appended.
     pub fn reader(&self) -> &PinnedFile {
         &self.reader
+    }
+
+    /// Skips hashing. The caller must verify all bytes before it calls [`Self::finish`].
+    pub fn skip_hashing(&mut self) {
+        self.upload.hash = UploadHash::Skipped;
     }
 
     /// Appends to the blob.

@@ -29,15 +29,17 @@ pub(super) struct Lanes {
 
 /// The hash of an upload in progress.
 #[derive(Clone)]
-pub(super) struct UploadHash {
-    hasher: Hasher,
-    /// Whether [`Lanes::update`] hashes the pieces. Otherwise their writer does.
-    in_lanes: bool,
-    _open: Option<Arc<Open>>,
+pub(super) enum UploadHash {
+    /// The caller verifies the bytes.
+    Skipped,
+    /// The writer of the pieces hashes them.
+    Alone { hasher: Hasher, _open: Option<Arc<Open>> },
+    /// [`Lanes::update`] hashes the pieces.
+    InLanes { hasher: Hasher, _open: Arc<Open> },
 }
 
 /// Counts an upload as open.
-struct Open {
+pub(super) struct Open {
     _uploads: Arc<()>,
 }
 
@@ -57,21 +59,20 @@ impl Lanes {
 
     /// Starts the hash of an upload.
     pub(super) fn begin(&self, digest: Digest) -> UploadHash {
-        let function = digest.function();
-        let may_share = digest.size_bytes() >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
+        let (function, size_bytes) = (digest.function(), digest.size_bytes());
+        let may_share = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
         let others = Arc::strong_count(&self.uploads) - 1;
-        let in_lanes = may_share && others >= MIN_LANES;
-        let hasher = if in_lanes { Hasher::for_lanes } else { Hasher::new };
-        UploadHash {
-            hasher: hasher(function, digest.size_bytes()),
-            in_lanes,
-            _open: may_share.then(|| Arc::new(Open { _uploads: Arc::clone(&self.uploads) })),
+        match may_share.then(|| Arc::new(Open { _uploads: Arc::clone(&self.uploads) })) {
+            Some(open) if others >= MIN_LANES => {
+                UploadHash::InLanes { hasher: Hasher::for_lanes(function, size_bytes), _open: open }
+            }
+            open => UploadHash::Alone { hasher: Hasher::new(function, size_bytes), _open: open },
         }
     }
 
     /// Hashes the next pieces of an upload that is in lanes, and leaves other uploads to their writers.
     pub(super) async fn update(&self, hash: &mut UploadHash, pieces: &Arc<[Bytes]>) -> Result<()> {
-        let UploadHash { hasher, in_lanes: true, .. } = hash else { return Ok(()) };
+        let UploadHash::InLanes { hasher, .. } = hash else { return Ok(()) };
         let (reply, replied) = oneshot::channel();
         let job =
             Job { hasher: hasher.clone(), pieces: Arc::clone(pieces), piece: 0, offset: 0, reply };
@@ -84,16 +85,19 @@ impl Lanes {
 }
 
 impl UploadHash {
-    /// Hashes the next pieces on this thread, unless [`Lanes::update`] has done it.
-    pub(super) fn update_unless_in_lanes(&mut self, pieces: &[Bytes]) {
-        if !self.in_lanes {
-            pieces.iter().for_each(|piece| self.hasher.update(piece));
+    /// Hashes the next pieces on this thread, if that is the writer's job.
+    pub(super) fn update_if_alone(&mut self, pieces: &[Bytes]) {
+        if let Self::Alone { hasher, .. } = self {
+            pieces.iter().for_each(|piece| hasher.update(piece));
         }
     }
 
     /// Checks that the bytes hashed have this digest.
     pub(super) fn verify(self, expected: Digest) -> Result<()> {
-        match self.hasher.finish() {
+        let (Self::Alone { hasher, .. } | Self::InLanes { hasher, .. }) = self else {
+            return Ok(());
+        };
+        match hasher.finish() {
             found if found == expected => Ok(()),
             found => Err(Error::Mismatch { expected, found: found.to_string() }),
         }
@@ -156,15 +160,12 @@ mod tests {
             let pieces: Vec<_> =
                 blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();
             let hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
-            let mut hash = UploadHash { hasher, in_lanes: true, _open: None };
+            let mut hash =
+                UploadHash::InLanes { hasher, _open: Arc::new(Open { _uploads: Arc::default() }) };
             for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
                 lanes.update(&mut hash, &pieces.into()).await.unwrap();
             }
-            assert_eq!(
-                hash.hasher.finish(),
-                Digest::of(Function::Sha256, &blob),
-                "upload {number}"
-            );
+            hash.verify(Digest::of(Function::Sha256, &blob)).unwrap();
         };
         join_all((0..40).map(upload)).await;
     }

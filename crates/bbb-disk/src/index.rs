@@ -16,10 +16,10 @@ use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
     fmt,
-    hash::{BuildHasher as _, RandomState},
+    hash::BuildHasher as _,
 };
 
-use hashbrown::HashTable;
+use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::{
     evictions::{Eviction, EvictionLog},
@@ -49,7 +49,7 @@ pub(super) struct Index {
     free: Vec<u32>,
     table: HashTable<u32>,
     order: BinaryHeap<Reverse<(u64, u32)>>,
-    hasher: RandomState,
+    hasher: DefaultHashBuilder,
     clock: u64,
     limit_bytes: u64,
     /// At least the limit; see [`Self::ceiling_bytes`].
@@ -103,7 +103,7 @@ impl Index {
             free: Vec::new(),
             table: HashTable::new(),
             order: BinaryHeap::new(),
-            hasher: RandomState::new(),
+            hasher: DefaultHashBuilder::default(),
             clock: 0,
             limit_bytes,
             ceiling_bytes: limit_bytes,
@@ -432,11 +432,11 @@ impl fmt::Debug for VictimKind {
     }
 }
 
-fn hash_of(hasher: &RandomState, key: &Key) -> u64 {
+fn hash_of(hasher: &DefaultHashBuilder, key: &Key) -> u64 {
     hasher.hash_one((key.instance.0, key.kind as u8, key.digest))
 }
 
-fn hash_at(entries: &[Box<[Entry]>], hasher: &RandomState, slot: u32) -> u64 {
+fn hash_at(entries: &[Box<[Entry]>], hasher: &DefaultHashBuilder, slot: u32) -> u64 {
     let entry = &entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN];
     entry.key().map_or(0, |key| hash_of(hasher, &key))
 }

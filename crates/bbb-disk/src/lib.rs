@@ -38,6 +38,7 @@ mod read;
 mod results;
 mod scan;
 mod scrub;
+mod small;
 mod snapshot;
 mod space;
 mod state;
@@ -61,7 +62,6 @@ use std::{
 use bbb_cas::{ActionCache, ActionResult, Cas, Error, Result, blocking};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
 use tokio::sync::{Notify, watch};
 
@@ -118,6 +118,8 @@ pub struct Disk {
     settings: DiskSettings,
     /// The modification time that marks a file as unchanged, in seconds since 1970.
     mtime: i64,
+    /// The folder's file system.
+    device: u64,
     index: Mutex<Index>,
     segments: Segments,
     /// Whether the index covers all files. Until then, an index miss is checked on disk.
@@ -135,7 +137,7 @@ pub struct Disk {
     /// Held for one batch of evictions, until its files are gone even if the caller stops waiting.
     eviction: Arc<tokio::sync::Mutex<()>>,
     eviction_wanted: Notify,
-    small: Cache<(InstanceId, Digest), Bytes, BlobWeight>,
+    small: small::SmallBlobs,
     results: Cache<(InstanceId, Digest), Arc<ActionResult>, ResultWeight>,
     counters: Counters,
     write_out: write_out::WriteOut,
@@ -197,15 +199,6 @@ struct Counters {
 }
 
 #[derive(Clone, Debug)]
-struct BlobWeight;
-
-impl Weighter<(InstanceId, Digest), Bytes> for BlobWeight {
-    fn weight(&self, _: &(InstanceId, Digest), bytes: &Bytes) -> u64 {
-        160 + bytes.len() as u64
-    }
-}
-
-#[derive(Clone, Debug)]
 struct ResultWeight;
 
 impl Weighter<(InstanceId, Digest), Arc<ActionResult>> for ResultWeight {
@@ -247,6 +240,7 @@ impl Disk {
             layout: folder.layout,
             settings,
             mtime: folder.mtime,
+            device: folder.device,
             index: Mutex::new(index),
             segments: Segments::default(),
             complete: AtomicBool::new(false),
@@ -258,7 +252,7 @@ impl Disk {
             lanes: hashing::Lanes::new(),
             eviction: Arc::default(),
             eviction_wanted: Notify::new(),
-            small: Cache::with_weighter(10_000, memory_bytes / 4 * 3, BlobWeight),
+            small: small::SmallBlobs::new(memory_bytes / 4 * 3),
             results: Cache::with_weighter(5_000, memory_bytes / 4, ResultWeight),
             counters: Counters::default(),
             write_out: folder.write_out,

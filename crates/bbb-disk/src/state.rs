@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -62,6 +62,8 @@ pub(super) struct Folder {
     pub(super) write_out: WriteOut,
     /// The modification time of files that need not be hashed again.
     pub(super) mtime: i64,
+    /// The folder's file system.
+    pub(super) device: u64,
     /// Whether the previous run ended with [`mark_clean`] and a complete snapshot.
     pub(super) was_clean: bool,
 }
@@ -109,7 +111,8 @@ impl Folder {
         let was_clean = last.is_some_and(|last| last.clean && last.whole && last.mtime == mtime);
         let state = State { mtime, boot, clean: false, whole: false };
         state.write(&path).map_err(at("write", &path))?;
-        Ok(Self { layout, lock, write_out, mtime, was_clean })
+        let device = dir.metadata().map_err(at("find", dir))?.dev();
+        Ok(Self { layout, lock, write_out, mtime, device, was_clean })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_cas::{ActionCache, ActionResult, Blob, Cas, Result, Source, Wanted};
+use bbb_cas::{ActionCache, ActionResult, Blob, Cas, Result, Source, SourceStream, Wanted};
 use bbb_digest::{Digest, InstanceName};
 
 use super::{Disk, layout::Kind, view::View};
@@ -35,6 +35,10 @@ impl Cas for Synced<dyn Cas> {
         self.view.disk.durably(self.store.put(digest, source)).await
     }
 
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.view.disk.durably(self.store.put_verified(digest, stream)).await
+    }
+
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         // "Present" ends a client's upload just as an acknowledgement does.
         let disk = &self.view.disk;
@@ -45,6 +49,10 @@ impl Cas for Synced<dyn Cas> {
             disk.sync().await?;
         }
         disk.refuse_if_failed_since(failures).map(|()| missing)
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.store.verifies_reads()
     }
 }
 

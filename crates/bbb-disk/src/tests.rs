@@ -14,6 +14,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use bbb_cas::{CasExt as _, Content, Wanted, conformance};
 use bbb_digest::Function;
+use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::*;

@@ -221,7 +221,7 @@ impl Disk {
     /// Removes an entry from the memory caches.
     pub(super) fn forget_in_memory(&self, key: &Key) {
         match key.kind {
-            Kind::Blob => drop(self.small.remove(&(key.instance, key.digest))),
+            Kind::Blob => self.small.remove((key.instance, key.digest)),
             Kind::Result => drop(self.results.remove(&(key.instance, key.digest))),
             Kind::Executable => {}
         }

@@ -86,16 +86,17 @@ impl View {
         &self.segment
     }
 
-    /// The key of an entry, if anything was ever written in the instance.
+    /// The ID of the instance, if anything was ever written in it.
+    pub(super) fn id(&self) -> Option<InstanceId> {
+        self.id.get().copied().or_else(|| {
+            let id = self.disk.segments.known(&self.segment)?;
+            Some(*self.id.get_or_init(|| id))
+        })
+    }
+
+    /// The key of an entry, if the instance has an ID.
     pub(super) fn key(&self, kind: Kind, digest: Digest) -> Option<Key> {
-        let id = match self.id.get() {
-            Some(id) => *id,
-            None => *self.id.get_or_init({
-                let id = self.disk.segments.known(&self.segment)?;
-                move || id
-            }),
-        };
-        Some(Key { instance: id, kind, digest })
+        Some(Key { instance: self.id()?, kind, digest })
     }
 
     /// The key of an entry that is about to be written.

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent, zstd};
+use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent, checked::Hashing, zstd};
 use bbb_digest::{Digest, Hasher};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -29,10 +29,6 @@ const FLUSH_BYTES: u64 = 1 << 20;
 /// Smaller pieces are copied into one buffer. Each may retain a much larger allocation, such as its
 /// decode buffer, and a client can send arbitrarily small ones.
 const SMALL_PIECE_BYTES: usize = 16 << 10;
-
-/// A written blob up to this size also stays in memory. These are mostly actions, commands and directories, which
-/// are read next. Larger ones are kept once they have been read.
-const MAX_KEPT_BYTES: u64 = 16 << 10;
 
 /// The most attempts to write on a full file system, where other writers may take the freed space
 /// first.
@@ -57,7 +53,12 @@ impl InputError {
 
 impl Disk {
     /// Stores a blob.
-    pub(super) async fn store(self: &Arc<Self>, key: Key, source: Source) -> Result<()> {
+    pub(super) async fn store(
+        self: &Arc<Self>,
+        key: Key,
+        source: Source,
+        hashing: Hashing,
+    ) -> Result<()> {
         let size_bytes = key.digest.size_bytes();
         let limit_bytes = self.settings.limit_bytes;
         if charge(size_bytes) > limit_bytes {
@@ -65,10 +66,14 @@ impl Disk {
             return Err(Error::Full { size_bytes, what });
         }
         let bytes_stream = |bytes| stream::once(async { Ok(bytes) }).boxed();
+        let hash = || match hashing {
+            Hashing::Needed => self.lanes.begin(key.digest),
+            Hashing::Skipped => UploadHash::Skipped,
+        };
         let stream = match source.content {
             SourceContent::File(file) => return self.take_over(key, file).await,
             SourceContent::Bytes(bytes) if source.encoding == Encoding::Identity => {
-                return self.store_bytes(key, vec![bytes], self.lanes.begin(key.digest)).await;
+                return self.store_bytes(key, vec![bytes], hash()).await;
             }
             SourceContent::Bytes(bytes) => bytes_stream(bytes),
             SourceContent::Stream(stream) => stream.map_err(InputError::Broken).boxed(),
@@ -78,38 +83,24 @@ impl Disk {
             Encoding::Zstd => zstd::decode(stream, InputError::Bad),
         };
         // Boxed, so that the future of a small write stays small.
-        Box::pin(self.store_stream(key, stream)).await
+        Box::pin(self.store_stream(key, stream, hash())).await
     }
 
     /// Stores a blob that is in memory.
-    async fn store_bytes(
+    pub(super) async fn store_bytes(
         self: &Arc<Self>,
         key: Key,
         pieces: Vec<Bytes>,
         mut hash: UploadHash,
     ) -> Result<()> {
         let digest = key.digest;
-        let size_bytes: usize = pieces.iter().map(Bytes::len).sum();
-        if size_bytes as u64 != digest.size_bytes() {
-            return Err(Error::Mismatch { expected: digest, found: format!("{size_bytes} bytes") });
-        }
+        check_size(digest, pieces.iter().map(|piece| piece.len() as u64).sum())?;
         let pieces = pieces.into();
         self.lanes.update(&mut hash, &pieces).await?;
-        self.store_pieces(key, pieces, Some(hash)).await
-    }
-
-    /// Stores a blob from memory. Without `hash`, the caller has verified it.
-    pub(super) async fn store_pieces(
-        self: &Arc<Self>,
-        key: Key,
-        pieces: Arc<[Bytes]>,
-        hash: Option<UploadHash>,
-    ) -> Result<()> {
-        self.write_file(key.digest, key.digest.size_bytes(), move |disk, reservation| {
-            if let Some(mut hash) = hash.clone() {
-                hash.update_unless_in_lanes(&pieces);
-                hash.verify(key.digest)?;
-            }
+        self.write_file(digest, digest.size_bytes(), move |disk, reservation| {
+            let mut hash = hash.clone();
+            hash.update_if_alone(&pieces);
+            hash.verify(digest)?;
             Ok(disk.write_pieces(&key, &pieces, reservation))
         })
         .await
@@ -135,12 +126,7 @@ impl Disk {
             &temporary,
             Some(unconfirmed),
             reservation,
-            || {
-                if key.digest.size_bytes() <= MAX_KEPT_BYTES {
-                    // Copy the bytes, because a piece may retain a large message.
-                    self.small.insert((key.instance, key.digest), pieces.concat().into());
-                }
-            },
+            || self.small.insert_written((key.instance, key.digest), pieces),
         )
     }
 
@@ -229,9 +215,9 @@ impl Disk {
         self: &Arc<Self>,
         key: Key,
         mut stream: BoxStream<'static, Result<Bytes, InputError>>,
+        hash: UploadHash,
     ) -> Result<()> {
         let digest = key.digest;
-        let hash = self.lanes.begin(digest);
         let mut upload = None;
         let mut came = 0;
         let mut gathered = Gathered::default();
@@ -290,8 +276,8 @@ impl Disk {
 
     /// Verifies an upload's digest and commits it.
     pub(super) async fn finish(self: &Arc<Self>, key: Key, upload: Upload) -> Result<()> {
-        let Upload { file, temporary, hash, mut reservation, unconfirmed, .. } = upload;
-        let size_bytes = key.digest.size_bytes();
+        let Upload { file, temporary, hash, mut reservation, unconfirmed, size_bytes } = upload;
+        check_size(key.digest, size_bytes)?;
         reservation.grow(charge(size_bytes).saturating_sub(reservation.bytes())).await?;
         let mtime = self.mtime;
         let temporary = blocking("storing a blob", move || {
@@ -355,7 +341,7 @@ impl Disk {
         // copied too.
         let is_movable = metadata.nlink() == 1
             && metadata.uid() == rustix::process::geteuid().as_raw()
-            && metadata.dev() == fs::metadata(self.layout.root())?.dev();
+            && metadata.dev() == self.device;
         if is_movable && super::input::remove_attributes(&from).is_ok() {
             file::seal(&from, key.kind, self.mtime)?;
             let temporary = Temporary::adopt(hashed.path());
@@ -387,6 +373,13 @@ impl Disk {
         self.commit(key, size_bytes, &temporary, Some(unconfirmed), reservation, || {})?;
         Ok(true)
     }
+}
+
+fn check_size(expected: Digest, size_bytes: u64) -> Result<()> {
+    if size_bytes == expected.size_bytes() {
+        return Ok(());
+    }
+    Err(Error::Mismatch { expected, found: format!("{size_bytes} bytes") })
 }
 
 /// Buffered input that is not written yet.
@@ -428,7 +421,7 @@ pub(super) struct Upload {
     file: fs::File,
     pub(super) temporary: Temporary,
     pub(super) unconfirmed: Unconfirmed,
-    hash: UploadHash,
+    pub(super) hash: UploadHash,
     /// How much is written.
     size_bytes: u64,
     reservation: Reservation,
@@ -469,7 +462,7 @@ impl Upload {
             offset += piece.len() as u64;
         }
         self.size_bytes = offset;
-        self.hash.update_unless_in_lanes(pieces);
+        self.hash.update_if_alone(pieces);
         pieces.iter().for_each(|piece| self.unconfirmed.checksums.append(piece));
         Ok(())
     }

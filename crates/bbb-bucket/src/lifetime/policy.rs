@@ -49,7 +49,7 @@ const PUBLISHED: Duration = Duration::from_secs(60);
 /// How long before a window nodes read the announcements. This is after the announcement deadline
 /// even with the error of two clocks.
 const READ: Duration =
-    PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("the default exceeds the minimum");
+    PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("checked by the compiler");
 
 /// The shortest collection round. Each round lists the whole bucket.
 const MIN_ROUND: Duration = Duration::from_secs(3600);

@@ -199,6 +199,25 @@ async fn read_continues_when_the_object_is_reencoded() {
 }
 
 #[tokio::test]
+async fn a_read_that_resumes_still_checks_the_digest() {
+    let (tier, digest, bytes, _) = stored(Form::Identity, 40 * MIB).await;
+    let mut stream = tier.cas.get(digest, Wanted::ALL).await.unwrap().into_stream();
+    let mut read_len = stream.next().await.unwrap().unwrap().len();
+    // An object whose chunks match its index, but not the digest.
+    let other = super::tier(settings());
+    let mut wrong = bytes.to_vec();
+    wrong[40 * MIB - 1] ^= 1;
+    other.cas.put_verified(digest, stream::iter([Ok(wrong.into())]).boxed()).await.unwrap();
+    let key = tier.bucket.keys.entry(keys::Kind::Blob, &instance("main"), digest);
+    let object = other.memory.get(&key).await.unwrap().bytes().await.unwrap();
+    tier.memory.put(&key, object.into()).await.unwrap();
+    while let Ok(piece) = stream.next().await.unwrap() {
+        read_len += piece.len();
+    }
+    assert_eq!((read_len, tier.bucket.stats().damaged), (39 * MIB, 1));
+}
+
+#[tokio::test]
 async fn concurrent_transfers_finish_with_the_minimum_budget() {
     let settings = BucketSettings { buffer_bytes: 1, ..settings() };
     let tier = tier(settings);

@@ -12,8 +12,7 @@
 //!
 //! Only the bucket acknowledges writes. A dead, slow or failing peer costs a bounded time before
 //! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
-//! connections are mutually authenticated, and complete blobs are hashed again before they are
-//! cached.
+//! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
 
 mod existence;
 mod fetch;
@@ -27,7 +26,7 @@ use std::{fmt, sync::Arc};
 use bbb_cluster::{ClusterView, MemberId};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{BackingStore, Bucket, Cas, Result, Source};
+use bbb_storage::{BackingStore, Bucket, Cas, Result};
 use tokio::sync::watch;
 
 use crate::{
@@ -190,11 +189,15 @@ impl InstanceTier {
         self.tier.connections.bounds()
     }
 
-    /// Writes a blob to the bucket and notifies its owners that this node has a copy.
-    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+    /// Runs the write of a blob to the bucket, and notifies its owners that this node has a copy.
+    async fn announce(
+        &self,
+        digest: Digest,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         // The bucket tier skips the upload of a blob that it knows to exist.
         let is_written = !self.tier.bucket.unknown(&self.instance, &[digest]).is_empty();
-        self.bucket.put(digest, source).await?;
+        write.await?;
         let mut owners = self.tier.owners(digest).peekable();
         // The first owner needs no hint for its own disk, and a node that takes over ownership asks
         // it.

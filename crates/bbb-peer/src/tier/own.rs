@@ -7,6 +7,7 @@
 use std::fmt;
 
 use async_trait::async_trait;
+use bbb_cas::SourceStream;
 use bbb_cluster::MemberId;
 use bbb_digest::Digest;
 use bbb_storage::{Blob, Cas, Result, Source, Wanted};
@@ -106,11 +107,19 @@ impl Cas for Blobs {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.put(digest, source).await
+        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         self.shared.bucket.find_missing(digests).await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.shared.bucket.verifies_reads()
     }
 }
 

@@ -3,12 +3,16 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
+use bbb_cas::SourceStream;
 use bbb_digest::Digest;
-use bbb_storage::{Blob, Cas, Error, Result, Source, Wanted};
+use bbb_storage::{Blob, Cas, Encoding, Error, Result, Source, Wanted};
 
 use crate::stats::add;
 
-use super::{InstanceTier, Owner, fetch::PeerRead};
+use super::{
+    InstanceTier, Owner,
+    fetch::{PeerRead, verified},
+};
 
 #[derive(Debug)]
 pub(super) struct Blobs {
@@ -25,7 +29,11 @@ impl Cas for Blobs {
             return self.shared.bucket.get(digest, wanted).await;
         }
         for owner in self.shared.tier.owners(digest) {
-            let Owner::Other(owner) = owner else { return self.own.get(digest, wanted).await };
+            let Owner::Other(owner) = owner else {
+                let blob =
+                    self.own.get(digest, Wanted { prefer: Encoding::Identity, ..wanted }).await?;
+                return verified(blob, digest, wanted).await;
+            };
             match self.shared.ask_owner(&owner, digest, wanted).await {
                 PeerRead::Given(blob) => return Ok(blob),
                 PeerRead::Missing => {
@@ -45,11 +53,19 @@ impl Cas for Blobs {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.put(digest, source).await
+        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         self.shared.find_missing(digests).await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.shared.bucket.verifies_reads()
     }
 }
 

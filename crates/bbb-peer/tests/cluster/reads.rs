@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use bbb_peer::Bounds;
-use bbb_storage::{Wanted, conformance};
-use futures::future::{join_all, try_join_all};
+use bbb_storage::{Error, Wanted, conformance};
+use futures::{
+    StreamExt as _,
+    future::{join_all, try_join_all},
+    stream,
+};
 
 use crate::{
     link::State,
-    rig::{Rig, blob, until},
+    rig::{Rig, blob, instance, until},
 };
 
 /// Small ones that fit into one message, some that do not, and large ones that are streamed.
@@ -147,5 +151,24 @@ async fn nodes_that_disagree_about_owners_do_not_ask_in_circles() {
         join_all([rig.node("a").read(&blob), rig.node("b").read(&blob)]).await;
         assert!(rig.gets() - before <= 2);
         rig.meet();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_bytes_from_a_peer_are_neither_served_nor_cached() {
+    let rig = Rig::of(&["a", "b"]).await;
+    for len in SIZES {
+        let (digest, bytes) = rig.stored(&["b"], len).await;
+        let wrong = stream::iter([Ok(blob(len).1)]).boxed();
+        rig.node("b").near.cas(&instance()).put_verified(digest, wrong).await.unwrap();
+        let reader = rig.node("a").cas();
+        match async { conformance::read_all(reader.get(digest, Wanted::ALL).await?).await }.await {
+            // A blob of one message is checked in time to ask the bucket.
+            Ok(read) => assert!(read == bytes, "{len} bytes"),
+            Err(error) => {
+                assert!(len > SIZES[0] && matches!(error, Error::Unavailable { .. }), "{error:?}");
+                assert!(!rig.node("a").holds(digest).await, "{len} bytes");
+            }
+        }
     }
 }

@@ -13,7 +13,7 @@
 use std::{collections::HashSet, fmt, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_cas::{Blob, Cas, Error, Result, Source, Wanted};
+use bbb_cas::{Blob, Cas, Error, Result, Source, SourceStream, Wanted};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::Disk;
 
@@ -151,6 +151,10 @@ impl Cas for TieredCas {
         }
     }
 
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.put(digest, stream.into()).await
+    }
+
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let missing = match &self.queue {
             Some(queue) => {
@@ -175,6 +179,10 @@ impl Cas for TieredCas {
             digests.iter().filter(|digest| !absent.contains(digest)).copied().collect();
         self.disk.touch(&self.instance, &present);
         Ok(missing)
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.local.verifies_reads()
     }
 }
 

@@ -7,7 +7,7 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_cas::{ActionCache, ActionResult, Blob, Cas, Result, Source, Wanted};
+use bbb_cas::{ActionCache, ActionResult, Blob, Cas, Result, Source, SourceStream, Wanted};
 use bbb_digest::Digest;
 use bbb_disk::{LocalFile, LocalFiles};
 
@@ -56,6 +56,10 @@ impl Cas for ByOwner<dyn Cas> {
         self.route(&digest).put(digest, source).await
     }
 
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.route(&digest).put_verified(digest, stream).await
+    }
+
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let (own, others): (Vec<Digest>, Vec<Digest>) =
             digests.iter().partition(|digest| (self.is_own)(digest));
@@ -69,6 +73,10 @@ impl Cas for ByOwner<dyn Cas> {
                 Ok(missing)
             }
         }
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.own.verifies_reads() && self.others.verifies_reads()
     }
 }
 

@@ -29,6 +29,8 @@ use futures::{
 };
 use tokio::sync::watch;
 
+use super::read::mismatch_as_damage;
+
 /// Blobs up to this size are fetched into memory and served only when complete.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
 
@@ -228,14 +230,7 @@ impl Fetch {
         } else {
             self.download_large(&request).await
         };
-        downloaded.map_err(|error| match error {
-            Error::Mismatch { found, .. } => {
-                tracing::warn!(%digest, found, backing = %request.backing_store, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
-                let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
-                Error::unavailable(format!("fetching {digest}: it is damaged"), source)
-            }
-            error => error,
-        })
+        downloaded.map_err(mismatch_as_damage)
     }
 
     /// Fetches a blob into memory.
@@ -252,7 +247,14 @@ impl Fetch {
             }
             (_, content) => (gather(digest, Blob { content, ..blob }).await?, None),
         };
-        Ok(End::Memory(Checked::new(digest, bytes).await?, frames, buffer))
+        let is_verified =
+            request.backing_store.verifies_reads() && bytes.len() as u64 == size_bytes;
+        let checked = if is_verified {
+            Checked::verified(digest, bytes)
+        } else {
+            Checked::new(digest, bytes).await?
+        };
+        Ok(End::Memory(checked, frames, buffer))
     }
 
     /// Fetches a blob into a cache file that readers can read while it grows.
@@ -271,6 +273,9 @@ impl Fetch {
             Ok(growing) => growing,
             Err(error) => return Ok(self.no_room(&error)),
         };
+        if request.backing_store.verifies_reads() {
+            growing.skip_hashing();
+        }
         let (stream, spooled) = match blob.encoding {
             Encoding::Identity => (blob.into_stream(), None),
             Encoding::Zstd => match local.spool().await {

@@ -77,8 +77,8 @@ impl Default for TieredSettings {
 /// The backing store of one instance.
 #[derive(Clone, Debug)]
 pub struct BackingStore {
-    /// The blobs. This store must verify the ranges that it returns; whole blobs are verified again
-    /// here.
+    /// The blobs. This store must verify the ranges that it returns; whole blobs are verified
+    /// here unless it [does that too](Cas::verifies_reads).
     pub cas: Arc<dyn Cas>,
     /// The action results.
     pub results: Arc<dyn ActionCache>,

@@ -1,12 +1,12 @@
 //! Reads of blobs that the local cache lacks or cannot read: from a running fetch, or from the backing store.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{convert::identity, io, ops::Range, sync::Arc};
 
 use bbb_cas::{
     Blob, Cas, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Result, Wanted,
-    checked::hash,
+    checked::verify,
 };
-use bbb_digest::{Digest, Hasher};
+use bbb_digest::Digest;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::sync::watch;
@@ -214,50 +214,23 @@ pub(super) async fn read_direct(
 ) -> Result<Blob> {
     let is_all = wanted.within(digest.size_bytes()) == (0..digest.size_bytes());
     let prefer = Encoding::Identity;
-    let blob = backing_store.get(digest, Wanted { prefer, ..wanted }).await?;
+    let blob = backing_store.get(digest, Wanted { prefer, ..wanted }).await;
+    let blob = blob.map_err(mismatch_as_damage)?;
     if !is_all || digest.is_empty() {
         return Ok(blob);
     }
-    let content = Content::Stream(checked(digest, blob.into_stream()));
+    let stream = if backing_store.verifies_reads() {
+        blob.into_stream()
+    } else {
+        verify(digest, blob.into_stream(), identity)
+    };
+    let content = Content::Stream(stream.map_err(mismatch_as_damage).boxed());
     Ok(Blob { size_bytes: digest.size_bytes(), encoding: Encoding::Identity, content })
 }
 
-/// Wraps the stream of a whole blob, and withholds the last piece unless the digest matches.
-fn checked(
-    digest: Digest,
-    input: BoxStream<'static, Result<Bytes>>,
-) -> BoxStream<'static, Result<Bytes>> {
-    let hasher = Hasher::new(digest.function(), digest.size_bytes());
-    stream::try_unfold(Some((input, hasher)), move |state| async move {
-        let Some((mut input, hasher)) = state else { return Ok(None) };
-        let Some(piece) = input.try_next().await? else {
-            return Err(damaged(digest, hasher.finish().to_string()));
-        };
-        let hasher = hash(hasher, piece.clone()).await?;
-        match hasher.size_bytes() {
-            arrived if arrived < digest.size_bytes() => Ok(Some((piece, Some((input, hasher))))),
-            arrived if arrived > digest.size_bytes() => {
-                Err(damaged(digest, format!("at least {arrived} bytes")))
-            }
-            _ => {
-                let found = hasher.finish();
-                while let Some(more) = input.try_next().await? {
-                    if !more.is_empty() {
-                        return Err(damaged(digest, "more bytes".to_owned()));
-                    }
-                }
-                if found == digest {
-                    Ok(Some((piece, None)))
-                } else {
-                    Err(damaged(digest, found.to_string()))
-                }
-            }
-        }
-    })
-    .boxed()
-}
-
-fn damaged(digest: Digest, found: String) -> Error {
+/// A mismatch in a read is the backing store's fault, not the client's.
+pub(super) fn mismatch_as_damage(error: Error) -> Error {
+    let Error::Mismatch { expected: digest, found } = error else { return error };
     tracing::warn!(%digest, found, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
     let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
     Error::unavailable(format!("reading {digest}: it is damaged"), source)

@@ -11,22 +11,33 @@
 //! otherwise exhaust it.
 //!
 //! # Why an acknowledged blob is whole and stored
-//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Each tier verifies the
-//!    digest itself, so a pipe that closes early stores nothing.
+//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Uncompressed input
+//!    is hashed here, once for both tiers, and its last piece enters the pipes only if it matches. Each
+//!    tier checks the size, and hashes compressed input, so a pipe that closes early stores nothing.
 //! 2. After a stall, `given_bytes` is exactly what entered the upload's pipe, and the rest is read
-//!    from there once the local write has succeeded. Compressed uploads start again instead.
+//!    back and verified once the local write has succeeded. Compressed uploads start again instead.
 //! 3. `write_both` owns the first upload, so that upload is dropped before the second starts.
 //! 4. `write_later` returns `Ok` only if the blob is in the write-back journal or the backing store.
 
-use std::{fs::File, io, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    convert::identity,
+    fs::File,
+    io,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bbb_cas::{
-    Encoding, Error, HashedFile, READ_CHUNK_BYTES, Result, Source, SourceContent, Wanted,
+    Cas, Encoding, Error, HashedFile, READ_CHUNK_BYTES, Result, Source, SourceContent,
+    SourceStream, Wanted,
+    checked::{Checked, verify},
 };
 use bbb_digest::Digest;
 use bbb_disk::open_stored;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{self, Instant},
@@ -48,27 +59,55 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 const CLIENT_WAIT_BUDGET: Duration = Duration::from_secs(5);
 const STRETCH_BYTES: u64 = 8 << 20;
 
-type Pieces = BoxStream<'static, io::Result<Bytes>>;
-
 impl TieredCas {
     /// Stores a blob in both tiers. The backing store decides the outcome; errors of the local
     /// cache matter only if the upload has to read from it.
     pub(super) async fn write(&self, digest: Digest, source: Source) -> Result<()> {
         let Source { encoding, content } = source;
         match content {
-            SourceContent::Bytes(bytes) => {
-                let source = |bytes| Source { encoding, content: SourceContent::Bytes(bytes) };
-                let local = self.write_local(digest, source(bytes.clone()));
-                let (stored, _) =
-                    tokio::join!(self.backing_store.put(digest, source(bytes)), local);
-                stored
+            SourceContent::Bytes(bytes) => self.write_bytes(digest, encoding, bytes).await,
+            SourceContent::Stream(stream) if encoding == Encoding::Identity => {
+                self.verify_and_write(digest, stream).await
             }
-            SourceContent::Stream(stream) => self.write_stream(digest, encoding, stream).await,
+            SourceContent::Stream(frames) => self.write_stream(digest, encoding, frames).await,
             SourceContent::File(file) => self.write_file(digest, file).await,
         }
     }
 
-    async fn write_stream(&self, digest: Digest, encoding: Encoding, input: Pieces) -> Result<()> {
+    async fn write_bytes(&self, digest: Digest, encoding: Encoding, bytes: Bytes) -> Result<()> {
+        if encoding == Encoding::Identity {
+            Checked::new(digest, bytes.clone()).await?;
+        }
+        let put = |tier| put(tier, digest, encoding, stream::iter([Ok(bytes.clone())]).boxed());
+        let local = logged(digest, put(&*self.local));
+        let (stored, _) = tokio::join!(put(&*self.backing_store), local);
+        stored
+    }
+
+    async fn verify_and_write(&self, digest: Digest, input: SourceStream) -> Result<()> {
+        // The tiers see a mismatch only as a broken stream.
+        let mismatch = Arc::new(OnceLock::new());
+        let noted = Arc::clone(&mismatch);
+        let input = verify(digest, input, move |error| {
+            if let Error::Mismatch { found, .. } = &error {
+                noted.get_or_init(|| found.clone());
+            }
+            io::Error::other(error)
+        });
+        let stored = self.write_stream(digest, Encoding::Identity, input).await;
+        stored.map_err(|error| match mismatch.get() {
+            Some(found) => Error::Mismatch { expected: digest, found: found.clone() },
+            None => error,
+        })
+    }
+
+    /// Uncompressed `input` must be verified.
+    async fn write_stream(
+        &self,
+        digest: Digest,
+        encoding: Encoding,
+        input: SourceStream,
+    ) -> Result<()> {
         match self.write_both(digest, encoding, input).await {
             Written::Finished(stored) => stored,
             // Start the second upload only after the first has released its buffers. Otherwise both
@@ -77,12 +116,12 @@ impl TieredCas {
         }
     }
 
-    async fn write_both(&self, digest: Digest, encoding: Encoding, input: Pieces) -> Written {
-        let source = |stream| Source { encoding, content: SourceContent::Stream(stream) };
+    async fn write_both(&self, digest: Digest, encoding: Encoding, input: SourceStream) -> Written {
         let (local_end, local) = pipe();
         let (backing_end, backing_store) = pipe();
-        let local = self.write_local(digest, source(local));
-        let mut backing_store = self.backing_store.put(digest, source(backing_store));
+        let local = logged(digest, put(&*self.local, digest, encoding, local));
+        let mut backing_store =
+            Box::pin(put(&*self.backing_store, digest, encoding, backing_store));
         let (tell, kept) = oneshot::channel();
         let forward = self.forward(
             digest,
@@ -134,7 +173,7 @@ impl TieredCas {
         &self,
         digest: Digest,
         encoding: Encoding,
-        input: Pieces,
+        input: SourceStream,
         ends: Pipes,
     ) -> Forwarded {
         let Pipes { local, backing_store, kept } = ends;
@@ -178,16 +217,27 @@ impl TieredCas {
             // The cached copy is decompressed, so it cannot continue a partial upload of frames.
             return Forwarded::LocalOnly;
         }
-        let mut rest = match self.local.get(digest, Wanted::part(given_bytes, None)).await {
-            Ok(rest) => rest.into_stream(),
-            Err(error) => stream::once(async { Err(error) }).boxed(),
-        };
+        let mut rest = self.read_back(digest, given_bytes).await;
         while let Some(piece) = rest.next().await {
-            if backing_store.send(piece.map_err(io::Error::other)).await.is_err() {
+            if backing_store.send(piece).await.is_err() {
                 break;
             }
         }
         Forwarded::Done
+    }
+
+    /// Streams a cached blob from `offset` on. All of it is read, so that it can be verified.
+    async fn read_back(&self, digest: Digest, mut offset: u64) -> SourceStream {
+        let whole = match self.local.get(digest, Wanted::ALL).await {
+            Ok(blob) => blob.into_stream(),
+            Err(error) => stream::once(async { Err(error) }).boxed(),
+        };
+        let rest = verify(digest, whole, identity).map_ok(move |piece| {
+            let skipped = offset.min(piece.len() as u64);
+            offset -= skipped;
+            piece.slice(skipped as usize..)
+        });
+        rest.map_err(io::Error::other).boxed()
     }
 
     /// Uploads a blob from the local cache.
@@ -211,7 +261,7 @@ impl TieredCas {
         let opened = open(digest, file.path().to_owned()).await.map_err(|error| {
             Error::unavailable(format!("reading {}", file.path().display()), error)
         })?;
-        let _trouble = self.write_local(digest, file.into()).await;
+        let _trouble = logged(digest, self.local.put(digest, file.into())).await;
         self.backing_store.put(digest, opened).await
     }
 
@@ -261,21 +311,36 @@ impl TieredCas {
         queue.back_off();
         self.upload_from_local(digest).await
     }
+}
 
-    /// Stores a blob in the local cache and logs failures. Callers can ignore the error unless they
-    /// need the cached copy.
-    async fn write_local(&self, digest: Digest, source: Source) -> Result<()> {
-        let kept = self.local.put(digest, source).await;
-        match &kept {
-            Ok(()) => {}
-            Err(error @ Error::Unavailable { .. }) => {
-                tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
-            }
-            // The cache is full, or the input is bad, which the backing store also reports.
-            Err(error) => tracing::debug!(%digest, %error, "Blob not stored in the local cache"),
+/// Writes to one tier. Uncompressed `input` must be verified.
+async fn put(
+    tier: &dyn Cas,
+    digest: Digest,
+    encoding: Encoding,
+    input: SourceStream,
+) -> Result<()> {
+    match encoding {
+        Encoding::Identity => tier.put_verified(digest, input).await,
+        Encoding::Zstd => {
+            tier.put(digest, Source { encoding, content: SourceContent::Stream(input) }).await
         }
-        kept
     }
+}
+
+/// Runs a write to the local cache and logs its failure. Callers can ignore the error unless they
+/// need the cached copy.
+async fn logged(digest: Digest, write: impl Future<Output = Result<()>>) -> Result<()> {
+    let kept = write.await;
+    match &kept {
+        Ok(()) => {}
+        Err(error @ Error::Unavailable { .. }) => {
+            tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
+        }
+        // The cache is full, or the input is bad, which the backing store also reports.
+        Err(error) => tracing::debug!(%digest, %error, "Blob not stored in the local cache"),
+    }
+    kept
 }
 
 /// The pipes to the two tiers.
@@ -308,7 +373,7 @@ enum Written {
 
 /// The rest of a stream, which goes only to the local cache.
 struct Rest {
-    input: Pieces,
+    input: SourceStream,
     local: mpsc::Sender<io::Result<Bytes>>,
 }
 
@@ -322,7 +387,7 @@ impl Rest {
 
 /// A client's stream with its remaining wait budget.
 struct TimedInput {
-    input: Pieces,
+    input: SourceStream,
     patience: Duration,
     /// The bytes still to arrive before the wait budget is reset.
     stretch_bytes: u64,
@@ -332,7 +397,7 @@ struct TimedInput {
 struct IsSlow;
 
 impl TimedInput {
-    fn new(input: Pieces) -> Self {
+    fn new(input: SourceStream) -> Self {
         Self { input, patience: CLIENT_WAIT_BUDGET, stretch_bytes: STRETCH_BYTES }
     }
 
@@ -401,13 +466,13 @@ pub(super) async fn open(digest: Digest, path: PathBuf) -> io::Result<Source> {
     Ok(Source { encoding: Encoding::Identity, content })
 }
 
-fn pipe() -> (mpsc::Sender<io::Result<Bytes>>, Pieces) {
+fn pipe() -> (mpsc::Sender<io::Result<Bytes>>, SourceStream) {
     let (sender, mut receiver) = mpsc::channel(PIPE_PIECES);
     (sender, stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
 }
 
 /// Streams an open file, reading on blocking threads.
-fn pieces(file: File, size_bytes: u64) -> Pieces {
+fn pieces(file: File, size_bytes: u64) -> SourceStream {
     let file = Arc::new(file);
     stream::try_unfold(0, move |start| {
         let file = Arc::clone(&file);
