@@ -8,6 +8,9 @@ use tokio::sync::Notify;
 use crate::column::Timestamp;
 use crate::fact::{Fact, Table};
 
+/// Rows are handed over at this size at the latest. The rest of the buffer is for times when the receiver is slow.
+const MAX_BATCH_BYTES: usize = 2 << 20;
+
 /// The sending end. Clones share one buffer. The default records nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(Option<Arc<Shared>>);
@@ -39,7 +42,7 @@ impl Recorder {
         let shared = Arc::new(Shared {
             node: node.into(),
             max_bytes,
-            batch_bytes: max_bytes.div_ceil(4),
+            batch_bytes: max_bytes.div_ceil(4).min(MAX_BATCH_BYTES),
             buffer: Mutex::default(),
             grown: Notify::new(),
         });
@@ -87,7 +90,7 @@ impl Recorder {
 }
 
 impl Receiver {
-    /// Waits for a row, then for `linger` or until the buffer is a quarter full, and takes all rows.
+    /// Waits for a row, then for `linger` or until a batch is full, and takes all rows.
     /// Dropping the future loses none.
     pub async fn next_batch(&self, linger: Duration) -> Vec<Fact> {
         self.holds(1).await;

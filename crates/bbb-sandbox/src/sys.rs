@@ -253,8 +253,8 @@ pub fn release_free_memory() {
 
 /// Allows two malloc arenas for each processor instead of glibc's eight. Call it before the first thread starts.
 ///
-/// The top of each arena keeps up to twice the largest block that the process has ever freed, even after
-/// [`release_free_memory`]. So one large block, such as a compaction's, makes every arena grow by megabytes.
+/// The top of each arena keeps up to twice the largest block that the process has ever freed (mallopt(3),
+/// `M_MMAP_THRESHOLD`), even after [`release_free_memory`]. So every arena can hold on to megabytes.
 pub fn limit_malloc_arenas() {
     #[cfg(target_env = "gnu")]
     {

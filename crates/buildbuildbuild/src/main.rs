@@ -52,8 +52,8 @@ fn main() -> ExitCode {
 /// Sets up glibc's allocator, before the first thread starts.
 fn tune_allocator() {
     bbb_sandbox::limit_malloc_arenas();
-    // Each arena keeps twice the largest block that was ever freed (mallopt(3), M_MMAP_THRESHOLD). With less, every large
-    // call returns its buffers to the kernel, and the next one takes a fault for each page.
+    // Lets the arenas keep blocks of this size. Otherwise every large call returns its buffers to the kernel, and the next
+    // one takes a fault for each page.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(REUSED_BLOCK_BYTES)));
 }
 

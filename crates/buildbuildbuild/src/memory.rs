@@ -91,7 +91,7 @@ impl MemorySplit {
 
     /// The part of `blobs_bytes` for blobs that were compressed for readers.
     pub(crate) const fn compressed_bytes(self) -> u64 {
-        self.blobs_bytes / 4
+        self.blobs_bytes / 8
     }
 
     /// The rest of `blobs_bytes`, which the disk store gets.
