@@ -1,21 +1,25 @@
-//! File operations for the rest of the store. A file is written under a temporary name, *sealed*
-//! (given the store's mode and modification time), and then renamed into place.
+//! File operations for the rest of the store. A file is written under a temporary name or none, *sealed*
+//! (given the store's mode and modification time), and then renamed or linked into place.
 
 use std::{
     fs::{self, File, OpenOptions},
-    io,
+    io::{self, Write as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use bbb_digest::{Digest, Hasher};
+use bytes::Bytes;
 use rustix::{
-    fs::{Advice, FallocateFlags, Mode, OFlags, Timespec, Timestamps},
+    fs::{Advice, AtFlags, CWD, FallocateFlags, Mode, OFlags, Timespec, Timestamps},
     io::Errno,
 };
 
-use super::{Disk, layout::Kind};
+use super::{
+    Disk,
+    layout::{Kind, Layout},
+};
 
 /// How many bytes are read at a time to be hashed.
 const HASH_CHUNK_BYTES: usize = 256 << 10;
@@ -23,7 +27,7 @@ const HASH_CHUNK_BYTES: usize = 256 << 10;
 /// The alignment of buffers and lengths for `O_DIRECT`.
 const DIRECT_ALIGNMENT: usize = 4096;
 
-/// The most attempts to rename a file while creating its parent folders. Exceeds the number of
+/// The most attempts to place a file while creating its parent folders. Exceeds the number of
 /// folder levels.
 const MKDIR_ATTEMPTS: usize = 8;
 
@@ -33,6 +37,8 @@ pub(super) struct Temporary {
     path: PathBuf,
     is_ours: bool,
     is_placed: AtomicBool,
+    /// The file, if it was not created under `path`.
+    unnamed: Option<File>,
 }
 
 impl Temporary {
@@ -40,7 +46,23 @@ impl Temporary {
     pub(super) fn create(disk: &Disk) -> io::Result<(File, Self)> {
         let path = disk.layout.temporary();
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false) }))
+        Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: None }))
+    }
+
+    /// Writes and seals a whole blob. If possible it gets no temporary name, which saves two changes to a folder.
+    pub(super) fn of_blob(disk: &Disk, pieces: &[Bytes]) -> io::Result<Self> {
+        let write = |mut file: &File| {
+            pieces.iter().try_for_each(|piece| file.write_all(piece))?;
+            seal(file, Kind::Blob, disk.mtime)
+        };
+        if !disk.can_link_unnamed {
+            let (file, temporary) = Self::create(disk)?;
+            return write(&file).map(|()| temporary);
+        }
+        let path = disk.layout.temporary();
+        let file = create_unnamed(&path)?;
+        write(&file)?;
+        Ok(Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: Some(file) })
     }
 
     /// The temporary path.
@@ -50,39 +72,69 @@ impl Temporary {
 
     /// Wraps a caller's file, which is not removed on drop.
     pub(super) fn adopt(path: &Path) -> Self {
-        Self { path: path.to_owned(), is_ours: false, is_placed: AtomicBool::new(false) }
+        Self {
+            path: path.to_owned(),
+            is_ours: false,
+            is_placed: AtomicBool::new(false),
+            unnamed: None,
+        }
     }
 
-    /// Renames the file to `place`, replacing any existing file and creating folders as needed.
+    /// Moves the file to `place`, replacing any existing file and creating folders as needed.
     pub(super) fn put_in_place(&self, place: &Path) -> io::Result<()> {
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            match fs::rename(&self.path, place) {
-                // Empty folders are removed concurrently, which can also fail their creation.
-                Err(error)
-                    if error.kind() == io::ErrorKind::NotFound && attempts < MKDIR_ATTEMPTS =>
-                {
-                    match place.parent().map(fs::create_dir_all) {
-                        Some(Err(error))
-                            if !matches!(
-                                error.kind(),
-                                io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists
-                            ) =>
-                        {
-                            return Err(error);
-                        }
-                        _ => {}
-                    }
+        if let Some(file) = &self.unnamed {
+            match with_folders(place, || link(file, place)) {
+                // Only a rename can replace a file.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    link(file, &self.path)?
                 }
-                Err(error) => return Err(error),
-                Ok(()) => {
-                    self.is_placed.store(true, Ordering::Relaxed);
-                    return Ok(());
+                linked => {
+                    return linked.inspect(|()| self.is_placed.store(true, Ordering::Relaxed));
                 }
             }
         }
+        with_folders(place, || fs::rename(&self.path, place))?;
+        self.is_placed.store(true, Ordering::Relaxed);
+        Ok(())
     }
+}
+
+/// Whether this process can write a file without a name and link it later. That needs `O_TMPFILE`, and either
+/// Linux 6.10 or root.
+pub(super) fn can_link_unnamed(layout: &Layout) -> bool {
+    let path = layout.temporary();
+    create_unnamed(&path)
+        .and_then(|file| link(&file, &path))
+        .and_then(|()| fs::remove_file(&path))
+        .is_ok()
+}
+
+fn create_unnamed(beside: &Path) -> io::Result<File> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let folder = beside.parent().unwrap_or(beside);
+    Ok(rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+fn link(file: &File, to: &Path) -> io::Result<()> {
+    Ok(rustix::fs::linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)?)
+}
+
+/// Runs `create`, and again after making the folders of `place` if they are missing.
+fn with_folders(place: &Path, create: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    use io::ErrorKind::{AlreadyExists, NotFound};
+    for _ in 1..MKDIR_ATTEMPTS {
+        match create() {
+            Err(error) if error.kind() == NotFound => {}
+            created => return created,
+        }
+        // Empty folders are removed concurrently, which can also fail their creation.
+        if let Some(Err(error)) = place.parent().map(fs::create_dir_all)
+            && !matches!(error.kind(), NotFound | AlreadyExists)
+        {
+            return Err(error);
+        }
+    }
+    create()
 }
 
 impl Drop for Temporary {

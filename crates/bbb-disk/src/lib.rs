@@ -120,6 +120,8 @@ pub struct Disk {
     mtime: i64,
     /// The folder's file system.
     device: u64,
+    /// See [`file::can_link_unnamed`].
+    can_link_unnamed: bool,
     index: Mutex<Index>,
     segments: Segments,
     /// Whether the index covers all files. Until then, an index miss is checked on disk.
@@ -237,6 +239,7 @@ impl Disk {
         let last = LastSession { snapshot, was_clean: folder.was_clean, opened_at };
         let memory_bytes = settings.memory_bytes;
         let disk = Arc::new(Self {
+            can_link_unnamed: file::can_link_unnamed(&folder.layout),
             layout: folder.layout,
             settings,
             mtime: folder.mtime,

@@ -164,6 +164,25 @@ async fn conforms() {
 }
 
 #[tokio::test]
+async fn a_written_blob_replaces_a_stray_file_with_or_without_a_temporary_name() {
+    for allows_unnamed in [true, false] {
+        let dir = TempDir::new().unwrap();
+        let settings = DiskSettings::new(dir.path(), 1 << 30);
+        let (mut disk, _) = Disk::open_without_tasks(settings).unwrap();
+        Arc::get_mut(&mut disk).unwrap().can_link_unnamed &= allows_unnamed;
+        let place = dir.path().join("cas/new/folders/blob");
+        for content in ["first", "second"] {
+            let temporary = file::Temporary::of_blob(&disk, &[content.into()]).unwrap();
+            assert_eq!(temporary.path().exists(), !disk.can_link_unnamed);
+            temporary.put_in_place(&place).unwrap();
+            assert_eq!(fs::read_to_string(&place).unwrap(), content);
+            assert!(file::is_sealed(&place.metadata().unwrap(), content.len() as u64, disk.mtime));
+            assert!(!temporary.path().exists());
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_instance_costs_nothing_before_it_is_written_to() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);

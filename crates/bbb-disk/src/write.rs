@@ -113,13 +113,8 @@ impl Disk {
         reservation: Reservation,
     ) -> io::Result<()> {
         let unconfirmed = self.write_out.begin();
-        let (mut file, temporary) = Temporary::create(self)?;
-        for piece in pieces {
-            file.write_all(piece)?;
-            unconfirmed.checksums.append(piece);
-        }
-        file::seal(&file, key.kind, self.mtime)?;
-        drop(file);
+        let temporary = Temporary::of_blob(self, pieces)?;
+        pieces.iter().for_each(|piece| unconfirmed.checksums.append(piece));
         self.commit(
             key,
             key.digest.size_bytes(),
