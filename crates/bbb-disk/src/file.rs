@@ -86,7 +86,7 @@ impl Temporary {
             match with_folders(place, || link(file, place)) {
                 // Only a rename can replace a file.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    link(file, &self.path)?
+                    link(file, &self.path)?;
                 }
                 linked => {
                     return linked.inspect(|()| self.is_placed.store(true, Ordering::Relaxed));
