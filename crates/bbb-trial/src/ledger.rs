@@ -53,7 +53,7 @@ pub struct Options {
     /// Concurrent calls.
     #[arg(long, default_value_t = 8)]
     pub concurrency: usize,
-    /// Retries of a call that fails with UNAVAILABLE.
+    /// Retries of a call that fails with UNAVAILABLE, and of a write for which the node lacks memory.
     #[arg(long, default_value_t = 0)]
     pub retries: u32,
     /// Varies the results: each edition gives the same actions different results.
@@ -218,8 +218,11 @@ impl Writer<'_> {
         let mut backoff = INITIAL_BACKOFF;
         for left in (0..=self.retries).rev() {
             outcome.failure = self.attempt(&mut outcome).await.err();
-            let again =
-                outcome.failure.as_ref().is_some_and(|status| status.code() == Code::Unavailable);
+            let again = outcome.failure.as_ref().is_some_and(|status| match status.code() {
+                // A lack of memory passes, and says so. A full disk does not.
+                Code::ResourceExhausted => status.message().contains("try again"),
+                code => code == Code::Unavailable,
+            });
             if !again || left == 0 {
                 break;
             }
