@@ -9,6 +9,7 @@ pub mod core;
 mod dispatch;
 mod driver;
 mod ids;
+mod inline;
 mod link;
 mod operation;
 mod types;
@@ -20,6 +21,7 @@ pub use dispatch::{
 };
 pub use driver::Scheduler;
 pub use ids::{Ids, OwnIds};
+pub use inline::InlineBlobs;
 pub use link::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use types::{

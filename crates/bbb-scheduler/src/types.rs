@@ -12,6 +12,8 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bytes::Bytes;
 
+use crate::InlineBlobs;
+
 /// Identifies an operation. It is random, so that other clients cannot guess it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OperationId(pub u128);
@@ -157,6 +159,8 @@ pub struct Submission {
     /// The largest parts of the input tree, at most [`MAX_INPUT_PARTS`]. Workers that have them
     /// cached are preferred.
     pub inputs: Arc<[InputPart]>,
+    /// The encoded action and command, if they are small.
+    pub blobs: InlineBlobs,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
     /// again after a lost response or a scheduler failover.
     pub known: Option<Box<Known>>,
@@ -175,6 +179,7 @@ impl Submission {
             description: Arc::default(),
             demand: Demand::default(),
             inputs: Arc::default(),
+            blobs: InlineBlobs::default(),
             known: None,
         }
     }

@@ -36,11 +36,11 @@ impl LoadedAction {
     /// Loads the task's action and rejects it if it is invalid.
     pub(crate) async fn read(task: Task, stores: Stores) -> Result<Self, Error> {
         let digest = task.submission.key.action;
-        let bytes = stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await;
+        let bytes = message(&task, &stores, digest).await;
         let bytes = bytes.map_err(|error| Error::storage("read the action", error))?;
         let action = Action::decode(digest.function(), &bytes)?;
         let (command, tree) = tokio::join!(
-            stores.cas.get_bytes(action.command, MAX_MESSAGE_BYTES),
+            message(&task, &stores, action.command),
             stores.trees.subtree(action.input_root),
         );
         let (command, tree) = match (command, tree) {
@@ -66,6 +66,14 @@ impl LoadedAction {
             missing.extend(all);
         }
         Ok(Error::Missing(missing))
+    }
+}
+
+/// An encoded message: from the task if it came with it, otherwise from the CAS.
+async fn message(task: &Task, stores: &Stores, digest: Digest) -> Result<Bytes, Storage> {
+    match task.submission.blobs.get(digest) {
+        Some(bytes) => Ok(bytes),
+        None => stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await,
     }
 }
 

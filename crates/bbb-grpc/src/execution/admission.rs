@@ -12,7 +12,7 @@ use bbb_reapi::{
     requested_function, required_digest,
 };
 use bbb_record::{Admitted, PendingExecution, Tracker, describe};
-use bbb_scheduler::{ActionKey, Demand, InputPart, Platform, Submission};
+use bbb_scheduler::{ActionKey, Demand, InlineBlobs, InputPart, Platform, Submission};
 use bbb_telemetry::Client;
 use bytes::Bytes;
 use tonic::Status;
@@ -72,7 +72,7 @@ impl Admission<'_> {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let Whole { action, command, inputs, totals } =
+        let Whole { action, command, blobs, inputs, totals } =
             match read(&stores, &instance, digest).await? {
                 Read::Whole(whole) => *whole,
                 Read::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
@@ -93,6 +93,7 @@ impl Admission<'_> {
             description: describe(tracked.metadata(), &action, &command).into(),
             demand: Demand { millicpus, memory_bytes },
             inputs,
+            blobs,
             ..Submission::of(ActionKey { instance, action: digest })
         };
         let admitted = Admitted {
@@ -142,6 +143,7 @@ enum Read {
 struct Whole {
     action: Action,
     command: Command,
+    blobs: InlineBlobs,
     inputs: Arc<[InputPart]>,
     totals: Totals,
 }
@@ -159,15 +161,16 @@ async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Resul
         Found::Missing(missing) => (Arc::default(), Totals::default(), missing),
     };
     let command = match command? {
-        Some(bytes) => Some(Command::decode(&bytes).map_err(|error| error.into_status())?),
+        Some(bytes) => Some((Command::decode(&bytes).map_err(|error| error.into_status())?, bytes)),
         None => {
             missing.push(action.command);
             None
         }
     };
     match command {
-        Some(command) if missing.is_empty() => {
-            Ok(Read::Whole(Box::new(Whole { action, command, inputs, totals })))
+        Some((command, command_bytes)) if missing.is_empty() => {
+            let blobs = InlineBlobs::new(&[bytes, command_bytes]);
+            Ok(Read::Whole(Box::new(Whole { action, command, blobs, inputs, totals })))
         }
         _ => {
             missing.sort();

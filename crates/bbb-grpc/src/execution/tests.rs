@@ -239,6 +239,18 @@ fn named(name: &str) -> WaitExecutionRequest {
 }
 
 #[tokio::test]
+async fn a_lease_carries_the_action_and_its_command() {
+    let rig = rig(true).await;
+    let mut link = rig.attach().await;
+    let _operations = rig.execution.clone().execute(rig.action(|_| {}).await).await.unwrap();
+    let (_, Task { submission, .. }) = granted(&mut link).await;
+    let action = submission.blobs.get(submission.key.action).unwrap();
+    let command = bbb_reapi::Action::decode(F, &action).unwrap().command;
+    let command = reapi::Command::decode(submission.blobs.get(command).unwrap()).unwrap();
+    assert_eq!(command.arguments, ["true"]);
+}
+
+#[tokio::test]
 async fn an_action_runs_and_is_found_again() {
     let rig = rig(true).await;
     rig.attach_working().await;

@@ -5,6 +5,7 @@
 
 use bbb_lifecycle::Stop;
 use bbb_scheduler::{End, Failure, FromWorker, OperationState, Stage, Submission, ToWorker};
+use bytes::Bytes;
 use futures::{Stream, stream};
 use tokio::sync::mpsc;
 use tonic::Streaming;
@@ -125,6 +126,7 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
         + submission.invocation.len()
         + submission.description.text_bytes()
         + requirement.sum::<usize>()
+        + submission.blobs.all().iter().map(Bytes::len).sum::<usize>()
 }
 
 impl StreamItem for ToScheduler {

@@ -163,7 +163,8 @@ impl Table {
         };
         let state = Arc::new(state);
         let is_mergeable = submission.mergeable;
-        let work = Some(Box::new(submission));
+        let blobs = submission.blobs.kept_behind(self.unfinished());
+        let work = Some(Box::new(Submission { blobs, ..submission }));
         let seq = self.insert(id, Knowledge::Open { state: Arc::clone(&state), work });
         if is_mergeable {
             self.mergeable.insert(key, seq);

@@ -116,7 +116,8 @@ impl Core {
         submission: Submission,
         watched: bool,
     ) -> Result<Seq, Full> {
-        if self.operations.len() - self.finished.len() >= self.limits.unfinished {
+        let unfinished = self.operations.len() - self.finished.len();
+        if unfinished >= self.limits.unfinished {
             return Err(Full(format!(
                 "the limit is {} queued and running actions",
                 self.limits.unfinished
@@ -148,6 +149,7 @@ impl Core {
             flow,
             description: submission.description,
             inputs: bounded(submission.inputs),
+            blobs: submission.blobs.kept_behind(unfinished),
             pool: pool_id,
             queued_at: now.since_start,
             waited_before,

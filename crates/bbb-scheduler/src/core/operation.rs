@@ -14,8 +14,8 @@ use super::{
     timers::Due,
 };
 use crate::{
-    ActionKey, AttemptId, Description, InputPart, Lease, OperationId, OperationState, Progress,
-    QueuePosition, Stage, Submission, Task,
+    ActionKey, AttemptId, Description, InlineBlobs, InputPart, Lease, OperationId, OperationState,
+    Progress, QueuePosition, Stage, Submission, Task,
 };
 
 #[derive(Debug)]
@@ -28,6 +28,7 @@ pub(super) struct Operation {
     pub(super) flow: Arc<Flow>,
     pub(super) description: Arc<Description>,
     pub(super) inputs: Arc<[InputPart]>,
+    pub(super) blobs: InlineBlobs,
     pub(super) pool: PoolId,
     /// When this scheduler admitted the operation.
     pub(super) queued_at: Duration,
@@ -126,6 +127,7 @@ impl Operation {
                 description: Arc::clone(&self.description),
                 demand: pool.demand,
                 inputs: Arc::clone(&self.inputs),
+                blobs: self.blobs.clone(),
                 known: None,
             },
             queued_at: self.queued_wall,

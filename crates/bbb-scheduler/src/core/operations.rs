@@ -19,8 +19,8 @@ use super::{
     timers::Subject,
 };
 use crate::{
-    AttemptHistory, AttemptId, End, Failure, Lease, OperationId, Outcome, Progress, Stage, Task,
-    ToWorker,
+    AttemptHistory, AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Outcome, Progress,
+    Stage, Task, ToWorker,
 };
 
 impl Core {
@@ -165,6 +165,7 @@ impl Core {
         };
         operation.phase = Phase::Ended { at: now.since_start, bytes };
         operation.failed_attempts = Vec::new();
+        operation.blobs = InlineBlobs::default();
         let pool = operation.pool;
         self.finished.insert((now.since_start, seq));
         self.finished_bytes += bytes;

@@ -3,10 +3,14 @@
 use std::sync::{Arc, Mutex};
 
 use bbb_digest::Digest;
-use bbb_reapi::proto::{protobuf, reapi};
+use bbb_reapi::{
+    ToProto as _,
+    proto::{protobuf, reapi},
+};
 use bbb_sandbox::Mode;
-use bbb_scheduler::Staged;
+use bbb_scheduler::{InlineBlobs, Staged};
 use bbb_worker::{Executor as _, Report, TaskUpdate};
+use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::rig::{FUNCTION, Rig, Tier, Tree, at, command};
@@ -204,4 +208,24 @@ async fn an_action_that_asks_for_plain_files_may_rename_input_directories() {
     }
     // The store's files are unchanged.
     assert_eq!(rig.stdout_of(tree(), "cat dir/*; echo").await, "same".repeat(40) + "\n");
+}
+
+#[tokio::test]
+async fn blobs_that_come_with_a_task_replace_reads_if_they_match() {
+    let rig = Rig::new(Mode::None).await;
+    let [right, wrong] = ["echo right", "echo wrong"].map(|it| command(it, &[]).encode_to_vec());
+    let action = reapi::Action {
+        command_digest: Some(Digest::of(FUNCTION, &right).to_proto()),
+        input_root_digest: Some(Digest::empty(FUNCTION).to_proto()),
+        ..reapi::Action::default()
+    };
+    let action = action.encode_to_vec();
+    let run = async |command: &[u8]| {
+        let mut task = rig.task(Digest::of(FUNCTION, &action));
+        task.submission.blobs = InlineBlobs::new(&[action.clone().into(), command.to_vec().into()]);
+        rig.stdout(&rig.execute(task).await).await
+    };
+    assert_eq!(run(&right).await, "right\n");
+    rig.put(right).await;
+    assert_eq!(run(&wrong).await, "right\n");
 }

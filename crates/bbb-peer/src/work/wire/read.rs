@@ -8,9 +8,9 @@ use std::{
 use bbb_digest::Digest;
 use bbb_scheduler::{
     ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker, Holding,
-    HoldingState, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId, OperationState,
-    Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot, Stage, StageKind, Staged,
-    Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId,
+    OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot, Stage,
+    StageKind, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{
@@ -101,6 +101,7 @@ impl Read<proto::Submission> for Submission {
             description: Description::read(message.description.unwrap_or_default())?.into(),
             demand: read(message.demand.unwrap_or_default())?,
             inputs: message.inputs.into_iter().take(MAX_INPUT_PARTS).map(part).collect(),
+            blobs: InlineBlobs::new(&message.blobs),
             known: message.known.map(read).transpose()?.map(Box::new),
         })
     }

@@ -44,6 +44,7 @@ fn submission() -> Submission {
         description: Description { target: "//a".into(), ..Default::default() }.into(),
         demand: Demand { millicpus: 500, memory_bytes: 7 },
         inputs: [InputPart { key: u64::MAX, bytes: 9 }].into(),
+        blobs: bbb_scheduler::InlineBlobs::new(&["action".into(), "command".into()]),
         known: Some(Box::new(known)),
         ..Submission::of(key)
     }

@@ -88,6 +88,7 @@ impl From<&Submission> for proto::Submission {
             description: Some((&*submission.description).into()),
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
+            blobs: submission.blobs.all().to_vec(),
             known: submission.known.as_deref().map(Into::into),
         }
     }
