@@ -84,6 +84,7 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
 
 #[cfg(test)]
 mod tests {
+    use bbb_cas::checked::Hashing;
     use proptest::prelude::*;
 
     use super::*;
@@ -99,7 +100,7 @@ mod tests {
         ) {
             let digest = Digest::of(Function::Sha256, &blob);
             let mut object = Vec::new();
-            let mut packer = Packer::new(digest, Encoding::Identity, compress).unwrap();
+            let mut packer = Packer::new(digest, Encoding::Identity, compress, Hashing::Needed).unwrap();
             packer.feed(&blob, &mut object).unwrap();
             packer.finish(&mut object).unwrap();
             prop_assert!(check_small(digest, &object.clone().into(), false).is_ok());

@@ -5,7 +5,11 @@
 
 use std::{io, mem};
 
-use bbb_cas::{Encoding, Error, Result, zstd as codec};
+use bbb_cas::{
+    Encoding, Error, Result,
+    checked::{Hashing, check_hash, check_size},
+    zstd as codec,
+};
 use bbb_digest::{Digest, Hasher};
 use bytes::Bytes;
 use zstd::stream::raw::{Decoder, InBuffer, Operation as _, OutBuffer};
@@ -60,7 +64,12 @@ struct Frames {
 impl Packer {
     /// Creates a packer for input in `encoding`. `compress` allows it to compress uncompressed
     /// input.
-    pub(super) fn new(digest: Digest, encoding: Encoding, compress: bool) -> Result<Self> {
+    pub(super) fn new(
+        digest: Digest,
+        encoding: Encoding,
+        compress: bool,
+        hashing: Hashing,
+    ) -> Result<Self> {
         let form = match (encoding, compress) {
             (Encoding::Identity, true) => Form::Undecided,
             (Encoding::Identity, false) => Form::Identity,
@@ -72,7 +81,8 @@ impl Packer {
         };
         Ok(Self {
             digest,
-            hasher: Some(Hasher::new(digest.function(), digest.size_bytes())),
+            hasher: (hashing == Hashing::Needed)
+                .then(|| Hasher::new(digest.function(), digest.size_bytes())),
             decoded_bytes: 0,
             chunk_bytes: chunk_bytes as usize,
             chunk: Vec::with_capacity(chunk_bytes.min(digest.size_bytes()) as usize),
@@ -81,11 +91,6 @@ impl Packer {
             body_bytes: 0,
             form,
         })
-    }
-
-    /// Leaves verification to the caller, except for the size.
-    pub(super) fn skip_hashing(&mut self) {
-        self.hasher = None;
     }
 
     /// Consumes the next input and appends the bytes to store to `out`.
@@ -113,13 +118,9 @@ impl Packer {
         if !self.chunk.is_empty() {
             self.store_chunk(out)?;
         }
-        let found = match self.hasher.take().map(Hasher::finish) {
-            Some(found) => (found != digest).then(|| found.to_string()),
-            None => (self.decoded_bytes != digest.size_bytes())
-                .then(|| format!("{} bytes", self.decoded_bytes)),
-        };
-        if let Some(found) = found {
-            return Err(Error::Mismatch { expected: digest, found });
+        match self.hasher.take() {
+            Some(hasher) => check_hash(digest, hasher)?,
+            None => check_size(digest, self.decoded_bytes)?,
         }
         if !self.is_small() {
             out.extend_from_slice(&self.index().encode(digest));
@@ -326,7 +327,7 @@ mod tests {
             let padding = [&skippable.concat()[..], &vec![0; len / 2]].concat();
             let frames = [&codec::encode_bytes(&bytes).unwrap()[..], &padding].concat();
             let mut object = Vec::new();
-            let mut packer = Packer::new(digest, Encoding::Zstd, true).unwrap();
+            let mut packer = Packer::new(digest, Encoding::Zstd, true, Hashing::Needed).unwrap();
             for piece in frames.chunks(100_000) {
                 packer.feed(piece, &mut object).unwrap();
             }

@@ -74,10 +74,8 @@ impl BlobObject {
     }
 
     async fn feed_of(&self, source: Source, hashing: Hashing) -> Result<Feed> {
-        let mut packer = Packer::new(self.digest, source.encoding, self.bucket.settings.compress)?;
-        if hashing == Hashing::Skipped {
-            packer.skip_hashing();
-        }
+        let packer =
+            Packer::new(self.digest, source.encoding, self.bucket.settings.compress, hashing)?;
         let pieces = match source.content {
             SourceContent::Bytes(bytes) => stream::once(async { Ok(bytes) }).boxed(),
             SourceContent::Stream(stream) => stream,

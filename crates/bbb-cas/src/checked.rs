@@ -1,10 +1,12 @@
 //! Verifies blobs for the stores, without stalling the async runtime.
 
+use std::convert::identity;
+
 use bbb_digest::{Digest, Hasher};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
-use crate::{Error, Result, blocking::blocking};
+use crate::{Blob, Content, Error, Result, Wanted, blocking::blocking};
 
 /// The largest input that is hashed inline, which takes a fraction of a millisecond.
 const MAX_INLINE_HASH_BYTES: usize = 128 << 10;
@@ -31,15 +33,10 @@ impl Checked {
     /// # Errors
     /// [`Error::Mismatch`] if the size or hash differs.
     pub async fn new(digest: Digest, bytes: Bytes) -> Result<Self> {
-        let mismatch = |found| Error::Mismatch { expected: digest, found };
-        if bytes.len() as u64 != digest.size_bytes() {
-            return Err(mismatch(format!("{} bytes", bytes.len())));
-        }
+        check_size(digest, bytes.len() as u64)?;
         let hasher = Hasher::new(digest.function(), digest.size_bytes());
-        match hash(hasher, bytes.clone()).await?.finish() {
-            found if found == digest => Ok(Self { digest, bytes }),
-            found => Err(mismatch(found.to_string())),
-        }
+        check_hash(digest, hash(hasher, bytes.clone()).await?)?;
+        Ok(Self { digest, bytes })
     }
 
     /// Wraps bytes that this process has verified already, as in a store that [verifies its
@@ -57,6 +54,46 @@ impl Checked {
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
+}
+
+/// Checks the size of a whole blob.
+///
+/// # Errors
+/// [`Error::Mismatch`] if it is not the digest's.
+pub fn check_size(expected: Digest, size_bytes: u64) -> Result<()> {
+    if size_bytes == expected.size_bytes() {
+        return Ok(());
+    }
+    Err(Error::Mismatch { expected, found: format!("{size_bytes} bytes") })
+}
+
+/// Checks the digest of what `hasher` was fed.
+///
+/// # Errors
+/// [`Error::Mismatch`] if it is not the expected one.
+pub fn check_hash(expected: Digest, hasher: Hasher) -> Result<()> {
+    match hasher.finish() {
+        found if found == expected => Ok(()),
+        found => Err(Error::Mismatch { expected, found: found.to_string() }),
+    }
+}
+
+/// Verifies a blob from a read that wants all of it: at once if it is in memory, otherwise at the end of its stream.
+/// A range cannot be verified, and is returned as it is. The blob must be uncompressed.
+///
+/// # Errors
+/// [`Error::Mismatch`] if a blob in memory does not match.
+pub async fn verify_read(blob: Blob, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    if wanted.within(digest.size_bytes()) != (0..digest.size_bytes()) {
+        return Ok(blob);
+    }
+    let content = match blob.content {
+        Content::Bytes(bytes) => Content::Bytes(Checked::new(digest, bytes).await?.bytes),
+        content => {
+            Content::Stream(verify(digest, Blob { content, ..blob }.into_stream(), identity))
+        }
+    };
+    Ok(Blob { content, ..blob })
 }
 
 /// Passes on the stream of a whole blob, but withholds its last piece unless the digest matches. It then ends with
@@ -85,12 +122,8 @@ pub fn verify<E: Send + 'static>(
                     last = piece;
                 }
             }
-            match hasher.finish() {
-                found if found == digest => Ok(Some((last, None))),
-                found => {
-                    Err(convert(Error::Mismatch { expected: digest, found: found.to_string() }))
-                }
-            }
+            check_hash(digest, hasher).map_err(convert)?;
+            Ok(Some((last, None)))
         }
     })
     .boxed()
@@ -114,8 +147,6 @@ pub async fn hash(mut hasher: Hasher, piece: Bytes) -> Result<Hasher> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::identity;
-
     use bbb_digest::Function;
     use futures::executor::block_on_stream;
     use proptest::{collection::vec, prelude::*};

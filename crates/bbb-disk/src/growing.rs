@@ -8,7 +8,11 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use bbb_cas::{Error, FileGuard, PinnedFile, Result, checked::Checked, segment};
+use bbb_cas::{
+    Error, FileGuard, PinnedFile, Result,
+    checked::{Checked, Hashing},
+    segment,
+};
 use bbb_digest::{Digest, InstanceName};
 use bytes::Bytes;
 
@@ -45,10 +49,22 @@ impl Disk {
         instance: &InstanceName,
         digest: Digest,
     ) -> Result<Growing> {
+        self.grow_with(instance, digest, Hashing::Needed).await
+    }
+
+    /// Like [`Self::grow`]. With [`Hashing::Skipped`], the caller must verify all bytes before [`Growing::finish`].
+    ///
+    /// # Errors
+    /// As [`Self::grow`].
+    pub async fn grow_with(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        digest: Digest,
+        hashing: Hashing,
+    ) -> Result<Growing> {
         self.refuse_when_closed()?;
-        let upload =
-            Upload::begin(self, digest, self.lanes.begin(digest), charge(digest.size_bytes()))
-                .await?;
+        let hash = self.lanes.begin(digest, hashing);
+        let upload = Upload::begin(self, digest, hash, charge(digest.size_bytes())).await?;
         let path = upload.temporary.path().to_owned();
         let opened = path.clone();
         let file = blocking("opening a file", move || {
@@ -124,11 +140,6 @@ impl Growing {
     /// The growing file. The caller must tell its readers how much has been appended.
     pub fn reader(&self) -> &PinnedFile {
         &self.reader
-    }
-
-    /// Skips hashing. The caller must verify all bytes before it calls [`Self::finish`].
-    pub fn skip_hashing(&mut self) {
-        self.upload.hash = UploadHash::Skipped;
     }
 
     /// Appends to the blob.

@@ -5,7 +5,10 @@
 
 use std::{io, sync::Arc};
 
-use bbb_cas::{Error, Result};
+use bbb_cas::{
+    Error, Result,
+    checked::{Hashing, check_hash},
+};
 use bbb_digest::{Digest, Hasher, LANES, MIN_LANES};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -58,7 +61,10 @@ impl Lanes {
     }
 
     /// Starts the hash of an upload.
-    pub(super) fn begin(&self, digest: Digest) -> UploadHash {
+    pub(super) fn begin(&self, digest: Digest, hashing: Hashing) -> UploadHash {
+        if hashing == Hashing::Skipped {
+            return UploadHash::Skipped;
+        }
         let (function, size_bytes) = (digest.function(), digest.size_bytes());
         let may_share = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
         let others = Arc::strong_count(&self.uploads) - 1;
@@ -94,12 +100,11 @@ impl UploadHash {
 
     /// Checks that the bytes hashed have this digest.
     pub(super) fn verify(self, expected: Digest) -> Result<()> {
-        let (Self::Alone { hasher, .. } | Self::InLanes { hasher, .. }) = self else {
-            return Ok(());
-        };
-        match hasher.finish() {
-            found if found == expected => Ok(()),
-            found => Err(Error::Mismatch { expected, found: found.to_string() }),
+        match self {
+            Self::Skipped => Ok(()),
+            Self::Alone { hasher, .. } | Self::InLanes { hasher, .. } => {
+                check_hash(expected, hasher)
+            }
         }
     }
 }

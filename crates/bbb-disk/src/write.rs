@@ -8,7 +8,11 @@ use std::{
     sync::Arc,
 };
 
-use bbb_cas::{Encoding, Error, HashedFile, Result, Source, SourceContent, checked::Hashing, zstd};
+use bbb_cas::{
+    Encoding, Error, HashedFile, Result, Source, SourceContent,
+    checked::{Hashing, check_size},
+    zstd,
+};
 use bbb_digest::{Digest, Hasher};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -66,10 +70,7 @@ impl Disk {
             return Err(Error::Full { size_bytes, what });
         }
         let bytes_stream = |bytes| stream::once(async { Ok(bytes) }).boxed();
-        let hash = || match hashing {
-            Hashing::Needed => self.lanes.begin(key.digest),
-            Hashing::Skipped => UploadHash::Skipped,
-        };
+        let hash = || self.lanes.begin(key.digest, hashing);
         let stream = match source.content {
             SourceContent::File(file) => return self.take_over(key, file).await,
             SourceContent::Bytes(bytes) if source.encoding == Encoding::Identity => {
@@ -368,13 +369,6 @@ impl Disk {
         self.commit(key, size_bytes, &temporary, Some(unconfirmed), reservation, || {})?;
         Ok(true)
     }
-}
-
-fn check_size(expected: Digest, size_bytes: u64) -> Result<()> {
-    if size_bytes == expected.size_bytes() {
-        return Ok(());
-    }
-    Err(Error::Mismatch { expected, found: format!("{size_bytes} bytes") })
 }
 
 /// Buffered input that is not written yet.

@@ -1,9 +1,9 @@
 //! Reads blobs from peers for both routes of the peer tier. An interrupted read resumes from the
 //! bucket.
 
-use std::{convert::identity, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
-use bbb_cas::checked::{Checked, verify};
+use bbb_cas::checked::verify_read;
 use bbb_cluster::MemberId;
 use bbb_digest::Digest;
 use bbb_reapi::{BlobResource, Compressor, proto::bytestream::ReadRequest};
@@ -116,7 +116,8 @@ impl InstanceTier {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
                 let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
-                match verified(self.blob(first, incoming, digest, wanted), digest, wanted).await {
+                match verify_read(self.blob(first, incoming, digest, wanted), digest, wanted).await
+                {
                     Ok(blob) => PeerRead::Given(blob),
                     Err(error) => {
                         tracing::warn!(?peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
@@ -185,20 +186,6 @@ impl InstanceTier {
         };
         Blob { size_bytes, encoding: Encoding::Identity, content }
     }
-}
-
-/// Verifies an uncompressed blob if all of it is wanted: at once if it is in memory, otherwise at the end of its stream.
-pub(super) async fn verified(blob: Blob, digest: Digest, wanted: Wanted) -> Result<Blob> {
-    if wanted.within(digest.size_bytes()) != (0..digest.size_bytes()) {
-        return Ok(blob);
-    }
-    let content = match blob.content {
-        Content::Bytes(bytes) => Content::Bytes(Checked::new(digest, bytes).await?.bytes().clone()),
-        content => {
-            Content::Stream(verify(digest, Blob { content, ..blob }.into_stream(), identity))
-        }
-    };
-    Ok(Blob { content, ..blob })
 }
 
 /// A blob that is being streamed from a peer.

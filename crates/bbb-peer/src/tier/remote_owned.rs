@@ -3,16 +3,13 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_cas::SourceStream;
+use bbb_cas::{SourceStream, checked::verify_read};
 use bbb_digest::Digest;
 use bbb_storage::{Blob, Cas, Encoding, Error, Result, Source, Wanted};
 
 use crate::stats::add;
 
-use super::{
-    InstanceTier, Owner,
-    fetch::{PeerRead, verified},
-};
+use super::{InstanceTier, Owner, fetch::PeerRead};
 
 #[derive(Debug)]
 pub(super) struct Blobs {
@@ -32,7 +29,8 @@ impl Cas for Blobs {
             let Owner::Other(owner) = owner else {
                 let blob =
                     self.own.get(digest, Wanted { prefer: Encoding::Identity, ..wanted }).await?;
-                return verified(blob, digest, wanted).await;
+                // This store promises verified reads, which a file on the disk is not.
+                return verify_read(blob, digest, wanted).await;
             };
             match self.shared.ask_owner(&owner, digest, wanted).await {
                 PeerRead::Given(blob) => return Ok(blob),

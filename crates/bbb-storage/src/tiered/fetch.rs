@@ -16,7 +16,9 @@ use std::{
 };
 
 use bbb_cas::{
-    Blob, Cas, Content, Encoding, Error, PinnedFile, Result, Wanted, checked::Checked, zstd,
+    Blob, Cas, Content, Encoding, Error, PinnedFile, Result, Wanted,
+    checked::{Checked, Hashing},
+    zstd,
 };
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, Spool};
@@ -230,7 +232,7 @@ impl Fetch {
         } else {
             self.download_large(&request).await
         };
-        downloaded.map_err(mismatch_as_damage)
+        downloaded.map_err(|error| mismatch_as_damage(error, &*request.backing_store))
     }
 
     /// Fetches a blob into memory.
@@ -269,13 +271,12 @@ impl Fetch {
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
         let wanted = Wanted { prefer: request.prefer, ..Wanted::ALL };
         let blob = request.backing_store.get(digest, wanted).await?;
-        let mut growing = match local.grow(instance, digest).await {
+        let is_verified = request.backing_store.verifies_reads();
+        let hashing = if is_verified { Hashing::Skipped } else { Hashing::Needed };
+        let mut growing = match local.grow_with(instance, digest, hashing).await {
             Ok(growing) => growing,
             Err(error) => return Ok(self.no_room(&error)),
         };
-        if request.backing_store.verifies_reads() {
-            growing.skip_hashing();
-        }
         let (stream, spooled) = match blob.encoding {
             Encoding::Identity => (blob.into_stream(), None),
             Encoding::Zstd => match local.spool().await {

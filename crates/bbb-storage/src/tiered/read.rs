@@ -1,10 +1,10 @@
 //! Reads of blobs that the local cache lacks or cannot read: from a running fetch, or from the backing store.
 
-use std::{convert::identity, io, ops::Range, sync::Arc};
+use std::{io, ops::Range, sync::Arc};
 
 use bbb_cas::{
     Blob, Cas, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Result, Wanted,
-    checked::verify,
+    checked::verify_read,
 };
 use bbb_digest::Digest;
 use bytes::Bytes;
@@ -212,26 +212,26 @@ pub(super) async fn read_direct(
     digest: Digest,
     wanted: Wanted,
 ) -> Result<Blob> {
-    let is_all = wanted.within(digest.size_bytes()) == (0..digest.size_bytes());
-    let prefer = Encoding::Identity;
-    let blob = backing_store.get(digest, Wanted { prefer, ..wanted }).await;
-    let blob = blob.map_err(mismatch_as_damage)?;
-    if !is_all || digest.is_empty() {
-        return Ok(blob);
-    }
-    let stream = if backing_store.verifies_reads() {
-        blob.into_stream()
-    } else {
-        verify(digest, blob.into_stream(), identity)
+    let damage = {
+        let backing_store = Arc::clone(backing_store);
+        move |error| mismatch_as_damage(error, &*backing_store)
     };
-    let content = Content::Stream(stream.map_err(mismatch_as_damage).boxed());
-    Ok(Blob { size_bytes: digest.size_bytes(), encoding: Encoding::Identity, content })
+    let wanted = Wanted { prefer: Encoding::Identity, ..wanted };
+    let mut blob = backing_store.get(digest, wanted).await.map_err(&damage)?;
+    if !backing_store.verifies_reads() {
+        blob = verify_read(blob, digest, wanted).await.map_err(&damage)?;
+    }
+    let content = match blob.content {
+        Content::Stream(stream) => Content::Stream(stream.map_err(damage).boxed()),
+        content => content,
+    };
+    Ok(Blob { content, ..blob })
 }
 
 /// A mismatch in a read is the backing store's fault, not the client's.
-pub(super) fn mismatch_as_damage(error: Error) -> Error {
+pub(super) fn mismatch_as_damage(error: Error, backing: &dyn Cas) -> Error {
     let Error::Mismatch { expected: digest, found } = error else { return error };
-    tracing::warn!(%digest, found, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
+    tracing::warn!(%digest, found, %backing, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");
     let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
     Error::unavailable(format!("reading {digest}: it is damaged"), source)
 }
