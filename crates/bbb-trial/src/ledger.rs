@@ -26,6 +26,7 @@ use bbb_digest::{Digest, Function};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
 
 use client::{Client, ReadMode};
 use data::Step;
@@ -219,8 +220,12 @@ impl Writer<'_> {
         for left in (0..=self.retries).rev() {
             outcome.failure = self.attempt(&mut outcome).await.err();
             let again = outcome.failure.as_ref().is_some_and(|status| match status.code() {
-                // A lack of memory passes, and says so. A full disk does not.
-                Code::ResourceExhausted => status.message().contains("try again"),
+                // A lack of memory passes. A full disk does not.
+                Code::ResourceExhausted => {
+                    status.get_details_quota_failure().is_some_and(|quota| {
+                        quota.violations.iter().any(|violation| violation.subject == "memory")
+                    })
+                }
                 code => code == Code::Unavailable,
             });
             if !again || left == 0 {
