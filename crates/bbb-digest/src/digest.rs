@@ -56,15 +56,34 @@ impl Digest {
     /// If the hash is not the lowercase hexadecimal form of a hash of `function`, or the size is out of
     /// range.
     pub fn parse(function: Function, hex: &str, size_bytes: i64) -> Result<Self, DigestError> {
+        Self::parse_bytes(function, hex.as_bytes(), size_bytes)
+    }
+
+    /// Like [`Self::parse`], for digits that were not checked to be UTF-8.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    #[inline]
+    pub fn parse_bytes(
+        function: Function,
+        hex: &[u8],
+        size_bytes: i64,
+    ) -> Result<Self, DigestError> {
         let expected = function.hash_len() * 2;
         if hex.len() != expected {
-            let found = hex.chars().count();
+            let found = String::from_utf8_lossy(hex).chars().count();
             return Err(DigestError::HashLength { function, expected, found });
         }
-        let hash = parse_hex(hex.as_bytes()).ok_or(DigestError::NotHexadecimal)?;
-        let size = u64::try_from(size_bytes).ok().filter(|size| *size <= MAX_BLOB_SIZE_BYTES);
-        let size_bytes = size.ok_or(DigestError::Size(size_bytes))?;
-        Ok(Self { hash, size_bytes, function })
+        let mut digest =
+            Self { hash: [0; MAX_HASH_LEN], size_bytes: size_bytes.cast_unsigned(), function };
+        if !decode_lowercase(hex, &mut digest.hash[..function.hash_len()]) {
+            return Err(DigestError::NotHexadecimal);
+        }
+        // A negative size has become a huge one.
+        if digest.size_bytes > MAX_BLOB_SIZE_BYTES {
+            return Err(DigestError::Size(size_bytes));
+        }
+        Ok(digest)
     }
 
     /// Builds a digest from raw hash bytes, as index files store them.
@@ -102,11 +121,13 @@ impl Digest {
     }
 
     /// The raw hash: [`Function::hash_len`] bytes.
+    #[inline]
     pub fn hash(&self) -> &[u8] {
         &self.hash[..self.function.hash_len()]
     }
 
     /// Whether this is the digest of the empty blob. Size 0 with any other hash matches no blob.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         static EMPTY: LazyLock<[Digest; Function::ALL.len()]> =
             LazyLock::new(|| Function::ALL.map(Digest::empty));
@@ -114,6 +135,7 @@ impl Digest {
     }
 
     /// The hash in lowercase hexadecimal.
+    #[inline]
     pub fn hex(&self) -> Hex {
         let mut digits = [0; MAX_HASH_LEN * 2];
         let len = self.function.hash_len() * 2;
@@ -123,15 +145,15 @@ impl Digest {
     }
 }
 
-/// Decodes the lowercase hexadecimal digits of a hash, and pads it with zeros.
-fn parse_hex(hex: &[u8]) -> Option<[u8; MAX_HASH_LEN]> {
+/// Decodes the digits of a hash. False unless they are lowercase hexadecimal.
+#[inline]
+fn decode_lowercase(hex: &[u8], hash: &mut [u8]) -> bool {
     /// Of all hexadecimal digits, only uppercase letters lack this bit.
     const LOWERCASE: u64 = u64::from_ne_bytes([0x20; 8]);
-    let mut hash = [0; MAX_HASH_LEN];
-    const_hex::decode_to_slice(hex, &mut hash[..hex.len() / 2]).ok()?;
     // The digits of every function come in whole groups of eight.
     let groups = hex.as_chunks().0.iter().map(|group| u64::from_ne_bytes(*group));
-    (groups.fold(LOWERCASE, |all, group| all & group) == LOWERCASE).then_some(hash)
+    const_hex::decode_to_slice(hex, hash).is_ok()
+        && groups.fold(LOWERCASE, |all, group| all & group) == LOWERCASE
 }
 
 /// A hash in lowercase hexadecimal, stored inline.
@@ -161,6 +183,7 @@ impl fmt::Display for Hex {
 }
 
 impl PartialEq for Digest {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         self.size_bytes == other.size_bytes
             && self.function == other.function

@@ -16,7 +16,7 @@ use bbb_cas::{
 use bbb_digest::Digest;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use hashbrown::{DefaultHashBuilder, HashTable};
+use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 
 use super::{
     SMALL_BLOB_BYTES, blocking, guard::ReadGuard, index::Key, layout::Kind, read::Opened,
@@ -196,14 +196,20 @@ fn remove_duplicates(digests: &mut Vec<Digest>) {
     let mut firsts = HashTable::<u32>::with_capacity(digests.len());
     let mut kept = 0;
     for at in 0..digests.len() {
-        let digest = digests[at];
-        let hash = hasher.hash_one(digest);
-        if firsts.find(hash, |first| digests[*first as usize] == digest).is_some() {
-            continue;
+        let digest = &digests[at];
+        let first = |first: &u32| &digests[*first as usize];
+        let entry = firsts.entry(
+            hasher.hash_one(digest),
+            |other| first(other) == digest,
+            |other| hasher.hash_one(first(other)),
+        );
+        if let Entry::Vacant(entry) = entry {
+            entry.insert(kept as u32);
+            if kept != at {
+                digests[kept] = digests[at];
+            }
+            kept += 1;
         }
-        digests[kept] = digest;
-        firsts.insert_unique(hash, kept as u32, |first| hasher.hash_one(digests[*first as usize]));
-        kept += 1;
     }
     digests.truncate(kept);
 }

@@ -80,7 +80,9 @@ impl Entry {
         let bytes = key.digest.hash();
         let len = bytes.len();
         let same_hash = match &self.rest {
-            None => len <= 32 && self.hash[..len] == *bytes,
+            // A fixed length is compared without a call.
+            None if len == 32 => self.hash == bytes[..32],
+            None => len < 32 && self.hash[..len] == *bytes,
             Some(rest) => len > 32 && self.hash == bytes[..32] && rest[..len - 32] == bytes[32..],
         };
         same_hash

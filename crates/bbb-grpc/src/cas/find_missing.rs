@@ -1,8 +1,8 @@
 //! Handles `FindMissingBlobs`. Requests have thousands of digests, so they are parsed in place.
 
-use std::{str, sync::Arc};
+use std::{fmt, str, sync::Arc};
 
-use bbb_digest::{Digest, Function};
+use bbb_digest::Digest;
 use bbb_reapi::{Invalid, proto::reapi, requested_function};
 use bbb_record::Transfer;
 use bytes::Bytes;
@@ -73,22 +73,25 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
     let mut digests = Vec::with_capacity(count);
     for field in Fields::new(message) {
         if let Ok((2, Value::Bytes(digest))) = field {
-            let digest = parse_digest(function, digest, digests.len());
-            digests.push(digest.map_err(|error| error.into_status())?);
+            let (hash, size_bytes) =
+                hash_and_size(digest).map_err(|error| invalid_digest(digests.len(), error))?;
+            match Digest::parse_bytes(function, hash, size_bytes) {
+                Ok(digest) => digests.push(digest),
+                Err(error) => return Err(invalid_digest(digests.len(), error)),
+            }
         }
     }
     let instance = str::from_utf8(instance).map_err(undecodable)?.to_owned();
     Ok((instance, digests))
 }
 
-fn parse_digest(function: Function, digest: &[u8], index: usize) -> Result<Digest, Invalid> {
-    let invalid = |what: String| Invalid::new(format!("blob_digests[{index}]"), what);
-    let (hash, size_bytes) = hash_and_size(digest).map_err(|error| invalid(error.to_string()))?;
-    let hash = str::from_utf8(hash).map_err(|_| invalid("hash is not UTF-8".into()))?;
-    Digest::parse(function, hash, size_bytes).map_err(|error| invalid(error.to_string()))
+#[cold]
+fn invalid_digest(index: usize, error: impl fmt::Display) -> Status {
+    Invalid::new(format!("blob_digests[{index}]"), error.to_string()).into_status()
 }
 
 /// The fields of an encoded `Digest`.
+#[inline]
 fn hash_and_size(digest: &[u8]) -> Result<(&[u8], i64), WireError> {
     let mut hash: &[u8] = &[];
     let mut size_bytes = 0;
@@ -104,6 +107,7 @@ fn hash_and_size(digest: &[u8]) -> Result<(&[u8], i64), WireError> {
 
 #[cfg(test)]
 mod tests {
+    use bbb_digest::Function;
     use bbb_reapi::ToProto as _;
     use proptest::prelude::*;
     use prost::Message as _;

@@ -28,7 +28,8 @@ impl<'a> Fields<'a> {
         Self { rest: message }
     }
 
-    #[inline]
+    // A call for each field would cost more than reading it.
+    #[inline(always)]
     fn field(&mut self) -> Result<(u64, Value<'a>), WireError> {
         let key = self.varint()?;
         let value = match key & 7 {
@@ -71,6 +72,7 @@ impl<'a> Fields<'a> {
         Err(WireError)
     }
 
+    #[inline]
     fn take(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let (taken, rest) = self.rest.split_at_checked(len).ok_or(WireError)?;
         self.rest = rest;
@@ -81,7 +83,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u64, Value<'a>), WireError>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;

@@ -86,16 +86,27 @@ pub fn digest_len(digest: &Digest) -> usize {
 
 /// Writes a digest as the message field `field`.
 pub fn digest_field(field: u32, digest: &Digest, buffer: &mut Vec<u8>) {
-    encode_key(field, WireType::LengthDelimited, buffer);
-    encode_varint(digest_len(digest) as u64, buffer);
+    let key = |field: u32, wire_type: WireType| u64::from(field) << 3 | wire_type as u64;
     let hex = digest.hex();
-    encode_key(1, WireType::LengthDelimited, buffer);
-    encode_varint(hex.as_bytes().len() as u64, buffer);
+    push_varint(key(field, WireType::LengthDelimited), buffer);
+    push_varint(digest_len(digest) as u64, buffer);
+    push_varint(key(1, WireType::LengthDelimited), buffer);
+    push_varint(hex.as_bytes().len() as u64, buffer);
     buffer.extend_from_slice(hex.as_bytes());
     if digest.size_bytes() > 0 {
-        encode_key(2, WireType::Varint, buffer);
-        encode_varint(digest.size_bytes(), buffer);
+        push_varint(key(2, WireType::Varint), buffer);
+        push_varint(digest.size_bytes(), buffer);
     }
+}
+
+/// Like `encode_varint`, which makes a call to `memcpy` for each byte.
+#[inline]
+fn push_varint(mut value: u64, buffer: &mut Vec<u8>) {
+    while value >= 0x80 {
+        buffer.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    buffer.push(value as u8);
 }
 
 /// The response with one message.
