@@ -33,7 +33,7 @@ pub(crate) const SMALL_REPLY_BYTES: u64 = 64 << 10;
 /// The largest message of the services that carry no data, in bytes.
 pub const MAX_SMALL_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The HTTP/2 flow-control window of one stream. The connection's window applies as well.
+/// The largest HTTP/2 flow-control window of one stream; see [`stream_window_bytes`].
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// How long a request waits for memory before it fails with RESOURCE_EXHAUSTED.
@@ -106,6 +106,12 @@ impl Budget {
     pub fn free_bytes(&self) -> u64 {
         self.0.free_bytes()
     }
+}
+
+/// The window of each stream of a connection. It leaves a quarter of the connection's window to the other streams, or
+/// one call that waits for memory would starve the call that holds it.
+pub(crate) fn stream_window_bytes(connection_window_bytes: u32) -> u32 {
+    STREAM_WINDOW_BYTES.min(connection_window_bytes / 4 * 3)
 }
 
 /// Bounds the unread data of one connection's calls that wait for memory.

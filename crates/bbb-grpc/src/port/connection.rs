@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     client::CertificateName,
-    limits::{STREAM_WINDOW_BYTES, WaitBudget},
+    limits::{WaitBudget, stream_window_bytes},
     methods::Method,
 };
 
@@ -186,7 +186,7 @@ fn builder(
     builder
         .http2()
         .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes(window_bytes))
         .initial_connection_window_size(window_bytes)
         .max_frame_size(MAX_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)

@@ -400,6 +400,21 @@ async fn uploads_waiting_for_memory_do_not_stall_the_connection() {
 }
 
 #[tokio::test]
+async fn one_waiting_upload_does_not_fill_a_small_window() {
+    // One upload fits into the memory, and either is several times as large as the window.
+    for windows in [128 << 10, 8 << 20] {
+        let limits = MemoryLimits { uploads: 1 << 20, windows, ..MemoryLimits::default() };
+        let server = Server::within(limits, settings()).await;
+        let call = async |number: u8| {
+            let data = vec![number; 6 << 20];
+            let sent = messages(&upload(Digest::of(FUNCTION, &data)), &data, 16 << 10);
+            assert_eq!(write(&mut client(&server), sent).await.unwrap(), 6 << 20);
+        };
+        tokio::join!(call(1), call(2));
+    }
+}
+
+#[tokio::test]
 async fn interrupted_uploads_are_evicted_for_new_ones() {
     let server =
         Server::within(MemoryLimits { uploads: 4 << 20, ..MemoryLimits::default() }, settings())
