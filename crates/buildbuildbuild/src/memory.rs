@@ -23,7 +23,7 @@ pub(crate) struct MemorySplit {
     pub(crate) staged_bytes: u64,
     /// Blobs on their way from the bucket to the disk.
     pub(crate) fetches_bytes: u64,
-    /// Blobs on their way from other nodes to the disk.
+    /// Blobs from other nodes: on their way to the disk, or kept until they are read again.
     pub(crate) peers_bytes: u64,
     /// Blob location hints.
     pub(crate) hints_bytes: u64,
@@ -97,6 +97,16 @@ impl MemorySplit {
     /// The rest of `blobs_bytes`, which the disk store gets.
     pub(crate) const fn disk_store_bytes(self) -> u64 {
         self.blobs_bytes - self.history_bytes() - self.compressed_bytes()
+    }
+
+    /// The part of `peers_bytes` for small blobs that were read once.
+    pub(crate) const fn first_reads_bytes(self) -> u64 {
+        self.peers_bytes / 4
+    }
+
+    /// The rest of `peers_bytes`, for running fetches.
+    pub(crate) const fn peer_fetches_bytes(self) -> u64 {
+        self.peers_bytes - self.first_reads_bytes()
     }
 
     /// Scales a table of shares to bytes.

@@ -319,12 +319,14 @@ fn tiered(near: &Arc<Disk>, peers: &Arc<PeerTier>, group: &TaskGroup) -> Tiered 
     let others = Arc::clone(peers);
     let is_own = Arc::clone(peers);
     let settings = TieredSettings { buffer_bytes: 64 << 20, ..TieredSettings::default() };
-    Tiered::new(&settings, near, move |name| own.own(name), group).with_remote_owned(
-        64 << 20,
-        move |digest| is_own.is_own(digest),
-        move |name, own| others.others(name, own),
-        group,
-    )
+    Tiered::new(&settings, near, move |name| own.own(name), group)
+        .with_remote_owned(
+            64 << 20,
+            move |digest| is_own.is_own(digest),
+            move |name, own| others.others(name, own),
+            group,
+        )
+        .with_first_reads(8 << 20)
 }
 
 fn port(

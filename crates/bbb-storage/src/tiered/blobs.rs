@@ -51,6 +51,18 @@ impl TieredCas {
         Self { local: disk.cas(&instance), instance, backing_store, disk, fetches, queue: None }
     }
 
+    /// Reads a blob from the local cache. A failure counts as a miss.
+    pub(super) async fn get_local(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
+        match self.local.get(digest, wanted).await {
+            Ok(blob) => Some(with_fallback(blob, &self.backing_store, digest)),
+            Err(Error::Missing(_)) => None,
+            Err(error) => {
+                tracing::warn!(%digest, %error, "Failed to read from the local cache; using the backing store");
+                None
+            }
+        }
+    }
+
     /// Reads a blob that missed the local cache. Returns `None` if it may have been cached since.
     async fn get_uncached(
         &self,
@@ -129,12 +141,8 @@ impl Cas for TieredCas {
         // accept a possible duplicate fetch.
         for is_last in [false, true] {
             let completed = self.fetches.completed();
-            match self.local.get(digest, wanted).await {
-                Ok(blob) => return Ok(with_fallback(blob, &self.backing_store, digest)),
-                Err(Error::Missing(_)) => {}
-                Err(error) => {
-                    tracing::warn!(%digest, %error, "Failed to read from the local cache; using the backing store");
-                }
+            if let Some(blob) = self.get_local(digest, wanted).await {
+                return Ok(blob);
             }
             let completed = (!is_last).then_some(completed);
             if let Some(blob) = self.get_uncached(digest, wanted, completed).await? {

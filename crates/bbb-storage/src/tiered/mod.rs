@@ -23,14 +23,15 @@
 //!
 //! The backing store is any `Cas` and `ActionCache`; this module knows neither buckets nor
 //! clusters. `fetch` fills the cache, `read` serves running fetches and `write` writes to both
-//! tiers. `blobs`, `results` and `files` implement the traits for one instance, and `by_owner`
-//! selects the route.
+//! tiers. `blobs`, `results` and `files` implement the traits for one instance, `by_owner`
+//! selects the route, and `read_once` keeps small blobs of other owners off the disk.
 
 mod blobs;
 mod by_owner;
 mod fetch;
 mod files;
 mod read;
+mod read_once;
 mod results;
 mod write;
 mod write_back;
@@ -45,6 +46,7 @@ use bbb_lifecycle::TaskGroup;
 use blobs::TieredCas;
 use by_owner::{ByOwner, IsOwn};
 use fetch::Fetches;
+use read_once::{FirstReads, ReadOnce};
 use results::{RecentResults, Results};
 use write_back::{Queue, Queued, Target};
 
@@ -102,6 +104,8 @@ struct Route {
     fetches: Arc<Fetches>,
     /// `None` if the owning node caches the results.
     fresh: Option<Arc<RecentResults>>,
+    /// `None` if every blob enters the local cache at its first read.
+    first_reads: Option<Arc<FirstReads>>,
 }
 
 /// The route for digests that other nodes own.
@@ -124,6 +128,7 @@ impl Tiered {
             backing_store: Arc::new(backing_store),
             fetches: Arc::new(Fetches::new(local, settings.buffer_bytes, group)),
             fresh: Some(Arc::new(RecentResults::new(settings))),
+            first_reads: None,
         };
         let write_back_trees = Arc::new(TreeCache::new(WRITE_BACK_TREE_BYTES));
         Self { local: Arc::clone(local), own, others: None, queue: None, write_back_trees }
@@ -149,8 +154,23 @@ impl Tiered {
         let fetches = Arc::new(Fetches::new(&local, buffer_bytes, group));
         let backing_store =
             move |instance: &InstanceName| backing_store(instance, own.stores(instance, &local));
-        let route = Route { backing_store: Arc::new(backing_store), fetches, fresh: None };
+        let route = Route {
+            backing_store: Arc::new(backing_store),
+            fetches,
+            fresh: None,
+            first_reads: None,
+        };
         self.others = Some(RemoteOwnedRoute { route, is_own: Arc::new(is_own) });
+        self
+    }
+
+    /// Keeps small blobs of other owners in `memory_bytes` of memory, and out of the local cache, until they are read
+    /// again. Call it after [`Self::with_remote_owned`].
+    #[must_use]
+    pub fn with_first_reads(mut self, memory_bytes: u64) -> Self {
+        if let Some(RemoteOwnedRoute { route, .. }) = &mut self.others {
+            route.first_reads = Some(Arc::new(FirstReads::new(memory_bytes)));
+        }
         self
     }
 
@@ -190,7 +210,13 @@ impl Tiered {
 
     /// The blobs of an instance.
     pub fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
-        self.by_owner(|route| -> Arc<dyn Cas> { Arc::new(self.blobs(route, instance)) })
+        self.by_owner(|route| -> Arc<dyn Cas> {
+            let blobs = self.blobs(route, instance);
+            match route.first_reads.clone() {
+                Some(first_reads) => Arc::new(ReadOnce { blobs, first_reads }),
+                None => Arc::new(blobs),
+            }
+        })
     }
 
     /// The results of an instance. Wrap them in [`Complete`](bbb_cas::Complete) to check that their

@@ -126,12 +126,14 @@ async fn tiers(
             let is_own = Arc::clone(&peers);
             let own = Arc::clone(&peers);
             let others = peers;
-            Tiered::new(&tiered, disk, move |name| own.own(name), tasks).with_remote_owned(
-                memory.peers_bytes,
-                move |digest| is_own.is_own(digest),
-                move |name, own| others.others(name, own),
-                tasks,
-            )
+            Tiered::new(&tiered, disk, move |name| own.own(name), tasks)
+                .with_remote_owned(
+                    memory.peer_fetches_bytes(),
+                    move |digest| is_own.is_own(digest),
+                    move |name, own| others.others(name, own),
+                    tasks,
+                )
+                .with_first_reads(memory.first_reads_bytes())
         }
         None => {
             let backing = move |name: &InstanceName| BackingStore {

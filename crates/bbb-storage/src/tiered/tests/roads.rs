@@ -1,8 +1,12 @@
 //! Routing by ownership, over one local cache.
 
-use bbb_cas::{ActionResult, Wanted, conformance};
+use std::sync::atomic::Ordering;
+
+use bbb_cas::{ActionResult, Error, Wanted, conformance};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::DiskSettings;
+use bytes::Bytes;
+use futures::future::join_all;
 use tempfile::TempDir;
 
 use crate::WriteBackSettings;
@@ -16,6 +20,7 @@ use super::{
 /// A node that owns the even hashes, with a backing store for each route.
 struct Node {
     tiered: Tiered,
+    local: Arc<Disk>,
     own: Arc<Remote>,
     others: Arc<Remote>,
     group: TaskGroup,
@@ -36,11 +41,12 @@ impl Node {
         let backing_store = backing_store_of(&others);
         let mut tiered =
             Tiered::new(&TieredSettings::default(), &local, backing_store_of(&own), &group)
-                .with_remote_owned(64 << 20, is_own, move |name, _| backing_store(name), &group);
+                .with_remote_owned(64 << 20, is_own, move |name, _| backing_store(name), &group)
+                .with_first_reads(1 << 20);
         if let Some(settings) = write_back {
             tiered = tiered.with_write_back(settings, &group).await.unwrap();
         }
-        Self { tiered, own, others, group, _dir: dir }
+        Self { tiered, local, own, others, group, _dir: dir }
     }
 
     fn cas(&self) -> Arc<dyn Cas> {
@@ -49,6 +55,16 @@ impl Node {
 
     fn results(&self) -> Arc<dyn ActionCache> {
         self.tiered.action_cache(&InstanceName::default())
+    }
+
+    /// A blob that another node owns and that this one has not seen.
+    fn unseen(&self, len: usize) -> (Digest, Bytes) {
+        let mut blobs = std::iter::repeat_with(|| self.others.have(len));
+        blobs.find(|(digest, _)| !is_own(digest)).unwrap()
+    }
+
+    async fn read(&self, digest: Digest, wanted: Wanted) -> Result<Bytes> {
+        self.cas().get(digest, wanted).await?.into_bytes().await
     }
 
     /// Writes a blob that this node owns, or one that it does not.
@@ -123,4 +139,54 @@ async fn write_back_follows_the_route_of_each_digest() {
     let seen = peers.results.get(own).await.unwrap();
     assert_eq!(seen.map(|result| result.exit_code), Some(3));
     assert_eq!(node.group.shut_down(Duration::from_secs(60)).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_blob_of_another_owner_reaches_the_disk_at_its_second_read() {
+    let node = Node::new(None).await;
+    let (digest, bytes) = node.unseen(1000);
+    for on_disk in [0, 1, 1] {
+        let part = node.read(digest, Wanted::part(10, Some(20))).await.unwrap();
+        assert_eq!((part, node.local.stats().blobs), (bytes.slice(10..30), on_disk));
+    }
+    assert_eq!(node.others.gets(), 1);
+    let (large, _) = node.unseen(20_000);
+    node.read(large, Wanted::ALL).await.unwrap();
+    until(|| node.local.stats().blobs == 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_reads_share_a_fetch_and_keep_no_failure() {
+    let node = Node::new(None).await;
+    until(|| node.local.stats().is_complete).await;
+    let (digest, bytes) = node.unseen(1000);
+    for is_wrong in [true, false] {
+        node.others.is_wrong.store(is_wrong, Ordering::SeqCst);
+        node.others.hold_calls();
+        let before = node.others.gets();
+        let mut reads = Box::pin(join_all((0..8).map(|_| node.read(digest, Wanted::ALL))));
+        assert!(futures::poll!(&mut reads).is_pending());
+        node.others.let_calls();
+        for read in reads.await {
+            match read {
+                Ok(read) => assert!(!is_wrong && read == bytes),
+                Err(error) => assert!(is_wrong && matches!(error, Error::Unavailable { .. })),
+            }
+        }
+        assert_eq!(node.others.gets() - before, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_read_does_not_trust_the_miss_of_an_older_fetch() {
+    let node = Node::new(None).await;
+    until(|| node.local.stats().is_complete).await;
+    let (digest, _) = node.unseen(1000);
+    node.others.lose(digest);
+    node.others.hold_calls();
+    let mut reads = Box::pin(join_all([0, 1].map(|_| node.read(digest, Wanted::ALL))));
+    assert!(futures::poll!(&mut reads).is_pending());
+    node.others.let_calls();
+    assert!(reads.await.iter().all(|read| matches!(read, Err(Error::Missing(_)))));
+    assert_eq!(node.others.gets(), 2);
 }
