@@ -43,8 +43,10 @@ pub struct Settings {
     /// removed at startup. It must be one of the sandbox's folders and should be on the store's
     /// file system.
     pub folder: PathBuf,
-    /// Concurrent downloads or uploads per action.
+    /// Concurrent downloads per action.
     pub download_concurrency: usize,
+    /// Concurrent writes of outputs per action.
+    pub upload_concurrency: usize,
     /// Small trees with up to this many files are copied instead of mounted as an overlay.
     pub copied_files: usize,
     /// The minimum node count for a staged tree to be shared with other actions.
@@ -109,6 +111,7 @@ impl Settings {
             worker: worker.into(),
             folder: folder.into(),
             download_concurrency: 10,
+            upload_concurrency: 10,
             copied_files: COPIED_FILES,
             shared_nodes: SHARED_NODES,
             staged_bytes: STAGED_BYTES,

@@ -126,7 +126,7 @@ impl Ran {
         result.stdout_digest = stdout.map(|digest| digest.to_proto());
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
         let claim = (!keep).then(|| &**self.prepared.folder.claim());
-        blobs.store(&loaded.stores, settings.download_concurrency, claim).await?;
+        blobs.store(&loaded.stores, settings.upload_concurrency, claim).await?;
         Ok(StoredOutputs { result, survey, streams: stdout.zip(stderr) })
     }
 

@@ -14,6 +14,9 @@ use crate::{
     terminated::RetryTerminated,
 };
 
+/// Without a bucket, outputs are only moved. The disk store does that in batches, which this keeps full.
+const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
+
 /// Starts the sandbox and the worker, which attaches to the scheduler. Returns the probed
 /// capabilities.
 pub(super) async fn start(
@@ -33,6 +36,10 @@ pub(super) async fn start(
     let probe = bbb_sandbox::Sandbox::probe(&sandbox).clone();
     let mut worker = bbb_worker::Settings::new(&settings.node_name, &folder);
     worker.download_concurrency = settings.download_concurrency;
+    worker.upload_concurrency = match storage.tiered() {
+        Some(_) => settings.download_concurrency,
+        None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
+    };
     worker.staged_bytes = memory.staged_bytes;
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
