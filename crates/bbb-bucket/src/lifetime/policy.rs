@@ -47,7 +47,7 @@ const GUARD: Duration = Duration::from_secs(12);
 const PUBLISHED: Duration = Duration::from_secs(60);
 
 /// How long before a window nodes read the announcements. This is after the announcement deadline
-/// even with the error of two clocks.
+/// even with the error of two clocks. A constant cannot panic at run time.
 const READ: Duration =
     PUBLISHED.checked_sub(CLOCK_ERROR.saturating_mul(3)).expect("checked by the compiler");
 
