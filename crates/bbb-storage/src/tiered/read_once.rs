@@ -12,11 +12,11 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_cas::{
-    Blob, Cas, Content, Encoding, Error, Result, Source, SourceStream, Wanted, checked::Checked,
-};
+use bbb_cas::{Blob, Cas, Content, Encoding, Error, Result, Source, SourceStream, Wanted};
 use bbb_digest::{Digest, InstanceName};
 use bbb_sync::{SharedCall, SingleFlight};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use quick_cache::{Weighter, sync::Cache};
 
 use super::{blobs::TieredCas, read::read_direct};
@@ -38,7 +38,8 @@ pub(super) struct FirstReads {
 type Fetched = Result<Arc<Entry>, Arc<Error>>;
 
 struct Entry {
-    blob: Checked,
+    /// The whole blob, verified.
+    bytes: Bytes,
     is_read_again: AtomicBool,
 }
 
@@ -47,7 +48,7 @@ struct Weight;
 
 impl Weighter<Key, Arc<Entry>> for Weight {
     fn weight(&self, (instance, _): &Key, entry: &Arc<Entry>) -> u64 {
-        (ENTRY_BYTES + instance.as_str().len() + entry.blob.bytes().len()) as u64
+        (ENTRY_BYTES + instance.as_str().len() + entry.bytes.len()) as u64
     }
 }
 
@@ -86,8 +87,8 @@ impl ReadOnce {
             let bytes =
                 read_direct(&backing_store, digest, Wanted::ALL).await?.into_bytes().await?;
             // The copy lets go of the connection's buffer.
-            let blob = Checked::verified(digest, bytes.to_vec().into());
-            let entry = Arc::new(Entry { blob, is_read_again: AtomicBool::new(false) });
+            let bytes = Bytes::copy_from_slice(&bytes);
+            let entry = Arc::new(Entry { bytes, is_read_again: AtomicBool::new(false) });
             first_reads.blobs.insert(key, Arc::clone(&entry));
             Ok(entry)
         })
@@ -95,11 +96,14 @@ impl ReadOnce {
 
     /// Moves a blob to the local cache, unless another reader does. It stays in memory if that fails.
     async fn keep(&self, key: &Key, entry: &Entry) {
-        let TieredCas { disk, instance, .. } = &self.blobs;
-        if !entry.is_read_again.swap(true, Ordering::Relaxed)
-            && disk.keep(instance, &entry.blob).await.is_ok()
-        {
-            disk.mark_read(instance, entry.blob.digest());
+        if entry.is_read_again.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (instance, digest) = key;
+        // A write or a worker may have stored the blob meanwhile. `put_verified` then leaves its file alone.
+        let bytes = stream::iter([Ok(entry.bytes.clone())]).boxed();
+        if self.blobs.local.put_verified(*digest, bytes).await.is_ok() {
+            self.blobs.disk.mark_read(instance, *digest);
             self.first_reads.blobs.remove(key);
         }
     }
@@ -123,7 +127,7 @@ impl Cas for ReadOnce {
             self.fetch(&key).await.map_err(|error| error.again())?
         };
         let range = wanted.within(size_bytes);
-        let bytes = entry.blob.bytes().slice(range.start as usize..range.end as usize);
+        let bytes = entry.bytes.slice(range.start as usize..range.end as usize);
         Ok(Blob { size_bytes, encoding: Encoding::Identity, content: Content::Bytes(bytes) })
     }
 
