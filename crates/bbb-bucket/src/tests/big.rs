@@ -180,6 +180,13 @@ async fn dropped_or_mismatched_upload_is_aborted() {
     assert_eq!(tier.cas.find_missing(&[digest]).await.unwrap(), [digest]);
 }
 
+/// Gives `tier` the object that `other` has for a blob.
+async fn replace_object(tier: &Tier, digest: Digest, other: &Tier) {
+    let key = tier.bucket.keys.entry(keys::Kind::Blob, &instance("main"), digest);
+    let object = other.memory.get(&key).await.unwrap().bytes().await.unwrap();
+    tier.memory.put(&key, object.into()).await.unwrap();
+}
+
 #[tokio::test]
 async fn read_continues_when_the_object_is_reencoded() {
     let (tier, digest, bytes, _) = stored(Form::Identity, 40 * MIB).await;
@@ -188,9 +195,7 @@ async fn read_continues_when_the_object_is_reencoded() {
     // Another node has written it meanwhile, compressed.
     let other = super::tier(settings());
     put(&other.cas, digest, &bytes).await;
-    let key = tier.bucket.keys.entry(keys::Kind::Blob, &instance("main"), digest);
-    let object = other.memory.get(&key).await.unwrap().bytes().await.unwrap();
-    tier.memory.put(&key, object.into()).await.unwrap();
+    replace_object(&tier, digest, &other).await;
     while let Some(piece) = stream.next().await {
         read.extend_from_slice(&piece.unwrap());
     }
@@ -208,9 +213,7 @@ async fn a_read_that_resumes_still_checks_the_digest() {
     let mut wrong = bytes.to_vec();
     wrong[40 * MIB - 1] ^= 1;
     other.cas.put_verified(digest, stream::iter([Ok(wrong.into())]).boxed()).await.unwrap();
-    let key = tier.bucket.keys.entry(keys::Kind::Blob, &instance("main"), digest);
-    let object = other.memory.get(&key).await.unwrap().bytes().await.unwrap();
-    tier.memory.put(&key, object.into()).await.unwrap();
+    replace_object(&tier, digest, &other).await;
     while let Ok(piece) = stream.next().await.unwrap() {
         read_len += piece.len();
     }
