@@ -39,7 +39,7 @@ const MAX_FRAME_BYTES: u32 = 256 << 10;
 
 /// A connection buffers its answers in one part in this many of its window's size, up to the maximum.
 const WRITE_BUFFER_PART: u32 = 4;
-const MAX_WRITE_BUFFER_BYTES: u32 = 1 << 20;
+const MAX_WRITE_BUFFER_BYTES: u32 = 256 << 10;
 
 /// The most that a call's headers may take, in bytes.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
