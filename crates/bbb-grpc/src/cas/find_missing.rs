@@ -75,6 +75,7 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
         if let Ok((2, Value::Bytes(digest))) = field {
             let (hash, size_bytes) =
                 hash_and_size(digest).map_err(|error| invalid_digest(digests.len(), error))?;
+            // `map_err` would copy each digest once more.
             match Digest::parse_bytes(function, hash, size_bytes) {
                 Ok(digest) => digests.push(digest),
                 Err(error) => return Err(invalid_digest(digests.len(), error)),

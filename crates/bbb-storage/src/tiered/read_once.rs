@@ -1,6 +1,6 @@
 //! Keeps small blobs of other owners in memory until they are read again.
 //!
-//! Making a file costs about as much as asking the owner, and a node reads most small blobs only once. So such a blob
+//! Making the file was a third of the cost of a first read, and is wasted if no other read follows. So such a blob
 //! enters the local cache at its second read, or when a worker needs it as a file.
 
 use std::{
