@@ -1,8 +1,10 @@
 # shellcheck shell=bash
 # Runs Bazel and parses its output, for the demo and the end-to-end suites. Sourced after lib.sh.
 
-# The Bazel version: 4 (Debian's 4.2.3) or 2 (2.1.0 from npm). Each has its own output bases.
-bazel_version=${bazel_version:-4}
+# The Bazel version: 9, 4 (Debian's 4.2.3) or 2 (2.1.0 from npm). Each has its own output bases.
+bazel_version=${bazel_version:-9}
+# Further startup options.
+bazel_startup=()
 # Where the output of the last Bazel command went.
 bazel_log=${bazel_log:-$clients/bazel.log}
 # Output bases. Each used one has a Bazel server, which bazel_shutdown stops.
@@ -12,35 +14,40 @@ bazel_used=$bazel_bases/used.$$
 
 bazel_program() {
   case $bazel_version in
+    9) echo "$clients/bazel/bazel" ;;
     4) echo /usr/bin/bazel ;;
     2) echo "$clients/npm/node_modules/@bazel/bazel-linux_x64/bazel-2.1.0-linux-x86_64" ;;
-    *) die "bazel_version is '$bazel_version', want 4 or 2" ;;
+    *) die "bazel_version is '$bazel_version', want 9, 4 or 2" ;;
   esac
 }
 
 # bazel_raw BASE ARGUMENT...: runs Bazel in the current folder with the named output base. Ignores the user's bazelrc.
 bazel_raw() {
   local base=$bazel_bases/$bazel_version-$1 rc=(--nohome_rc)
+  mkdir -p "$bazel_bases"
+  echo "$bazel_version-$1" >>"$bazel_used"
   shift
   [ "$bazel_version" = 4 ] || rc+=(--nosystem_rc)
+  [ "$bazel_version" != 9 ] || mapfile -t -O ${#rc[@]} rc <"$clients/bazel/startup"
   # Bazel servers of tests live too briefly to gain from the JVM's optimizing compiler.
   [ -z "${bazel_short_lived:-}" ] || rc+=(--host_jvm_args=-XX:TieredStopAtLevel=1)
-  "$(bazel_program)" --output_user_root="$clients/bazel-root" --output_base="$base" "${rc[@]}" \
-    --bazelrc="$clients/bazelrc" --max_idle_secs=600 "$@" </dev/null
+  "$(bazel_program)" --output_user_root="$clients/bazel-root" --output_base="$base" "${rc[@]}" "${bazel_startup[@]}" \
+    --bazelrc="$clients/bazelrc-$bazel_version" --max_idle_secs=600 "$@" </dev/null
 }
 
 # bz BASE COMMAND ARGUMENT...: like bazel_raw, with plain output written to $bazel_log. Returns Bazel's exit code.
 bz() {
   local base=$1 command=$2
   shift 2
-  mkdir -p "$bazel_bases"
-  echo "$bazel_version-$base" >>"$bazel_used"
   bazel_raw "$base" "$command" --color=no --curses=no --noshow_progress "$@" >"$bazel_log" 2>&1
 }
 
 bazel_info() { bazel_raw "$1" info "$2" 2>/dev/null; }
 
-# Stops the Bazel servers that bz started.
+# abseil_libraries BASE: prints the targets of abseil's libraries. Run it in abseil's folder.
+abseil_libraries() { bazel_raw "$1" query 'kind("cc_library", //absl/...) except attr(testonly, 1, //absl/...)' 2>"$bazel_log"; }
+
+# Stops the Bazel servers that this script started.
 bazel_shutdown() {
   local base pid
   [ -e "$bazel_used" ] || return 0
@@ -53,12 +60,15 @@ bazel_shutdown() {
 
 # Prints Bazel's process summary, such as 'INFO: 375 processes: 129 internal, 246 remote.'
 bazel_line() { grep -E '^INFO: [0-9]+ process(es)?[:.]' "$bazel_log" | tail -n 1; }
-count_of() { bazel_line | grep -oE "[0-9]+ ($1)([,.]|\$)" | grep -oE '^[0-9]+' || echo 0; }
+# count_of KINDS: the sum of these kinds of processes, or 'unknown' if the last command printed no summary.
+count_of() {
+  bazel_line | tr ':,.' '\n' | awk -v kinds="^ [0-9]+ ($1)\$" '$0 ~ kinds { sum += $1 } END { print NR ? sum + 0 : "unknown" }'
+}
 remote_count() { count_of remote; }
 hit_count() { count_of 'remote cache hit'; }
 local_count() { count_of 'local|linux-sandbox|processwrapper-sandbox|worker'; }
 
-# ran_where GRPC_LOG: prints 'COUNT WORKER' lines for the results in an --experimental_remote_grpc_log file. It searches
+# ran_where GRPC_LOG: prints 'COUNT WORKER' lines for the results in an --remote_grpc_log file. It searches
 # for encoded execution metadata: a worker name followed by a timestamp.
 ran_where() {
   python3 - "$1" <<'EOF'

@@ -76,6 +76,15 @@ build_binary() {
   [ -x "$binary" ] || die "$binary is not there or cannot be run"
 }
 
+# descendants PID: prints the ids of the processes below it.
+descendants() {
+  local child
+  for child in $(pgrep -P "$1"); do
+    echo "$child"
+    descendants "$child"
+  done
+}
+
 accepts() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 # free_port: prints a port below the ephemeral range that is unused for TCP and UDP. All scripts of a checkout count

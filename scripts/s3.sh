@@ -11,7 +11,7 @@ unset AWS_PROFILE AWS_SESSION_TOKEN AWS_REGION AWS_DEFAULT_REGION AWS_ENDPOINT_U
 # Process ids of the servers and proxies.
 declare -A s3_pid=()
 
-# s3_start KIND FOLDER: starts garage or moto with an empty bucket, its data (garage's) and log in FOLDER, and waits until it
+# s3_start KIND FOLDER: starts scripts/s3-server with an empty bucket, its data and log in FOLDER, and waits until it
 # answers. S3_PORT asks for a port, S3_HOST for an address of this host that nodes elsewhere can reach. Sets s3_kind, s3_port and
 # s3_flags, the flags of a node that uses it.
 s3_start() {
@@ -19,10 +19,11 @@ s3_start() {
   local folder=$2 deadline=$((SECONDS + 60))
   s3_port=${S3_PORT:-$(free_port)}
   mkdir -p "$folder"
-  "start_$s3_kind" "$folder" >>"$folder/s3.log" 2>&1 </dev/null &
+  rm -f "$folder/ready"
+  "$root/scripts/s3-server" "$s3_kind" "$folder" "$s3_port" ${S3_HOST:+0.0.0.0} >>"$folder/s3.log" 2>&1 </dev/null &
   s3_pid[s3]=$!
   disown
-  until s3_ready; do
+  until [ -e "$folder/ready" ]; do
     kill -0 "${s3_pid[s3]}" 2>/dev/null || die "$s3_kind exited at startup; its log is $folder/s3.log"
     [ $SECONDS -lt $deadline ] || die "$s3_kind does not answer on port $s3_port; its log is $folder/s3.log"
     sleep 0.1
@@ -35,34 +36,6 @@ s3_flags_for() {
   s3_flags=(--bucket="$bucket" --endpoint="http://${S3_HOST:-127.0.0.1}:$1" --region="$(s3_region)")
 }
 s3_region() { if [ "$s3_kind" = garage ]; then echo garage; else echo us-east-1; fi; }
-s3_ready() {
-  accepts "$s3_port" || return
-  # moto begins without a bucket.
-  if [ "$s3_kind" = moto ]; then s3 PUT "$bucket"; else s3 GET "$bucket?list-type=2&max-keys=1"; fi >/dev/null
-}
-
-start_garage() {
-  local rpc
-  rpc=127.0.0.1:$(free_port)
-  cat >"$1/garage.toml" <<EOF
-replication_factor = 1
-db_engine = "sqlite"
-metadata_dir = "$1/meta"
-data_dir = "$1/data"
-# Store data unprocessed, to keep Garage's CPU time out of measurements.
-compression_level = "none"
-rpc_secret = "$AWS_SECRET_ACCESS_KEY"
-rpc_bind_addr = "$rpc"
-rpc_public_addr = "$rpc"
-[s3_api]
-s3_region = "garage"
-api_bind_addr = "$([ -n "${S3_HOST:-}" ] && echo 0.0.0.0 || echo 127.0.0.1):$s3_port"
-EOF
-  exec env GARAGE_DEFAULT_ACCESS_KEY="$AWS_ACCESS_KEY_ID" GARAGE_DEFAULT_SECRET_KEY="$AWS_SECRET_ACCESS_KEY" \
-    GARAGE_DEFAULT_BUCKET="$bucket" RUST_LOG=garage=warn "$clients/garage/bin/garage" -c "$1/garage.toml" server --single-node --default-bucket
-}
-
-start_moto() { exec "$clients/moto/bin/moto_server" -H 127.0.0.1 -p "$s3_port"; }
 
 # s3 METHOD PATH [CURL'S ARGUMENT...]: sends one signed request, bypassing the proxy. Prints the body; fails on an S3
 # error.
@@ -129,7 +102,11 @@ proxy_start() {
 
 # proxy_faults [QUERY]: sets the active faults, such as 'latency_ms=100&error=5'. No query clears them.
 proxy_faults() { curl --silent --show-error --fail -X POST "$proxy_control/faults?${1:-}"; }
-# proxy_count NAME: prints a count, as in 'get', 'fault_error', 'bytes_down'.
-proxy_count() { curl --silent --show-error --fail "$proxy_control/counts" | awk -v name="$1" '$1 == name { n = $2 } END { print n + 0 }'; }
+# proxy_count NAME: prints a count, as in 'get', 'fault_error', 'bytes_down'. Prints nothing if the proxy does not answer.
+proxy_count() {
+  local counts
+  counts=$(curl --silent --show-error --fail "$proxy_control/counts") || return
+  awk -v name="$1" '$1 == name { n = $2 } END { print n + 0 }' <<<"$counts"
+}
 # proxy_reset_counts: prints all counts and resets them.
 proxy_reset_counts() { curl --silent --show-error --fail -X DELETE "$proxy_control/counts"; }

@@ -1,11 +1,10 @@
-//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and moto, which
-//! honours them. They are ignored by default; `scripts/test servers` locates the servers and runs
-//! them.
+//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO and moto,
+//! which honour them. They are ignored by default; `scripts/test servers moto` installs the servers and
+//! runs them.
 
 use std::{
-    env,
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpListener},
+    path::Path,
     process::{Child, Command, Stdio},
     thread,
     time::Duration,
@@ -22,6 +21,7 @@ use super::{
     *,
 };
 
+// As in scripts/s3.sh.
 const BUCKET: &str = "bbb";
 const KEY: &str = "GK0123456789abcdef01234567";
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -32,7 +32,7 @@ struct Server {
     address: SocketAddr,
     region: &'static str,
     honours_conditions: bool,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Drop for Server {
@@ -46,65 +46,39 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-fn program(variable: &str) -> String {
-    env::var(variable).unwrap_or_else(|_| panic!("{variable} must name the server's program"))
+/// Starts a server, which creates the file `ready` when it has its bucket.
+fn spawn(kind: &str, folder: &Path, port: u16) -> Child {
+    Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/s3-server"))
+        .arg(kind)
+        .arg(folder)
+        .arg(port.to_string())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
-/// Waits until a server accepts connections.
-fn wait(child: &mut Child, address: SocketAddr) {
-    while TcpStream::connect(address).is_err() {
-        assert!(child.try_wait().unwrap().is_none(), "the server has ended");
+fn start(kind: &str, region: &'static str, honours_conditions: bool) -> Server {
+    let folder = tempfile::tempdir().unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let child = spawn(kind, folder.path(), address.port());
+    let mut server = Server { child, address, region, honours_conditions, folder };
+    while !server.folder.path().join("ready").exists() {
+        assert!(server.child.try_wait().unwrap().is_none(), "{kind} has ended");
         thread::sleep(Duration::from_millis(20));
     }
+    server
 }
 
 fn garage() -> Server {
-    let folder = tempfile::tempdir().unwrap();
-    let port = free_port();
-    let rpc = free_port();
-    let root = folder.path().display();
-    let config = format!(
-        "replication_factor = 1\ndb_engine = \"sqlite\"\nmetadata_dir = \"{root}/meta\"\n\
-         data_dir = \"{root}/data\"\nrpc_secret = \"{SECRET}\"\nrpc_bind_addr = \"127.0.0.1:{rpc}\"\n\
-         [s3_api]\ns3_region = \"garage\"\napi_bind_addr = \"127.0.0.1:{port}\"\n"
-    );
-    let path = folder.path().join("garage.toml");
-    std::fs::write(&path, config).unwrap();
-    let mut child = Command::new(program("BBB_GARAGE"))
-        .arg("-c")
-        .arg(path)
-        .args(["server", "--single-node", "--default-bucket"])
-        .env("GARAGE_DEFAULT_ACCESS_KEY", KEY)
-        .env("GARAGE_DEFAULT_SECRET_KEY", SECRET)
-        .env("GARAGE_DEFAULT_BUCKET", BUCKET)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let address = SocketAddr::from(([127, 0, 0, 1], port));
-    wait(&mut child, address);
-    Server { child, address, region: "garage", honours_conditions: false, _folder: folder }
+    start("garage", "garage", false)
+}
+
+fn minio() -> Server {
+    start("minio", "us-east-1", true)
 }
 
 fn moto() -> Server {
-    let folder = tempfile::tempdir().unwrap();
-    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let mut child = Command::new(program("BBB_MOTO"))
-        .args(["-H", "127.0.0.1", "-p", &address.port().to_string()])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    wait(&mut child, address);
-    let mut connection = TcpStream::connect(address).unwrap();
-    let request = format!(
-        "PUT /{BUCKET} HTTP/1.1\r\nHost: {address}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-    );
-    connection.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    Server { child, address, region: "us-east-1", honours_conditions: true, _folder: folder }
+    start("moto", "us-east-1", true)
 }
 
 impl Server {
@@ -179,13 +153,19 @@ async fn damage_is_put_aside(bucket: &Arc<Bucket>) {
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_GARAGE: run by `scripts/test servers`"]
+#[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn garage_serves_the_tier() {
     serves(garage()).await;
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_MOTO: run by `scripts/test servers`"]
+#[ignore = "needs MinIO: run by `scripts/test servers`"]
+async fn minio_serves_the_tier() {
+    serves(minio()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_serves_the_tier() {
     serves(moto()).await;
 }
@@ -246,13 +226,19 @@ async fn renews(server: Server) {
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_GARAGE: run by `scripts/test servers`"]
+#[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn garage_renews() {
     renews(garage()).await;
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_MOTO: run by `scripts/test servers`"]
+#[ignore = "needs MinIO: run by `scripts/test servers`"]
+async fn minio_renews() {
+    renews(minio()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_renews() {
     renews(moto()).await;
 }
@@ -267,6 +253,9 @@ async fn refuses(server: Server, knows_keys: bool) {
     if knows_keys {
         let error = open(good.clone(), "wrong").await.unwrap_err();
         assert!(matches!(error, BucketError::Refused { .. }), "{error}");
+    }
+    // The others take any region.
+    if server.region == "garage" {
         let settings = BucketSettings { region: "elsewhere".to_owned(), ..good.clone() };
         let error = server.open(settings).await.unwrap_err();
         assert!(error.to_string().contains("--region"), "{error}");
@@ -282,13 +271,19 @@ async fn refuses(server: Server, knows_keys: bool) {
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_GARAGE: run by `scripts/test servers`"]
+#[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn garage_refuses_what_is_wrong() {
     refuses(garage(), true).await;
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_MOTO: run by `scripts/test servers`"]
+#[ignore = "needs MinIO: run by `scripts/test servers`"]
+async fn minio_refuses_what_is_wrong() {
+    refuses(minio(), true).await;
+}
+
+#[tokio::test]
+#[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_refuses_what_is_wrong() {
     refuses(moto(), false).await;
 }
@@ -346,19 +341,25 @@ async fn survives_the_wire(server: Server) {
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_GARAGE: run by `scripts/test servers`"]
+#[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn nothing_is_lost_between_us_and_garage() {
     survives_the_wire(garage()).await;
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_MOTO: run by `scripts/test servers`"]
+#[ignore = "needs MinIO: run by `scripts/test servers`"]
+async fn nothing_is_lost_between_us_and_minio() {
+    survives_the_wire(minio()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs moto: run by `scripts/test moto`"]
 async fn nothing_is_lost_between_us_and_moto() {
     survives_the_wire(moto()).await;
 }
 
 #[tokio::test]
-#[ignore = "needs BBB_GARAGE: run by `scripts/test servers`"]
+#[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn a_server_that_is_killed_and_comes_back_has_what_was_acknowledged() {
     let mut server = garage();
     let bucket = server.open(server.settings(server.address)).await.unwrap();
@@ -368,17 +369,9 @@ async fn a_server_that_is_killed_and_comes_back_has_what_was_acknowledged() {
     server.child.kill().unwrap();
     server.child.wait().unwrap();
     bucket.existence.forget_all();
-    let config = server._folder.path().join("garage.toml");
     let restart = async {
         time::sleep(Duration::from_secs(3)).await;
-        server.child = Command::new(program("BBB_GARAGE"))
-            .arg("-c")
-            .arg(config)
-            .arg("server")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        server.child = spawn("garage", server.folder.path(), server.address.port());
     };
     // The read retries until the server is back.
     let (read, ()) = future::join(cas.get(digest, Wanted::ALL), restart).await;
