@@ -91,7 +91,9 @@ pub(super) fn no_rows(visit: &Visit, build: &Invocation, things: &str, hint: &st
 /// Explains an empty list of actions.
 pub(super) fn no_actions(visit: &Visit, build: &Invocation) -> Markup {
     let is_set = |name| build.events.option(name).is_some_and(|value| !value.is_empty());
-    let hint = if is_set("remote_executor") || is_set("remote_cache") {
+    let hint = if build.unrecorded_actions().is_some() {
+        "Bazel reports remote actions, but no record of them has arrived here."
+    } else if is_set("remote_executor") || is_set("remote_cache") {
         "The client asked this cluster for no action: all were up to date or local, or the build ended first."
     } else {
         "The build did not use this cluster's cache or workers. Add --remote_executor or --remote_cache."

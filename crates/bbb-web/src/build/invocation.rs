@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bbb_events::{Build, Outcome};
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::Url;
+use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_timeline::{ActionSet, Converter, Summary};
 use serde::Serialize;
 
@@ -65,7 +66,8 @@ impl Invocation {
             (Ok(Some(events)), indexed) => {
                 let fault = indexed.as_ref().err().map(|error| format!("Actions: {error}."));
                 let mut build = Self::of_events(events, indexed.ok().flatten());
-                build.warnings.extend(fault);
+                let unrecorded = build.unrecorded_actions().filter(|_| !build.live);
+                build.warnings.extend(fault.or_else(|| unrecorded.map(dropped_header)));
                 Ok(Some(build))
             }
             (events, Ok(Some(indexed))) => {
@@ -119,6 +121,15 @@ impl Invocation {
         self.source == Source::Events
     }
 
+    /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded none under the build's id.
+    pub(super) fn unrecorded_actions(&self) -> Option<u64> {
+        let runners = self.events.metrics.iter().flat_map(|metrics| &metrics.runners);
+        let remote =
+            runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
+        let count = remote.map(|runner| runner.count).fold(0, u64::saturating_add);
+        (count > 0 && self.summary.action_rows() == 0).then_some(count)
+    }
+
     pub(super) fn is_running(&self) -> bool {
         self.summary.status == BuildStatus::Running
     }
@@ -140,4 +151,13 @@ impl Invocation {
         };
         site.build_memos.actions.get(self.id(), self.version(rows), read).await
     }
+}
+
+/// Names the likely causes of [`Invocation::unrecorded_actions`].
+fn dropped_header(count: u64) -> String {
+    format!(
+        "Bazel counts {count} remote runs and cache hits, but this cluster has recorded none under the build's id. \
+         Either they went to another server, or a proxy dropped the header {REQUEST_METADATA_HEADER}. \
+         nginx does that unless it has the setting ignore_invalid_headers off."
+    )
 }
