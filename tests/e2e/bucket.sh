@@ -1,7 +1,8 @@
 # shellcheck shell=bash
-# Shared by the bucket suites: nodes on a bucket, abseil builds and ledgers. Sourced after lib.sh.
+# Shared by the bucket suites: nodes on a bucket, Bazel builds and ledgers. Sourced after lib.sh.
 
 slots=${BBB_SLOTS:-$(nproc)}
+library=$root/tests/bazel/library
 
 # use_prefix PREFIX: sets the bucket prefix for nodes started later.
 use_prefix() { s3_flags[0]=--bucket=s3://$bucket/$1; }
@@ -18,22 +19,21 @@ fresh_node() {
 }
 address_of() { echo "grpc://127.0.0.1:${node_port[$1]}"; }
 
-# abseil_build NODE BASE ARGUMENT...: a clean build of abseil's targets by remote execution on that node.
-abseil_build() {
+# library_build NODE BASE ARGUMENT...: a clean build in tests/bazel/library by remote execution on that node.
+library_build() {
   local node=$1 base=$2
   shift 2
   (
-    cd "$clients/abseil" || exit
+    cd "$library" || exit
     bz "$base" clean && bz "$base" build --remote_executor="$(address_of "$node")" --spawn_strategy=remote \
       --remote_timeout=600 --jobs=16 "$@"
   )
 }
-# abseil_sums BASE: the digests of what it built, without the archive members' own folder.
-abseil_sums() { (cd "$clients/abseil" && manifest "$(bazel_info "$1" bazel-bin)/absl"); }
-# all_libraries: prints the targets of abseil's libraries.
-all_libraries() {
-  (cd "$clients/abseil" && bazel_raw "$1" query 'kind("cc_library", //absl/...) except attr(testonly, 1, //absl/...)' 2>"$log")
-}
+# library_sums BASE: the digests of what it built.
+library_sums() { (cd "$library" && manifest "$(bazel_info "$1" bazel-bin)"); }
+
+# compiles_run NODE: the node runs a compile of --config=slow.
+compiles_run() { [[ $(descendants "${node_pid[$1]}" | xargs -r ps -o args= -p) == *'sleep 1; exec'* ]]; }
 
 # ledger COMMAND NODE LEDGER [ARGUMENT...]: runs the client that records acknowledged writes, or verifies them against a
 # node. Its totals go to $work/sums.

@@ -20,10 +20,14 @@ bazel_log=$log bazel_short_lived=yes
 # shellcheck source=scripts/bazel.sh
 . "$root/scripts/bazel.sh"
 . "$root/scripts/s3.sh"
+. "$root/tests/e2e/predicates.sh"
 
 rm -rf "$work"
 mkdir -p "$work"
 : >"$log"
+
+# by_length SHORT LONG: prints LONG under BBB_LONG=yes, which the release tier sets.
+by_length() { if [ "${BBB_LONG:-no}" = yes ]; then echo "$2"; else echo "$1"; fi; }
 
 # make_gates: sets GATES to a new folder in which actions wait for files. It is not in $work, because the checkout may
 # be below /tmp, which actions cannot see.
@@ -60,15 +64,6 @@ check() {
     grep -av '^stdout line' "$log" | tail -n 12 | cut -c1-300 | sed 's/^/    | /'
   fi
 }
-
-# Predicates for check. They print the actual value on failure.
-equal() { [ "$1" = "$2" ] || { printf "    got '%s', want '%s'\n" "$1" "$2" && false; }; }
-at_least() { [ "$1" -ge "$2" ] || { echo "    got $1, want at least $2" && false; }; }
-below() { [ "$1" -lt "$2" ] || { echo "    got $1, want less than $2" && false; }; }
-says() { grep -aqF -- "$2" "$1" || { echo "    '$2' is not in $1" && false; }; }
-silent_on() { ! says "$@" >/dev/null || { echo "    '$2' is in $1" && false; }; }
-same_files() { cmp -s "$1" "$2" || { diff "$1" "$2" | head -n 20 | sed 's/^/    /' && false; }; }
-not() { ! "$@"; }
 
 # wait_until SECONDS COMMAND...: retries the command until it succeeds or the time is up.
 wait_until() {

@@ -8,6 +8,8 @@ use anyhow::Context as _;
 use bbb_facts::Recorder;
 use bbb_index::{Compactor, Index, IndexSettings};
 use bbb_journal::{Journal, Schedule, Store};
+
+use crate::speedup::COMPACTION;
 use bbb_lifecycle::TaskGroup;
 use bbb_storage::{Bucket, Disk};
 use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
@@ -24,9 +26,6 @@ const DISK_SHARE: u64 = 10;
 
 /// The least memory for rows on their way to the store.
 const MIN_MEMORY_BYTES: u64 = 8 << 20;
-
-/// For tests: divides the waits of compaction, and with them its margin of safety.
-const SPEEDUP_VARIABLE: &str = "BBB_TEST_COMPACTION_SPEEDUP";
 
 /// The storage of recorded data.
 #[derive(Clone)]
@@ -88,13 +87,11 @@ fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn 
 }
 
 fn schedule(keep: Duration) -> Schedule {
-    let speedup = std::env::var(SPEEDUP_VARIABLE).ok().and_then(|text| text.parse::<u32>().ok());
-    let speedup = speedup.unwrap_or(1).max(1);
     let hourly = Schedule::hourly(keep);
     Schedule {
-        pass_every: hourly.pass_every / speedup,
-        compact_after: hourly.compact_after / speedup,
-        settle_after: hourly.settle_after / speedup,
+        pass_every: COMPACTION.shorten(hourly.pass_every),
+        compact_after: COMPACTION.shorten(hourly.compact_after),
+        settle_after: COMPACTION.shorten(hourly.settle_after),
         keep,
     }
 }

@@ -27,6 +27,7 @@ mod sampling;
 mod service_manager;
 mod services;
 mod shutdown;
+mod speedup;
 pub mod status;
 pub mod summary;
 mod terminated;

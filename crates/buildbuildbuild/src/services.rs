@@ -223,5 +223,7 @@ pub(crate) fn max_blob_bytes(settings: &Settings) -> u64 {
 /// Reads the certificates for clients.
 pub(crate) fn client_tls(flags: &TlsFlags) -> anyhow::Result<Arc<ClientTls>> {
     let TlsFlags { cert, key, client_ca } = flags.clone();
-    Ok(Arc::new(ClientTls::open(TlsFiles { cert, key, client_ca })?))
+    let mut tls = ClientTls::open(TlsFiles { cert, key, client_ca })?;
+    tls.check_every = crate::speedup::TIMEOUTS.shorten(tls.check_every);
+    Ok(Arc::new(tls))
 }

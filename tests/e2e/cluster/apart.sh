@@ -74,7 +74,7 @@ weak_key() {
   for key in hunter2 password12345678 aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa; do
     timeout 20 "$binary" --node_name=weak --listen=127.0.0.1 --port="$(free_port)" --cache_dir="$work/weak" \
       --bucket="file://$work/bucket" --secret_key="$key" >"$log" 2>&1 </dev/null
-    check "weak key $key: refused" not equal $? 0
+    check "weak key $key: refused" equal $? 2
     check "weak key $key: the error shows how to generate a key" says_like "$log" 'openssl rand|/dev/urandom'
     check "weak key $key: the key is not printed" silent_on "$log" "$key"
   done

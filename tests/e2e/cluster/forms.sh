@@ -75,7 +75,6 @@ for member in json.load(sys.stdin)["members"]:
     if member["name"] == sys.argv[1]: print(member["gossip"])' "$2"
 }
 has_line() { grep -aqE -- "$2" "$1" 2>/dev/null; }
-says_like() { grep -aqE -- "$2" "$1" || { echo "    nothing like '$2' is in $1" && false; }; }
 
 # Nodes bind the wildcard address and advertise a different address and port.
 any_address() {

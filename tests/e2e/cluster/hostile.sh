@@ -58,7 +58,8 @@ guarded() {
   net_node n3 --tls_cert="$work/cert.pem" --tls_key="$work/key.pem"
   export BBB_HEADER=x-token=hush
   check "guarded: nodes join despite client authentication" see 20 n1 n2 -- n1 n2 n3
-  check "guarded: the page asks for the header" not on n1 curl --silent --fail --max-time 5 --output "$log" http://10.0.0.1:1234/cluster
+  check "guarded: the page asks for the header" \
+    equal "$(on n1 curl --silent --max-time 5 --output "$log" --write-out '%{http_code}' http://10.0.0.1:1234/cluster)" 401
   check "guarded: and gives its members with it" on n1 curl --silent --fail --max-time 5 --header 'x-token: hush' --output "$log" \
     http://10.0.0.1:1234/cluster
   check "guarded: the same page over TLS" on n3 curl --silent --fail --max-time 5 --insecure --header 'x-token: hush' --output "$log" \
@@ -72,8 +73,12 @@ guarded() {
     check "guarded: calls without the header are refused" \
       equal "$(grpc_status "$url/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs" 'x-other: hush')" 16
   done
-  check "guarded: the node protocol requires a cluster certificate" not on n1 openssl s_client -connect 10.0.0.2:1234 \
-    -alpn bbb-node/1 -tls1_3 -verify_return_error -brief </dev/null
+  # The client does not verify the node, and in TLS 1.3 it learns of its refusal only after its own handshake.
+  on n1 timeout 10 openssl s_client -connect 10.0.0.2:1234 -alpn bbb-node/1 -tls1_3 -ign_eof -brief </dev/null >"$log" 2>&1
+  check "guarded: the node protocol requires a certificate" says "$log" 'alert certificate required'
+  on n1 timeout 10 openssl s_client -connect 10.0.0.2:1234 -alpn bbb-node/1 -tls1_3 -ign_eof -brief -cert "$work/cert.pem" \
+    -key "$work/key.pem" </dev/null >"$log" 2>&1
+  check "guarded: the node protocol refuses a certificate from outside" says "$log" 'SSL alert number'
 }
 # grpc_status URL HEADER: the status of a call without a message: it is refused before one is read.
 grpc_status() {

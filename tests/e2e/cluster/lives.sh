@@ -97,15 +97,15 @@ begin_upload() {
 }
 more_bytes_than() { [ "$(net count "$part" | cut -d' ' -f2)" -gt "$1" ]; }
 
-# Two of five are cut off for a minute.
+# Two of five are cut off until each side has removed the other; in a long run for a minute.
 cut_off() {
   form 5 "$@"
   net move "$part.n4" "$part.away"
   net move "$part.n5" "$part.away"
   check "$part: one side" see 10 n1 n2 n3 -- n1 n2 n3
   check "$part: the other side" see 10 n4 n5 -- n4 n5
-  check "$part: the partition persists" keep_seeing 50 n1 n2 n3 -- n1 n2 n3
-  check "$part: for a minute" together 1 n4 n5
+  check "$part: the partition persists" keep_seeing "$(by_length 8 50)" n1 n2 n3 -- n1 n2 n3
+  check "$part: on both sides" together 1 n4 n5
   net move "$part.n4" "$part"
   net move "$part.n5" "$part"
   check "$part: one cluster again" together "$healed_s" "${members[@]}"
@@ -119,7 +119,7 @@ partition_list() { cut_off --autojoin_s3=members; }
 lossy() {
   form 10 "--join=10.0.0.1:7946,10.0.0.2:7946"
   net air "$part" 20 100
-  check "lossy: no node loses another for a minute" keep_seeing 60 "${members[@]}" -- "${members[@]}"
+  check "lossy: no node loses another" keep_seeing "$(by_length 15 60)" "${members[@]}" -- "${members[@]}"
   node_signal n7 KILL
   check "lossy: a killed node is noticed even so" see 15 n1 n2 n3 -- n1 n2 n3 n4 n5 n6 n8 n9 n10
   net_node n7

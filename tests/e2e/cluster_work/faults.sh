@@ -21,7 +21,7 @@ shared() {
   check "shared: nothing ran locally" equal "$(local_count)" 0
   check "shared: its actions ran on all three nodes" equal "$(ran_where "$work/grpc" | cut -d' ' -f2 | tr '\n' ' ')" 'n1 n2 n3 '
   ran_where "$work/grpc" | sed 's/^/    /'
-  abseil_sums work >"$work/undisturbed.sums"
+  library_sums work >"$work/undisturbed.sums"
   check "shared: over 100 outputs" at_least "$(wc -l <"$work/undisturbed.sums")" 100
 }
 # ran_on NOTES: how many of these actions each worker ran.
@@ -29,6 +29,7 @@ ran_on() { sed -nE 's/.* worker=([^ ]+) .*/\1/p' "$1" | sort | uniq -c | sed -E 
 # break_node NODE HOW ROLE: injects a temporary fault into the node and records the time.
 break_node() {
   local name=$1
+  ! compiles_run "$name" || echo "$2" >>"$work/hit"
   echo "$(now_ms) $2 of $3 $1" >>"$work/faults"
   case $2 in
     kill) node_signal "$name" KILL && sleep 3 && node "$name" ;;
@@ -57,7 +58,7 @@ builds_until() {
   until [ -e "$1" ]; do
     number=$((number + 1))
     if build_through "$front" "$number"; then
-      abseil_sums work >"$work/build.sums"
+      library_sums work >"$work/build.sums"
       same_files "$work/undisturbed.sums" "$work/build.sums" || echo "DIFFERENT OUTPUTS"
     else
       echo "FAILED BUILD"
@@ -68,9 +69,9 @@ builds_until() {
   done
 }
 
-# Injects each fault into each role, then random faults, during builds and a load of known duration.
+# Injects faults during builds and a load of known duration: one into each role; in a long run each into each, then random ones.
 faults() {
-  local how role random number builds loads
+  local fault how random number builds loads
   rm -f "$work/enough"
   [ -e "$work/undisturbed.sums" ] || shared
   builds_until "$work/enough" >"$work/builds" 2>&1 &
@@ -79,13 +80,12 @@ faults() {
   loads=$!
   # The time before the first fault gives the baseline.
   echo "$(now_ms) nothing" >"$work/faults"
+  : >"$work/hit"
   sleep 4
-  for how in kill pause cut; do
-    for role in worker scheduler accepting; do
-      break_node "$(in_role "$role")" "$how" "$role"
-    done
+  for fault in $(by_length 'kill:worker pause:accepting cut:scheduler' "$(echo {kill,pause,cut}:{worker,scheduler,accepting})"); do
+    break_node "$(in_role "${fault#*:}")" "${fault%:*}" "${fault#*:}"
   done
-  for number in 1 2; do
+  for number in $(by_length '' '1 2'); do
     sleep "$((RANDOM % 3)).$((RANDOM % 10))"
     how=(kill pause cut)
     random=n$((RANDOM % 3 + 1))
@@ -96,22 +96,23 @@ faults() {
   wait $builds
   sed 's/^/    /' "$work/builds"
   check "faults: no build failed" silent_on "$work/builds" 'FAILED BUILD'
-  check "faults: at least one was disturbed" says "$work/builds" 'build 1: '
+  check "faults: at least two hit a node while it ran a build's actions" at_least "$(wc -l <"$work/hit")" 2
   check "faults: all outputs match the undisturbed build" silent_on "$work/builds" 'DIFFERENT'
-  check "faults: nothing ran locally" not grep -q 'local: [1-9]' "$work/builds"
-  check "faults: the cluster was whole again each time" silent_on "$work/seen" 'NOT WHOLE'
+  check "faults: nothing ran locally" not grep -qE 'local: ([1-9]|unknown)' "$work/builds"
+  check "faults: the cluster was whole again each time" not says "$work/seen" 'NOT WHOLE'
   check_delays
 }
 check_delays() {
-  local line undisturbed
+  local line count undisturbed
   tail -n 1 "$work/faults.notes" | sed 's/^/    /'
   grep ' failure=' "$work/faults.notes" | head -n 5 | sed 's/^/    /'
   check "faults: no action of the load failed" says "$work/faults.notes" ' failures=0'
   stopwatch cost --notes="$work/faults.notes" --faults="$work/faults" --length_ms=$length_ms >"$work/costs"
   sed 's/^/    /' "$work/costs"
-  check "faults: all eleven were measured" equal "$(wc -l <"$work/costs")" 12
+  count=$(by_length 3 11)
+  check "faults: all were measured" equal "$(wc -l <"$work/costs")" $((count + 1))
   undisturbed=$(delays ' fault=nothing$')
-  check "faults: the median delay is within its limit" below "$(delays -v ' fault=nothing$' | sort -n | sed -n 6p)" $((delay_aim_ms + undisturbed))
+  check "faults: the median delay is within its limit" below "$(delays -v ' fault=nothing$' | sort -n | sed -n "$(((count + 1) / 2))p")" $((delay_aim_ms + undisturbed))
   while read -r line; do
     check "faults: recovers in time from ${line#*fault=}" below "$(sed -E 's/delay_ms=([0-9]+) .*/\1/' <<<"$line")" $((delay_bound_ms + undisturbed))
   done < <(grep -v ' fault=nothing$' "$work/costs")
@@ -144,5 +145,5 @@ drains() {
   tail -n 1 "$work/drains.notes" | sed 's/^/    /'
   check "drains: nothing failed" says "$work/drains.notes" ' failures=0'
   check "drains: no action was submitted twice" not grep -q ' executed=[^1]' "$work/drains.notes"
-  check "drains: none ran twice" equal "$(run_twice "$since")" ''
+  check "drains: none ran twice" prints_nothing run_twice "$since"
 }

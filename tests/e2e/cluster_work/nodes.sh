@@ -81,13 +81,13 @@ run_twice() { awk -v since="$1" '$3 >= since && $1 ~ /[.][0-9]{13}$/ { seen[$1]+
 stopwatch() { RUST_BACKTRACE=0 "$trial/stopwatch" "$@" 2>>"$log"; }
 
 # Targets of a build that is not too long.
-targets=(//absl/strings:strings //absl/status:status)
+targets=(//:some)
 # build_through SERVER WHAT: a clean build without cache hits; WHAT salts the actions. The gRPC log goes to $work/grpc.
 build_through() {
   (
-    cd "$clients/abseil" || exit
+    cd "$library" || exit
     rm -f "$work/grpc"
     bz work clean && bz work build --remote_executor="$1" --spawn_strategy=remote --remote_timeout=60 "${retries[@]}" \
-      --config=slow --jobs=6 --experimental_remote_grpc_log="$work/grpc" --action_env="SEED=$seed-$2" "${targets[@]}"
+      --config=slow --jobs=6 --remote_grpc_log="$work/grpc" --action_env="SEED=$seed-$2" "${targets[@]}"
   )
 }

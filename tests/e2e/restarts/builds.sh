@@ -13,7 +13,7 @@ cd "$project" || die "there is no $project: run scripts/setup-clients abseil"
 base=restarts-${BBB_PROJECT:-sleeps}
 targets=(//:all)
 if [ "${BBB_PROJECT:-}" = abseil ]; then
-  mapfile -t targets < <(bazel_raw "$base" query 'kind("cc_library", //absl/...) except attr(testonly, 1, //absl/...)' 2>"$log")
+  mapfile -t targets < <(abseil_libraries "$base")
 fi
 
 # build PORT: one build in which every action runs. Bazel's default of 5 retries gives a node about two seconds to start,
@@ -24,7 +24,7 @@ build() {
   bz "$base" build --remote_executor="grpc://127.0.0.1:$1" --spawn_strategy=remote --jobs=$jobs \
     --remote_retries="${BBB_RETRIES:-12}" --action_env="SALT=$salt" --symlink_prefix=/ "${targets[@]}" || return
   [ "${BBB_PROJECT:-}" = abseil ] ||
-    equal "$(cat "$bazel_bases/4-$base"/execroot/restarts/bazel-out/*/bin/?_4.txt | grep -c "^$salt ")" 30
+    equal "$(cat "$bazel_bases/$bazel_version-$base"/execroot/_main/bazel-out/*/bin/?_4.txt | grep -c "^$salt ")" 30
 }
 
 # start_builds PORT: builds again and again until finish_builds, or until one build fails.

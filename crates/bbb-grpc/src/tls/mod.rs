@@ -29,7 +29,7 @@ mod certificate;
 mod der;
 mod diagnosis;
 
-/// The interval at which the files are reloaded.
+/// The default of [`ClientTls::check_every`].
 const CHECK_EVERY: Duration = Duration::from_secs(15);
 
 /// The largest file that is read, in bytes. Bundles of all public authorities are a tenth of it.
@@ -96,6 +96,8 @@ pub enum TlsError {
 
 /// The reloadable TLS configuration for clients.
 pub struct ClientTls {
+    /// The interval at which the files are reloaded.
+    pub check_every: Duration,
     files: TlsFiles,
     current: RwLock<Current>,
 }
@@ -121,7 +123,11 @@ impl ClientTls {
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let texts = files.read()?;
         let config = Arc::new(files.config(&texts, SystemTime::now())?);
-        Ok(Self { files, current: RwLock::new(Current { texts, config }) })
+        Ok(Self {
+            check_every: CHECK_EVERY,
+            files,
+            current: RwLock::new(Current { texts, config }),
+        })
     }
 
     /// Whether the current certificate would be refused at `time`, and why.
@@ -139,7 +145,7 @@ impl ClientTls {
     pub(crate) async fn keep_current(self: Arc<Self>) {
         let mut complaint = String::new();
         loop {
-            sleep(CHECK_EVERY).await;
+            sleep(self.check_every).await;
             let tls = Arc::clone(&self);
             let checked = bbb_sync::spawn_blocking(move || tls.check(SystemTime::now())).await;
             let Ok(checked) = checked else { continue };

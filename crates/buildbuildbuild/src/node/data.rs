@@ -97,10 +97,12 @@ pub(super) async fn open_bucket(
     memory: MemorySplit,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Bucket>> {
+    let usual = flags.settings();
     let bucket = BucketSettings {
+        deadline: crate::speedup::TIMEOUTS.shorten(usual.deadline),
         concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
-        ..flags.settings()
+        ..usual
     };
     Ok(Bucket::open(bucket, tasks).await?)
 }

@@ -1,4 +1,6 @@
 # Tests with every kind of outcome.
+load("@rules_shell//shell:defs.bzl", "sh_test")
+
 [sh_test(
     name = name,
     size = "small",

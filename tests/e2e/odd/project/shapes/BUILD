@@ -117,7 +117,6 @@ folder(
     cmd = "sh $1 $out",
 )
 
-# Bazel 4.2.3 does not hand on an empty folder as an input, so none is read here.
 genrule(
     name = "reads_folders",
     srcs = [

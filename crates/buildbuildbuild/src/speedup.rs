@@ -1,0 +1,20 @@
+//! Variables that shorten the node's long waits, so that end-to-end tests need not sit through them.
+
+use std::time::Duration;
+
+/// A variable whose value divides some durations.
+#[derive(Clone, Copy)]
+pub(crate) struct Speedup(&'static str);
+
+/// Divides the waits of compaction, and with them its margin of safety.
+pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
+/// Divides the deadline of a bucket operation, and the interval at which certificates are read again.
+pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
+
+impl Speedup {
+    /// `usual` itself, unless the variable holds a number above 1.
+    pub(crate) fn shorten(self, usual: Duration) -> Duration {
+        let factor = std::env::var(self.0).ok().and_then(|text| text.parse::<u32>().ok());
+        usual / factor.unwrap_or(1).max(1)
+    }
+}
