@@ -4,17 +4,21 @@
 
 #![expect(clippy::expect_used, reason = "a test")]
 
-use std::{collections::BTreeMap, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Command,
+};
 
 use serde_json::Value;
 
-const LAYERS: [(&str, u8); 36] = [
+const LAYERS: [(&str, u8); 38] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
     ("bbb-metrics", 0),
     ("bbb-platform", 0),
     ("bbb-sandbox", 0),
+    ("bbb-skip", 0),
     ("bbb-sockaddr", 0),
     ("bbb-sync", 0),
     ("bbb-textfile", 0),
@@ -45,6 +49,7 @@ const LAYERS: [(&str, u8); 36] = [
     ("bbb-fuzz", 8),
     ("bbb-sim", 8),
     ("buildbuildbuild", 8),
+    ("bbb-features", 9),
 ];
 
 /// External crates that a crate must not depend on, with the reason.
@@ -74,7 +79,7 @@ fn crates_depend_only_on_lower_layers() {
             edges += 1;
         }
     }
-    assert_eq!(crates.len(), layers.len(), "FLOORS names a crate that is gone");
+    assert_eq!(crates.len(), layers.len(), "LAYERS names a crate that is gone");
     assert!(edges > 10, "only {edges} arrows were seen: cargo metadata was not understood");
 }
 
@@ -92,8 +97,10 @@ fn crates_have_no_forbidden_dependencies() {
 #[test]
 fn only_the_sandbox_may_be_unsafe() {
     // The fuzz crate is exempt: libFuzzer calls it from C, and it is not part of any shipped
-    // binary.
-    for (name, _) in LAYERS.into_iter().filter(|(name, _)| *name != "bbb-fuzz") {
+    // binary. `bbb-features` has no code.
+    for (name, _) in
+        LAYERS.into_iter().filter(|(name, _)| !["bbb-fuzz", "bbb-features"].contains(name))
+    {
         let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
         let manifest = std::fs::read_to_string(&path).expect("every crate has a manifest");
         let inherits = manifest.contains("[lints]\nworkspace = true");
@@ -104,15 +111,36 @@ fn only_the_sandbox_may_be_unsafe() {
     assert!(workspace.contains("unsafe_code = \"forbid\""));
 }
 
-/// The direct dependencies of every crate of the workspace, those for tests left out.
-fn dependencies() -> BTreeMap<String, Vec<String>> {
+#[test]
+fn one_crate_is_tested_with_the_features_of_the_workspace() {
+    let workspace = crates_with_features(&["--workspace"]);
+    let selected = crates_with_features(&["--package=bbb-features"]);
+    assert!(selected.len() > 200, "cargo tree was not understood: {selected:?}");
+    let differing: Vec<_> = selected.difference(&workspace).collect();
+    assert!(differing.is_empty(), "tests/features/Cargo.toml lacks features of {differing:#?}");
+}
+
+/// One line for each crate that the tests of the selected packages need.
+fn crates_with_features(selection: &[&str]) -> BTreeSet<String> {
+    let tree =
+        cargo(&[&["tree", "--offline", "--prefix=none", "--format={p} {f}"], selection].concat());
+    tree.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
+}
+
+fn cargo(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
+        .args(arguments)
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("metadata is JSON");
+    String::from_utf8(output.stdout).expect("cargo prints text")
+}
+
+/// The direct dependencies of every crate of the workspace, those for tests left out.
+fn dependencies() -> BTreeMap<String, Vec<String>> {
+    let metadata = cargo(&["metadata", "--no-deps", "--offline", "--format-version=1"]);
+    let metadata: Value = serde_json::from_str(&metadata).expect("metadata is JSON");
     let name = |value: &Value| value["name"].as_str().expect("has a name").to_owned();
     let packages = metadata["packages"].as_array().expect("has packages");
     let dependencies = |package: &Value| {

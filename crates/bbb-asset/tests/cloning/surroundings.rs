@@ -28,7 +28,7 @@ const COMMIT: &str = "BBB_TEST_COMMIT";
 const ALLOW: &str = "BBB_TEST_ALLOW";
 
 #[tokio::test]
-#[ignore = "other tests run it, each in its own surroundings"]
+#[ignore = "run by the other tests, each in its own surroundings"]
 async fn fetch_here() {
     let get = |name: &str| std::env::var(name).unwrap();
     let allow = vec![get(ALLOW).parse().unwrap()];

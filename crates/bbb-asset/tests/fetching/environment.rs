@@ -15,10 +15,11 @@ const URLS: &str = "TEST_FETCHED_URLS";
 const FETCHED: &str = "fetched: ";
 const FAILED: &str = "failed: ";
 
-/// The child process: if `URLS` is set, fetches them as a node would, with loopback allowed.
+/// The child process: fetches `URLS` as a node would, with loopback allowed.
 #[tokio::test]
+#[ignore = "run by the other tests, each in its own environment"]
 async fn in_this_environment() {
-    let Ok(urls) = std::env::var(URLS) else { return };
+    let urls = std::env::var(URLS).unwrap();
     let rig = Rig::over(Origins::from_env(reach(&["127.0.0.1", "good.example"])));
     for url in urls.split(' ') {
         match rig.fetch(&[url], &[]).await {
@@ -32,7 +33,7 @@ async fn in_this_environment() {
 /// Fetches `urls` in a child process that has only these variables, and returns its result lines.
 async fn fetched(variables: &[(&str, &str)], urls: &[&str]) -> Vec<String> {
     let mut process = Command::new(std::env::current_exe().unwrap());
-    process.args(["--exact", "environment::in_this_environment", "--nocapture"]);
+    process.args(["--exact", "environment::in_this_environment", "--ignored", "--nocapture"]);
     process.env_clear().envs(variables.iter().copied()).env(URLS, urls.join(" "));
     process.stdin(Stdio::null()).stderr(Stdio::inherit());
     let said = task::spawn_blocking(move || process.output()).await.unwrap().unwrap();

@@ -245,7 +245,7 @@ async fn fifty_nodes_form_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it measures, for ten seconds: run it with --run-ignored=only --no-capture"]
+#[ignore = "a measurement of ten seconds: run it with --run-ignored=only --no-capture"]
 async fn what_gossip_costs() {
     let nodes = crowd(50).await;
     // Let the join traffic settle before measuring.

@@ -52,7 +52,7 @@ fn wide(directories: usize, changed: usize) -> Tree {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints figures"]
+#[ignore = "a measurement: prints figures"]
 async fn overhead_of_one_action() {
     for mode in [Mode::Namespaces, Mode::None] {
         let rig = Rig::with(mode, |settings| {

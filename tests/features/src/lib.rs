@@ -1,0 +1,1 @@
+//! Empty. The manifest says what this package is for.
