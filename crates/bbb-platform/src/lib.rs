@@ -12,12 +12,14 @@
 pub mod decimal;
 mod matching;
 pub mod names;
+mod network;
 mod options;
 mod redact;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub use matching::{Routing, advice, routing, satisfies};
+pub use matching::{Routing, advice, is_satisfied, requirement, routing, satisfies};
+pub use network::forbids_network;
 pub use options::{InvalidProperty, Options, Resources};
 pub use redact::redacted;

@@ -1,13 +1,17 @@
 //! Which workers may run an action that has a given property.
 
 use crate::{
-    names::is_steering,
+    names::{NETWORK, is_steering},
+    network::{self, forbids_network},
+    options::Options,
     table::{EDITS_COMMAND, FALSE, Rule, is_one_of, rule},
 };
 
 /// Each list names one architecture.
 const ARCHITECTURES: [&[&str]; 2] =
     [&["x86_64", "x86-64", "amd64"], &["aarch64", "arm64", "arm-a64"]];
+
+const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=off";
 
 /// How a property restricts the choice of worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +29,7 @@ pub enum Routing {
 pub fn routing(name: &str, value: &str) -> Routing {
     let Some(rule) = rule(name) else { return Routing::Required };
     let is_required = match rule {
+        _ if (name, value) == network::REQUIRED => true,
         Rule::Credential => return Routing::Never,
         _ if is_steering(name) || value.trim().is_empty() => return Routing::Never,
         Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore => false,
@@ -35,6 +40,28 @@ pub fn routing(name: &str, value: &str) -> Routing {
         Rule::RefuseCommandEdit => !is_one_of(value, FALSE),
     };
     if is_required { Routing::Required } else { Routing::IfOffered }
+}
+
+/// The properties of an action that the scheduler gets. `options` are those parsed from `properties`.
+pub fn requirement<'a>(
+    properties: impl Iterator<Item = (&'a str, &'a str)>,
+    options: &Options,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let routed = properties
+        .filter(|(name, value)| *name != NETWORK && routing(name, value) != Routing::Never);
+    routed.chain((options.network == Some(true)).then_some(network::REQUIRED))
+}
+
+/// Whether a worker with the properties `offered` satisfies one required property. Every worker gives the host's network
+/// unless it forbids it.
+pub fn is_satisfied<'a>(
+    mut offered: impl Iterator<Item = (&'a str, &'a str)>,
+    required: (&str, &str),
+) -> bool {
+    if required == network::REQUIRED {
+        return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
+    }
+    offered.any(|offered| satisfies(offered, required))
 }
 
 /// Whether a name and value that a worker offers satisfy those that an action requires.
@@ -55,6 +82,7 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         return None;
     }
     match rule(name)? {
+        _ if name == NETWORK => Some(NO_NETWORK),
         Rule::Match { advice, .. } => advice,
         Rule::Refuse { reason, .. } | Rule::RefuseValue { reason, .. } => Some(reason),
         Rule::RefuseCommandEdit => Some(EDITS_COMMAND),

@@ -5,8 +5,9 @@ use std::time::Duration;
 use crate::{
     decimal::{self, Scaled},
     names::{AUTO, PLAIN, is_steering},
+    network,
     redact::redacted,
-    table::{Estimate, Rule, Setting, is_one_of, is_spelling_of, rules},
+    table::{Estimate, FALSE, Rule, Setting, is_one_of, is_spelling_of, rules},
 };
 
 /// The limit for all names and values together. Nodes hold them in memory until the action ends.
@@ -105,7 +106,8 @@ impl Options {
     fn obey(&mut self, setting: Setting, value: &str) -> Result<(), Expected> {
         match setting {
             Setting::Network if value.is_empty() => {}
-            Setting::Network => self.network = Some(network(value)?),
+            Setting::Network => self.network = Some(network::parse(value)?),
+            Setting::BlockNetwork => self.network = (!is_one_of(value, FALSE)).then_some(false),
             Setting::InputRoot => self.input_root = Some(value.to_owned()),
             Setting::Staging if !is_one_of(value, &[AUTO, PLAIN]) => return Err("auto or plain"),
             Setting::Staging => self.plain_staging = is_one_of(value, &[PLAIN]),
@@ -152,16 +154,6 @@ fn invalid(name: &'static str, value: &str, expected: Expected) -> InvalidProper
     let value = redacted(name, value);
     let value = &value[..value.floor_char_boundary(MAX_QUOTED_BYTES)];
     InvalidProperty { name, what: format!("{value:?} is not accepted: use {expected}") }
-}
-
-fn network(value: &str) -> Result<bool, Expected> {
-    if is_one_of(value, &["on", "standard", "bridge", "external"]) {
-        Ok(true)
-    } else if is_one_of(value, &["off", "none"]) {
-        Ok(false)
-    } else {
-        Err("on or off")
-    }
 }
 
 fn millicpus(value: &str) -> Result<u64, Expected> {

@@ -29,6 +29,7 @@ pub(crate) enum Rule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Setting {
     Network,
+    BlockNetwork,
     InputRoot,
     Staging,
     CpuLimit,
@@ -57,6 +58,7 @@ const NO_IMAGES: &str = "is matched, not pulled: remove the property, or start w
 
 /// Where two properties set the same option, the later one in this table wins.
 pub(crate) const TABLE: &[(&[&str], Rule)] = &[
+    (&["block-network"], Rule::Obey(Setting::BlockNetwork)),
     (&["dockerNetwork", NETWORK], Rule::Obey(Setting::Network)),
     (&[INPUT_ROOT], Rule::Obey(Setting::InputRoot)),
     (&[STAGING], Rule::Obey(Setting::Staging)),
@@ -76,7 +78,7 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["recycle-runner", "dockerReuse", "preserve-workspace"], Rule::Ignore),
     (&["clean-workspace-inputs", "nonroot-workspace"], Rule::Ignore),
     (&["dockerInit", "dockerUlimits", "dockerDropCapabilities", "dockerUseURandom"], Rule::Ignore),
-    (&["linux-sandbox", "block-network"], Rule::Ignore),
+    (&["linux-sandbox"], Rule::Ignore),
     (&["gceMachineType", "EstimatedFreeDiskBytes"], Rule::Ignore),
     (&[PRIORITY], Rule::Ignore),
     (&["workload-isolation-type"], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),

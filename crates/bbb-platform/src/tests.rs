@@ -78,6 +78,8 @@ fn reads_settings_in_any_case() {
         ("dockerNetwork=standard", Some(true)),
         ("dockernetwork=Off", Some(false)),
         ("network=off;dockerNetwork=bridge", Some(false)),
+        ("Block-Network=True", Some(false)),
+        ("block-network=false", None),
     ] {
         assert_eq!(parse(text).unwrap().network, network, "{text}");
     }
@@ -148,6 +150,29 @@ fn matches_hosts_in_any_spelling_and_labels_exactly() {
 }
 
 #[test]
+fn actions_with_network_avoid_workers_that_forbid_it() {
+    let may_run = |action: &str, worker: &str| {
+        let options = parse(action).unwrap();
+        let required = requirement(action.split(';').map(pair), &options);
+        required
+            .filter(|(name, value)| routing(name, value) == Routing::Required)
+            .all(|required| is_satisfied([pair(worker)].into_iter(), required))
+    };
+    for action in ["network=on", "network= ON", "DOCKERNETWORK=bridge"] {
+        for worker in ["network=off", "Network=None", "dockernetwork=off", "block-network=true"] {
+            assert!(!may_run(action, worker), "{action} on {worker}");
+        }
+        for worker in ["gpu=1", "network=on", "Network=fast", "block-network=false"] {
+            assert!(may_run(action, worker), "{action} on {worker}");
+        }
+    }
+    for action in ["network=", "network=off", "network=off;dockerNetwork=bridge"] {
+        assert!(may_run(action, "network=off"), "{action}");
+    }
+    assert_eq!(forbids_network("network", "false"), Err("on or off"));
+}
+
+#[test]
 fn redacts_secrets_and_nothing_else() {
     let secret = "container-registry-password=x env-overrides=A=x MY_API_KEY=x env-var:A=x \
                   container-image=docker://me:x/y@host/a@sha256:00 mirror=https://host/?sig=x";
@@ -167,7 +192,7 @@ proptest! {
     fn accepted_properties_reserve_what_they_may_use(
         properties in prop::collection::vec(
             (
-                prop::sample::select(rules().take(14).collect::<Vec<_>>())
+                prop::sample::select(rules().take(15).collect::<Vec<_>>())
                     .prop_map(|(name, _)| name.to_owned()),
                 "[0-9]{1,6}m?|[0-9.]{1,22}(GB|Ti|s)?|\\PC{0,4}",
             ),

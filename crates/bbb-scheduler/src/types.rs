@@ -104,7 +104,7 @@ impl Platform {
 
     /// Whether a worker with these properties satisfies one required property.
     pub fn satisfies(&self, required: (&str, &str)) -> bool {
-        self.iter().any(|offered| bbb_platform::satisfies(offered, required))
+        bbb_platform::is_satisfied(self.iter(), required)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_cas::{CasExt as _, Error, Found, Instances, Stores, Totals};
 use bbb_digest::{Digest, InstanceName};
-use bbb_platform::{Options, Resources, Routing, routing};
+use bbb_platform::{Options, Resources};
 use bbb_reapi::{
     Action, Command, Invalid, RequestMetadata,
     proto::{longrunning::Operation, reapi::ExecuteRequest},
@@ -82,8 +82,7 @@ impl Admission<'_> {
         let timeout = self.timeout(&action, &options).map_err(|invalid| invalid.into_status())?;
         let priority = request.execution_policy.map_or(0, |policy| policy.priority);
         let Resources { millicpus, memory_bytes } = options.reservation();
-        let required =
-            properties.iter().filter(|(name, value)| routing(name, value) != Routing::Never);
+        let required = bbb_platform::requirement(properties.iter(), &options);
         let submission = Submission {
             mergeable: !action.do_not_cache,
             requirement: required.map(owned).collect::<Platform>(),
