@@ -8,6 +8,7 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::Path,
+    sync::LazyLock,
     time::{Duration, SystemTime},
 };
 
@@ -25,6 +26,9 @@ pub(super) const INPUT_MTIME_SECONDS: i64 = 946_684_800;
 const REMOVED_PREFIXES: [&[u8]; 4] =
     [b"user.", b"trusted.", b"system.posix_acl_access", b"security.capability"];
 
+/// The only group that a sandbox maps. On a set-group-ID volume, new files get another.
+static OWN_GROUP: LazyLock<u32> = LazyLock::new(|| rustix::process::getegid().as_raw());
+
 /// The modification time of every input that declares none.
 pub fn input_mtime() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(INPUT_MTIME_SECONDS.unsigned_abs())
@@ -41,6 +45,7 @@ impl Disk {
         let metadata = link.symlink_metadata()?;
         if metadata.mode() & 0o7777 == input_mode(key.kind == Kind::Executable)
             && metadata.mtime() == INPUT_MTIME_SECONDS
+            && metadata.gid() == *OWN_GROUP
         {
             return Ok(());
         }
@@ -48,6 +53,10 @@ impl Disk {
         // Removing attributes changes the mode for a moment, which must not happen after another thread has finished.
         let _path_lock = self.path_lock(key.digest);
         remove_attributes(&file)?;
+        if metadata.gid() != *OWN_GROUP {
+            // On failure, the file system has one group for all files or the file is another user's.
+            let _ = std::os::unix::fs::fchown(&file, None, Some(*OWN_GROUP));
+        }
         set_input_metadata(&file, key.kind)
     }
 

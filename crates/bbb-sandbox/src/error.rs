@@ -62,6 +62,22 @@ pub enum StartError {
         /// The OS error.
         source: io::Error,
     },
+    /// Actions could not read one of [`crate::Config::extra_system_folders`].
+    #[error("cannot {what}")]
+    Show {
+        /// The step that failed, with the folder.
+        what: String,
+        /// The OS error.
+        source: io::Error,
+    },
+    /// Actions would see one of [`crate::Config::hidden`].
+    #[error("cannot {what}")]
+    Hide {
+        /// The step that failed, with the path.
+        what: String,
+        /// The OS error.
+        source: io::Error,
+    },
     /// The launcher exited without reporting an error.
     #[error("the launcher exited at startup")]
     Ended,

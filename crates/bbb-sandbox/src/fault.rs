@@ -16,6 +16,7 @@ pub(crate) enum Step {
     Device,
     Fork,
     Group,
+    Hide,
     HostName,
     IdMap,
     Layers,
@@ -41,6 +42,7 @@ pub(crate) enum Step {
     Processes,
     ReadSocket,
     Seccomp,
+    Show,
     SignalDescriptor,
     Spawn,
     SystemFolder,
@@ -61,6 +63,7 @@ impl Step {
             Step::Device => "create a device",
             Step::Fork => "fork a process",
             Step::Group => "set up a control group",
+            Step::Hide => "hide a path from actions",
             Step::HostName => "set the host name",
             Step::IdMap => "map user and group ids",
             Step::Layers => "fit the overlay's mount options into one page",
@@ -86,6 +89,7 @@ impl Step {
             Step::Processes => "limit the number of processes",
             Step::ReadSocket => "read from the node",
             Step::Seccomp => "install the system call filter",
+            Step::Show => "show a folder to actions",
             Step::SignalDescriptor => "create a signalfd",
             Step::Spawn => "spawn the command",
             Step::SystemFolder => "mount a system folder",
@@ -122,6 +126,11 @@ impl Fault {
     pub(crate) fn about(mut self, detail: impl fmt::Display) -> Self {
         self.detail = detail.to_string();
         self
+    }
+
+    /// The step that failed.
+    pub(crate) fn step(&self) -> Step {
+        self.step
     }
 
     /// The OS error number, if there is one.

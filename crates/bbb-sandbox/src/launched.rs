@@ -12,7 +12,8 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 
 use crate::error::{Error, StartError};
-use crate::launcher::mounts;
+use crate::hidden::{Covers, Plan};
+use crate::launcher::{self, mounts};
 use crate::link::{Answer, Link};
 use crate::message::{Call, Ending, Facts, OomKill, Order, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
@@ -21,14 +22,21 @@ use crate::trial::Trial;
 use crate::wire::Wire;
 use crate::{Config, Mode, Sandbox};
 
-/// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost.
+/// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
+/// are outdated.
 pub struct Launched {
     config: Config,
     settings: Settings,
     probe: Probe,
     /// The next order id. Ids are never reused, so a late report cannot match another order.
     next: AtomicU64,
-    link: tokio::sync::Mutex<Arc<Link>>,
+    current: tokio::sync::Mutex<Current>,
+}
+
+/// The launcher that gets new orders. An earlier one exits when its last run has dropped its link.
+struct Current {
+    link: Arc<Link>,
+    plan: Plan,
 }
 
 /// Starts the launcher and probes which features this machine supports.
@@ -36,15 +44,21 @@ pub struct Launched {
 /// Runs trial commands, which takes a few milliseconds.
 ///
 /// # Errors
-/// If the configuration is invalid, the launcher cannot be executed, or namespaces are required but
-/// do not work.
+/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, or namespaces
+/// are required but do not work.
 pub async fn start(config: Config) -> Result<Launched, StartError> {
     check(&config)?;
     match config.mode {
+        Mode::None if config.forbids_network => {
+            Err(StartError::Config("forbidding the network requires namespaces".into()))
+        }
+        Mode::Auto if config.forbids_network => Launched::with(config, true, Vec::new()).await,
         Mode::None => Launched::with(config, false, Vec::new()).await,
         Mode::Namespaces => Launched::with(config, true, Vec::new()).await,
         Mode::Auto => match Launched::with(config.clone(), true, Vec::new()).await {
             Ok(launched) => Ok(launched),
+            // Namespaces work, and a wrong path is no reason to expose everything.
+            Err(error @ (StartError::Show { .. } | StartError::Hide { .. })) => Err(error),
             Err(error) => {
                 let mut note = format!("namespaces do not work here: {error}");
                 let mut source = std::error::Error::source(&error);
@@ -91,11 +105,14 @@ impl Launched {
                 .map(PathBuf::from)
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
+            required_folders: config.extra_system_folders.clone(),
+            covers: Covers::default(),
             shared_memory_bytes: config.shared_memory_bytes,
         };
-        let link = start_link(&config, &settings).await?;
+        let current = start_link(&config, &settings, &Covers::default()).await?;
         let mut notes = notes;
-        let facts = link.facts().clone();
+        let facts = current.link.facts().clone();
+        let forbids_network = config.forbids_network;
         notes.extend(facts.notes.iter().cloned());
         let mut launched = Launched {
             config,
@@ -108,10 +125,11 @@ impl Launched {
                 actor: actor(&facts, namespaces),
                 limits: enforcement(&facts, namespaces),
                 groups: facts.groups,
+                forbids_network,
                 notes,
             },
             next: AtomicU64::new(1),
-            link: tokio::sync::Mutex::new(Arc::new(link)),
+            current: tokio::sync::Mutex::new(current),
         };
         launched.probe_staging(facts.input_owner).await?;
         Ok(launched)
@@ -170,6 +188,9 @@ impl Launched {
     /// Has the launcher run `request`, and waits for the report.
     async fn execute(&self, mut request: Request) -> Result<Ending, Error> {
         validate(&request, self.probe.mode, &self.config.folders)?;
+        if request.network && self.config.forbids_network {
+            return Err(Error::Invalid("the host's network is forbidden".into()));
+        }
         if self.settings.namespaces
             && is_covered(&request.mount_point, &self.settings.system_folders)
         {
@@ -196,18 +217,18 @@ impl Launched {
         }
     }
 
-    /// The launcher, started again if it was lost.
+    /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
     async fn link(&self) -> Result<Arc<Link>, Error> {
-        let mut link = self.link.lock().await;
-        if link.is_lost() {
-            *link = Arc::new(start_link(&self.config, &self.settings).await?);
+        let mut current = self.current.lock().await;
+        if current.link.is_lost() || current.plan.is_outdated() {
+            *current = start_link(&self.config, &self.settings, &current.plan.covers).await?;
         }
-        Ok(Arc::clone(&link))
+        Ok(Arc::clone(&current.link))
     }
 
     /// The launcher's process id, for tests and monitoring.
     pub async fn launcher_process(&self) -> u32 {
-        self.link.lock().await.process()
+        self.current.lock().await.link.process()
     }
 }
 
@@ -257,12 +278,46 @@ impl Drop for Guard<'_> {
     }
 }
 
-async fn start_link(config: &Config, settings: &Settings) -> Result<Link, StartError> {
-    let binary = config.launcher.clone();
-    let settings = settings.clone();
-    tokio::task::spawn_blocking(move || Link::start(binary.as_deref(), &settings))
-        .await
-        .unwrap_or(Err(StartError::Ended))
+/// Starts a launcher that hides what `config` names now, and what the `previous` one hid.
+async fn start_link(
+    config: &Config,
+    settings: &Settings,
+    previous: &Covers,
+) -> Result<Current, StartError> {
+    let config = config.clone();
+    let mut settings = settings.clone();
+    let previous = previous.clone();
+    let start = move || {
+        let mut plan = Plan::default();
+        if settings.namespaces {
+            let hidden = [config.hidden.as_slice(), &config.folders].concat();
+            check_disjoint(&settings.required_folders, &hidden)?;
+            plan = Plan::new(&hidden, &settings.system_folders, &previous);
+            // Before the launcher starts, so that no replacement is missed.
+            plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
+        }
+        settings.covers = plan.covers.clone();
+        let link = Link::start(config.launcher.as_deref(), &settings)?;
+        if link.facts().user != 0 {
+            plan.unwatch(launcher::root_only_paths());
+        }
+        Ok(Current { link: Arc::new(link), plan })
+    };
+    tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
+}
+
+/// Fails if a folder that must be shown is a hidden one, or lies in one.
+fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartError> {
+    for folder in shown {
+        let Ok(real) = fs::canonicalize(folder) else { continue };
+        let holds = |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
+        if let Some(hidden) = hidden.iter().find(holds) {
+            let why = format!("the node hides {} from them", hidden.display());
+            let what = format!("show a folder to actions: {}", folder.display());
+            return Err(StartError::Show { what, source: std::io::Error::other(why) });
+        }
+    }
+    Ok(())
 }
 
 /// Rejects malformed requests and paths outside the configured folders.

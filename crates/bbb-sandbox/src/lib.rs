@@ -13,8 +13,8 @@
 //! An action gets user, mount, pid, ipc, uts and network namespaces, and runs as uid and gid 1000
 //! whichever user runs the node (`launcher::identity` describes its host identity). It sees:
 //! - the exec root at [`Request::mount_point`], and [`Request::temporary`] at `/tmp`;
-//! - the host's [`SYSTEM_FOLDERS`], read-only;
-//! - a new `/proc`, and the CPU and memory topology in `/sys`;
+//! - the host's [`SYSTEM_FOLDERS`], read-only, without [`Config::hidden`];
+//! - a new `/proc`, the CPU and memory topology in `/sys`, and its limits in `/sys/fs/cgroup`;
 //! - `/dev` with null, zero, full, random, urandom, tty, shm (bounded) and pts;
 //! - `/etc/passwd` and `/etc/group` with `root`, `build` (1000) and `nobody`.
 //!
@@ -35,10 +35,12 @@
 
 mod error;
 mod fault;
+mod hidden;
 mod launched;
 pub mod launcher;
 mod link;
 mod message;
+mod own_process;
 mod probe;
 pub mod removal;
 mod request;
@@ -53,7 +55,8 @@ use async_trait::async_trait;
 
 pub use error::{Error, StartError};
 pub use launched::{Launched, start};
-pub use launcher::is_mount_point;
+pub use launcher::{is_mount_point, killed_together};
+pub use own_process::conceal_secrets;
 pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
 pub use removal::remove_tree;
 pub use request::{
@@ -106,8 +109,14 @@ pub struct Config {
     /// root, use a file system with id-mapped mounts (all common ones except overlays and network
     /// file systems); otherwise actions have uid 0 on the host.
     pub folders: Vec<PathBuf>,
-    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`].
+    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that actions could not
+    /// read is an error.
     pub extra_system_folders: Vec<PathBuf>,
+    /// Files and folders that actions must not see even inside the folders that they do see. A file stays hidden when
+    /// it is replaced. `folders` are always hidden. Has no effect without namespaces.
+    pub hidden: Vec<PathBuf>,
+    /// Whether requests for the host's network are refused. [`Mode::Auto`] then requires namespaces.
+    pub forbids_network: bool,
     /// Whether overlays may be used. If not, exec roots are plain folders.
     pub overlays: bool,
     /// Size of an action's `/dev/shm` in bytes, unless [`Limits::shared_memory_bytes`] sets it.
@@ -125,6 +134,8 @@ impl Config {
             mode: Mode::Auto,
             folders: vec![folder],
             extra_system_folders: Vec::new(),
+            hidden: Vec::new(),
+            forbids_network: false,
             overlays: true,
             shared_memory_bytes: 64 << 20,
             launcher: None,

@@ -73,6 +73,14 @@ impl Link {
                         source: io::Error::from_raw_os_error(code),
                     });
                 }
+                Ok(Report::BadPath { is_shown, what, code }) => {
+                    let source = io::Error::from_raw_os_error(code);
+                    return Err(if is_shown {
+                        StartError::Show { what, source }
+                    } else {
+                        StartError::Hide { what, source }
+                    });
+                }
                 _ => return Err(StartError::Ended),
             },
             _ => return Err(StartError::Ended),
@@ -169,7 +177,7 @@ fn read(mut reports: PipeReader, pending: &Pending) {
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(pending) = pending.as_mut() else { return };
         match report {
-            Report::Ready(_) => {}
+            Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
                 if let Some(waiting) = pending.get_mut(&id) {
                     waiting.notify(Answer::Failed {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::hidden::Covers;
 use crate::request::{ExecRoot, Limits, Uncovered};
 use crate::wire::{Malformed, Wire, fields};
 
@@ -16,11 +17,22 @@ pub(crate) struct Settings {
     pub(crate) folders: Vec<PathBuf>,
     /// Host folders that actions see, read-only.
     pub(crate) system_folders: Vec<PathBuf>,
+    /// Those of `system_folders` that must exist and be readable.
+    pub(crate) required_folders: Vec<PathBuf>,
+    /// What is hidden inside `system_folders`.
+    pub(crate) covers: Covers,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
 }
 
-fields!(Settings { namespaces, folders, system_folders, shared_memory_bytes });
+fields!(Settings {
+    namespaces,
+    folders,
+    system_folders,
+    required_folders,
+    covers,
+    shared_memory_bytes
+});
 
 /// One command to run.
 #[derive(Clone, Debug)]
@@ -232,6 +244,8 @@ pub(crate) enum Report {
     Ended { id: u64, ending: Box<Ending> },
     /// The init and its descendants have exited, with or without an earlier report.
     Gone(u64),
+    /// The launcher cannot start, because it cannot show a required folder or else hide a path.
+    BadPath { is_shown: bool, what: String, code: i32 },
 }
 
 impl Wire for Report {
@@ -256,6 +270,12 @@ impl Wire for Report {
                 3u8.put(to);
                 id.put(to);
             }
+            Report::BadPath { is_shown, what, code } => {
+                4u8.put(to);
+                is_shown.put(to);
+                what.put(to);
+                code.put(to);
+            }
         }
     }
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
@@ -268,6 +288,11 @@ impl Wire for Report {
             }),
             2 => Ok(Report::Ended { id: Wire::take(from)?, ending: Box::new(Wire::take(from)?) }),
             3 => Wire::take(from).map(Report::Gone),
+            4 => Ok(Report::BadPath {
+                is_shown: Wire::take(from)?,
+                what: Wire::take(from)?,
+                code: Wire::take(from)?,
+            }),
             _ => Err(Malformed),
         }
     }

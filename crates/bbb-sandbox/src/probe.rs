@@ -32,6 +32,8 @@ pub struct Probe {
     pub limits: Enforcement,
     /// The cgroup version, if control groups can be created.
     pub groups: Option<u32>,
+    /// Whether requests for the host's network are refused.
+    pub forbids_network: bool,
     /// Explanations of missing isolation features, as sentences without a full stop.
     pub notes: Vec<String>,
 }

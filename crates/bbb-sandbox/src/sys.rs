@@ -3,7 +3,7 @@
 //! The only file with `unsafe`. Each block makes one system call, has one `SAFETY` comment and fails
 //! as one variant of [`Step`]. Nothing here decides anything.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
@@ -239,6 +239,12 @@ pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, Fault> {
     Fault::of(fd, Step::SignalDescriptor)?;
     // SAFETY: the descriptor is new and nobody else has it.
     Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
+}
+
+/// Sets a variable, for which the C library copies it to the heap. Only for a process with one thread.
+pub(crate) fn set_variable(name: &OsStr, value: &OsStr) {
+    // SAFETY: the only caller has checked that no other thread exists that could read the environment.
+    unsafe { std::env::set_var(name, value) };
 }
 
 /// Returns the free pages of all malloc arenas to the kernel. By itself, glibc frees only the top of each arena, so a

@@ -17,6 +17,7 @@
 use std::{
     ffi::OsStr,
     fs, io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
@@ -37,6 +38,7 @@ use crate::{
     bases::PinnedBase,
     block_groups::spread_subdirectories,
     error::Error,
+    place::DIRECTORY_MODE,
     renewal::{Part, Parts, renew},
     scratch::Claim,
 };
@@ -203,7 +205,11 @@ impl Folder {
             if part.is_file() {
                 drop(fs::File::create_new(path)?);
             } else {
-                fs::create_dir(path)?;
+                fs::create_dir(&path)?;
+                // The action sees this mode, which the node's umask must not change. Staging sets the others.
+                if *part == Part::Temporary {
+                    fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
+                }
             }
         }
         Ok(())

@@ -22,6 +22,7 @@ mod executor;
 mod fetch;
 mod fill;
 mod free_space;
+mod inheritance;
 mod inodes;
 mod inputs;
 mod kept;
@@ -46,6 +47,7 @@ mod usage;
 mod whole_root;
 
 pub use executor::{Executor, Report, TaskUpdate};
+pub use inheritance::stop_inheritance;
 pub use local::{Keep, Local, Settings};
 pub use slots::{Slots, default_prefetch};
 pub use staging_method::{StagingChoice, StagingMethod};

@@ -22,6 +22,8 @@ use rustix::{
     io::Errno,
 };
 
+use crate::place::DIRECTORY_MODE;
+
 /// A top-level entry of an action's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -186,7 +188,7 @@ impl InodeState {
     /// `new` is a folder that was made by the same node and not changed since.
     fn are_of_a_new_folder(&self, new: &Self) -> bool {
         self.has_owner_and_flags(new)
-            && self.stat.st_mode == new.stat.st_mode
+            && self.stat.st_mode == FileType::Directory.as_raw_mode() | DIRECTORY_MODE
             && self.stat.st_size == new.stat.st_size
     }
 

@@ -11,7 +11,7 @@ use bbb_reapi::Invalid;
 use bbb_sandbox::{
     DEFAULT_MOUNT_POINT, Enforced, Enforcement,
     Error::{OutOfMemory, PossiblyOutOfMemory},
-    Exit, Limits, Mode, Request, Sandbox, Status, Usage,
+    Exit, Limits, Mode, Probe, Request, Sandbox, Status, Usage,
 };
 use bbb_scheduler::core::MAX_ATTEMPTS;
 use rustix::process::Signal;
@@ -67,7 +67,7 @@ impl Prepared {
         let mount_point = mount_point(options, policy.input_root, probe.mode)?;
         let limits = bounded(policy.limits, options, probe.limits);
         let (alive, gone) = oneshot::channel();
-        let network = options.network.unwrap_or(policy.network);
+        let network = network(options, policy.network, probe)?;
         let mut request = self.request(network, limits, mount_point.clone(), alive);
         if mount_point == Path::new("/") {
             request.uncovered = whole_root::plan(&self.loaded.inputs, &self.loaded.command)?;
@@ -211,6 +211,21 @@ pub(crate) fn is_too_large(status: Status) -> bool {
     const XFSZ: i32 = Signal::XFSZ.as_raw();
     // A shell reports a child's fatal signal as 128 plus its number.
     matches!(status, Status::Signaled(XFSZ)) || status == Status::Exited(128 + XFSZ)
+}
+
+/// Whether the command gets the host's network: the action's choice, or else the worker's default.
+fn network(options: &Options, default: bool, probe: &Probe) -> Result<bool, Error> {
+    let unable = |why: &str| Err(Error::Unable(why.to_owned()));
+    match options.network {
+        Some(true) if probe.forbids_network => unable(
+            "worker forbids the network (--platform=network=off), and the action asks for it",
+        ),
+        Some(false) if probe.mode == Mode::None => unable(
+            "worker runs actions without namespaces, so it cannot turn the network off; \
+             use --sandbox=namespaces, or remove the action's network property",
+        ),
+        asked => Ok(asked.unwrap_or(default)),
+    }
 }
 
 /// The exec root's mount point: the action's choice, or else the worker's default.

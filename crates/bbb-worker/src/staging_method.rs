@@ -189,6 +189,7 @@ mod tests {
             actor,
             limits: Enforcement { memory: not, processes: not, cpu: not },
             groups: None,
+            forbids_network: false,
             notes: Vec::new(),
         }
     }

@@ -22,7 +22,7 @@ pub mod node;
 mod open_files;
 mod operator;
 mod pages;
-mod process;
+pub mod process;
 mod sampling;
 mod service_manager;
 mod services;

@@ -15,7 +15,7 @@ use buildbuildbuild::{
     follow, forget, init,
     inspect::{replay, why},
     log_writer::LossyWriter,
-    node, status,
+    node, process, status,
 };
 use tokio::runtime;
 use tracing_subscriber::EnvFilter;
@@ -86,6 +86,7 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
         return Ok(());
     }
     start_log(&settings)?;
+    process::conceal_secrets(flags);
     block_on(node::run(settings))
 }
 

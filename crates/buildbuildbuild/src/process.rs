@@ -1,4 +1,4 @@
-//! The resources of the node's own process.
+//! The node's own process: its resources, and what it shows to other processes.
 
 use std::time::Duration;
 
@@ -7,7 +7,26 @@ use bbb_sync::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 
+use crate::flags::{Flags, Given, Origin, without_secret};
+
 const RELEASE_MEMORY_EVERY: Duration = Duration::from_secs(30);
+
+/// Removes secrets from the environment and the command line that `/proc` shows. Call it after the flags are parsed and
+/// before the first thread starts.
+pub fn conceal_secrets(flags: &Flags) {
+    let is_secret = |given: &&Given| without_secret(&given.name, &given.value) != given.value;
+    let secrets: Vec<_> = flags.sources.given.iter().filter(is_secret).collect();
+    let values: Vec<_> = secrets.iter().map(|given| given.value.as_str()).collect();
+    let is_secret_variable = |name: &str, value: &str| {
+        let sets = |given: &&Given| matches!(&given.origin, Origin::Variable(it) if it == name);
+        // A variable that a flag overrides is not among the given values.
+        let is_header = name.to_ascii_uppercase().contains("HEADER");
+        secrets.iter().any(sets) || is_header || bbb_platform::redacted(name, value) != value
+    };
+    if let Err(error) = bbb_sandbox::conceal_secrets(is_secret_variable, &values) {
+        tracing::warn!(%error, "Failed to remove secrets from the process list; other processes may read those in flags and variables");
+    }
+}
 
 /// The CPU time used so far, without child processes.
 pub(crate) fn cpu_time() -> Duration {

@@ -7,8 +7,7 @@ mod actions;
 use std::{net::SocketAddr, os::unix::fs::PermissionsExt as _, path::Path};
 
 pub use actions::WorkerCapabilities;
-use bbb_sandbox::SYSTEM_FOLDERS;
-use rustix::process::geteuid;
+pub(crate) use actions::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, sandbox_remedy};
 
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
@@ -71,7 +70,6 @@ pub fn summary(
     let mut warnings = Vec::from_iter(open_executor(settings, bound.port));
     warnings.extend(cluster.and_then(|(cluster, gossip)| open_cluster(settings, cluster, gossip)));
     warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port(cluster, bound.port)));
-    warnings.extend(settings.secret_files.iter().filter_map(|path| exposed_secret(settings, path)));
     Summary { lines, warnings }
 }
 
@@ -163,24 +161,6 @@ pub(crate) fn open_cluster(
              its data{auth_note}",
             cluster.advertised_gossip(gossip),
             cluster.name
-        )
-    })
-}
-
-/// Warns if actions see a file with a secret, and may read it. Only a node that is root runs them as another user.
-pub(crate) fn exposed_secret(settings: &Settings, path: &Path) -> Option<String> {
-    let file = path.canonicalize().ok()?;
-    let mut folders = SYSTEM_FOLDERS
-        .iter()
-        .map(Path::new)
-        .chain(settings.sandbox_folders.iter().map(AsRef::as_ref));
-    let folder = folders.find(|folder| file.starts_with(folder))?;
-    let may_read = !geteuid().is_root() || is_readable_by_all(&file);
-    (settings.worker_slots > 0 && may_read).then(|| {
-        format!(
-            "actions can read the secret in {}: move it out of {}",
-            path.display(),
-            folder.display()
         )
     })
 }

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions};
 use rustix::thread::{CapabilitySet, CapabilitySets, CpuSet};
 
+use super::group_view::GroupView;
 use super::groups::{Controllers, Group};
 use super::identity;
 use super::streams::Writers;
@@ -60,6 +61,8 @@ pub(crate) struct SandboxPolicy {
     /// The limits that the control group enforces.
     pub(crate) controllers: Controllers,
     pub(crate) group: Option<Group>,
+    /// Present if the action is to see the limits of `group`.
+    pub(crate) group_view: Option<GroupView>,
     /// The affinity mask; `None` inherits the node's.
     pub(crate) cpus: Option<CpuSet>,
     /// The seccomp filter. Present exactly when the action has namespaces.
@@ -203,6 +206,10 @@ impl Command {
         sys::close_from_on_exec(3)?;
         if let Some(group) = &self.policy.group {
             group.enter()?;
+            if let Some(view) = &self.policy.group_view {
+                // The limits hold without the view, which needs a kernel with cgroup namespaces.
+                let _ = view.mount();
+            }
         }
         if let Some(cpus) = &self.policy.cpus {
             rustix::thread::sched_setaffinity(None, cpus).during(Step::Spawn)?;
@@ -226,7 +233,6 @@ impl Command {
         if !self.policy.controllers.memory {
             limit(Resource::Data, self.policy.limits.memory_bytes)?;
         }
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         rustix::thread::set_no_new_privs(true).during(Step::ChangeIdentity)?;
         if self.policy.filter.is_some() {
             if let Some(count) =

@@ -91,19 +91,22 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
     let (streams, writers) = open_streams(&order, shared.template.as_ref())?;
-    let Isolated { folder, filter, network } = match &shared.template {
+    let Isolated { folder, filter, network, has_sys } = match &shared.template {
         Some(template) => isolate(&order, template, shared, resources.network, resources.pid_max)?,
         None => {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .during(Step::ChildSubreaper)?;
-            Isolated { folder: order.root.plain()?.to_owned(), filter: None, network: None }
+            let folder = order.root.plain()?.to_owned();
+            Isolated { folder, filter: None, network: None, has_sys: false }
         }
     };
     let folder = folder.join(&order.working_directory);
+    let is_limited = order.limits.memory_bytes.is_some() || order.limits.cpu_thousandths.is_some();
     let policy = SandboxPolicy {
         limits: order.limits,
         controllers: shared.controllers,
         group: resources.group,
+        group_view: (is_limited && has_sys).then(|| shared.group_view.clone()),
         cpus: resources.cpus,
         filter,
     };
@@ -124,6 +127,8 @@ struct Isolated {
     folder: PathBuf,
     filter: Option<Vec<libc::sock_filter>>,
     network: Option<OwnedFd>,
+    /// Whether `/sys` is the sandbox's.
+    has_sys: bool,
 }
 
 fn isolate(
@@ -136,9 +141,9 @@ fn isolate(
     sys::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS, Step::Namespaces)?;
     let network = if order.network { None } else { Some(shared.networks.enter(network)?) };
     rustix::system::sethostname(HOST_NAME).during(Step::HostName)?;
-    mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
+    let has_sys = mounts::add(order, template, shared.shared_memory_bytes, pid_max)?;
     let filter = Some(shared.filter.clone());
-    Ok(Isolated { folder: order.mount_point.clone(), filter, network })
+    Ok(Isolated { folder: order.mount_point.clone(), filter, network, has_sys })
 }
 
 /// Runs the command and ends its tree; `None` if the run was cancelled.

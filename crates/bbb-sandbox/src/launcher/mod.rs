@@ -8,7 +8,7 @@
 //! actions and exits too. Its stdin is a socket that carries [`Call`]s. Its stdout is a pipe for
 //! [`Report`]s, shared with every init.
 //!
-//! `template` and `identity` set up the state that all actions share, and `mount_points` creates mount
+//! `template`, `covers` and `identity` set up the state that all actions share, and `mount_points` creates mount
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `network`
 //! and `seccomp` for isolation, `command` to start the program, `streams` for output and `tree` for
 //! termination.
@@ -16,6 +16,8 @@
 mod affinity;
 mod cgroupfs;
 mod command;
+mod covers;
+mod group_view;
 mod groups;
 mod identity;
 mod init;
@@ -32,6 +34,8 @@ mod template;
 mod tree;
 
 pub use mounts::is_mount_point;
+pub use oom::killed_together;
+pub(crate) use template::{account_files, root_only_paths};
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -49,6 +53,7 @@ use crate::message::{Call, Facts, Order, Report, Settings};
 use crate::sys::{self, Forked};
 use crate::wire::{self, Wire};
 use affinity::Affinity;
+use group_view::GroupView;
 use groups::{Controllers, Group, Groups};
 use mount_points::Points;
 use network::Networks;
@@ -91,6 +96,8 @@ pub(crate) struct SharedState {
     pub(crate) controllers: Controllers,
     /// Detects out-of-memory kills if actions have no memory control groups.
     shared_kills: Option<SharedKillCounter>,
+    /// Shows an action the limits of its own control group.
+    group_view: GroupView,
     /// The system call filter.
     filter: Vec<libc::sock_filter>,
     /// Present if a per-namespace `pid_max` can limit processes.
@@ -106,8 +113,18 @@ impl SharedState {
         // Must run while the host's /proc is visible.
         let ids = PidLimit::find().filter(|_| settings.namespaces);
         let shared_kills = if controllers.memory { None } else { SharedKillCounter::open() };
+        let membership = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let group_view = GroupView::of(&membership);
+        // From inside a cgroup namespace, v2 may not move a command to a group beside the node's.
+        let may_move = group_view == GroupView::V2 && controllers != Controllers::default();
+        let shares_limit = !controllers.memory && !may_move && oom::has_memory_limit();
         let template = if settings.namespaces {
-            Some(Template::enter(settings)?)
+            let template = Template::enter(settings)?;
+            if shares_limit {
+                // All actions stay in the node's memory group. Without the view they run as on a machine without limits.
+                let _ = group_view.mount();
+            }
+            Some(template)
         } else {
             // Adopt the orphans of an init that is killed.
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
@@ -122,6 +139,7 @@ impl SharedState {
             networks: Networks::new()?,
             controllers,
             shared_kills,
+            group_view,
             filter: seccomp::filter(),
             ids,
             alive,
@@ -158,6 +176,8 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
     let outcome = detach().and_then(|()| {
         raise_oom_score();
         raise_open_files();
+        // Commands inherit it, and it sets the modes of the shared root and of control groups.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let mut calls = UnixStream::from(calls);
         let body = wire::read_body(&mut calls).during(Step::ReadSocket)?;
         let settings = match body.map(|body| Call::from_body(&body)) {
@@ -183,7 +203,13 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
     match outcome {
         Ok(()) => 0,
         Err(fault) => {
-            init::send(&init::failed(0, &fault), &reports);
+            let report = match (init::failed(0, &fault), fault.step()) {
+                (Report::Failed { what, code, .. }, step @ (Step::Show | Step::Hide)) => {
+                    Report::BadPath { is_shown: step == Step::Show, what, code }
+                }
+                (report, _) => report,
+            };
+            init::send(&report, &reports);
             1
         }
     }

@@ -24,19 +24,20 @@ const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 /// The temporary mount point of an exec root that will become `/`.
 const STAGE: &str = "/build";
 
-/// Creates the mounts for `order` in the current mount namespace.
+/// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's.
 pub(crate) fn add(
     order: &Order,
     template: &Template,
     shared_memory_bytes: u64,
     pid_max: Option<u32>,
-) -> Result<(), Fault> {
+) -> Result<bool, Fault> {
     let is_whole = order.mount_point == Path::new("/");
     let point = if is_whole { Path::new(STAGE) } else { &order.mount_point };
     let root = if is_whole { point } else { Path::new("/") };
+    let mut has_sys = true;
     if is_whole {
         mount_exec_root(&order.root, template, point)?;
-        make_whole(root, order.uncovered)?;
+        has_sys = make_whole(root, order.uncovered)?;
     }
     if !(is_whole && order.uncovered.tmp) {
         let tmp = root.join("tmp");
@@ -82,12 +83,12 @@ pub(crate) fn add(
     )
     .during(Step::MountDevpts)?;
     if is_whole {
-        return change_root(root);
+        return change_root(root).map(|()| has_sys);
     }
     for folder in template.located_folders() {
         rustix::mount::unmount(&folder, UnmountFlags::DETACH).during(Step::UnmountFolders)?;
     }
-    Ok(())
+    Ok(has_sys)
 }
 
 /// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is rounded to pages.
@@ -127,7 +128,8 @@ fn mount_exec_root(root: &ExecRoot, template: &Template, point: &Path) -> Result
 }
 
 /// Prepares the exec root at `root` to become `/`: creates missing mount points, and mounts `/dev` and `/sys`.
-fn make_whole(root: &Path, uncovered: Uncovered) -> Result<(), Fault> {
+/// Returns whether it has mounted `/sys`.
+fn make_whole(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {
@@ -145,10 +147,12 @@ fn make_whole(root: &Path, uncovered: Uncovered) -> Result<(), Fault> {
     }
     // Not created if missing: it would appear in the outputs of actions that capture their root.
     let sys = root.join("sys");
-    if !uncovered.sys && fs::symlink_metadata(&sys).is_ok_and(|found| found.is_dir()) {
+    let has_sys = !uncovered.sys && fs::symlink_metadata(&sys).is_ok_and(|found| found.is_dir());
+    if has_sys {
         rustix::mount::mount_bind_recursive("/sys", sys).during(Step::SystemFolder)?;
     }
-    rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(Step::Device)
+    rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(Step::Device)?;
+    Ok(has_sys)
 }
 
 fn change_root(root: &Path) -> Result<(), Fault> {

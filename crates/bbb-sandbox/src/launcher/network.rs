@@ -8,6 +8,7 @@
 use std::fs;
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::net::{
@@ -16,11 +17,17 @@ use rustix::net::{
 };
 
 use super::groups;
+use super::identity::ACTION_ID;
 use crate::fault::{During, Fault, Step};
 use crate::sys;
 
 /// The maximum number of idle network namespaces.
 const MAX_SPARE: usize = 256;
+
+/// Further addresses of the loopback interface. With `AI_ADDRCONFIG`, glibc resolves no name, not even `localhost`, for
+/// a family whose only address is 127.0.0.1 or ::1.
+const SECOND_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const SECOND_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 /// The idle network namespaces, and the socket pair over which inits return them.
 pub(crate) struct Networks {
@@ -73,6 +80,7 @@ impl Networks {
         )
         .during(Step::Loopback)?;
         sys::raise_loopback(socket.as_fd())?;
+        configure();
         fs::File::open("/proc/self/ns/net").map(OwnedFd::from).during(Step::NetworkNamespace)
     }
 
@@ -90,6 +98,47 @@ impl Networks {
         let _ =
             rustix::net::sendmsg(&self.to_launcher, &[IoSlice::new(b"n")], &mut ancillary, flags);
     }
+}
+
+/// Makes ordinary calls work in a new namespace as they do in a container. Best effort: the kernel may lack IPv6, and
+/// the node's `/proc/sys` may be read-only.
+fn configure() {
+    let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
+    let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{ACTION_ID} {ACTION_ID}"));
+    let flags = SocketFlags::CLOEXEC;
+    if let Ok(socket) =
+        rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)
+    {
+        for message in [
+            new_address(libc::AF_INET, &SECOND_IPV4.octets(), 8),
+            new_address(libc::AF_INET6, &SECOND_IPV6.octets(), 64),
+        ] {
+            // The kernel handles the message within the call.
+            let _ = rustix::net::send(&socket, &message, SendFlags::empty());
+        }
+    }
+}
+
+/// The rtnetlink(7) message that adds `address` to the loopback interface.
+fn new_address(family: i32, address: &[u8], prefix_bits: u8) -> Vec<u8> {
+    const LOOPBACK_INDEX: u32 = 1;
+    const HEADERS_BYTES: usize = 16 + 8 + 4;
+    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_CREATE) as u16;
+    let parts: [&[u8]; 9] = [
+        // nlmsghdr: length, type, flags, sequence number and port.
+        &((HEADERS_BYTES + address.len()) as u32).to_ne_bytes(),
+        &libc::RTM_NEWADDR.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &[0; 8],
+        // ifaddrmsg
+        &[family as u8, prefix_bits, libc::IFA_F_NODAD as u8, libc::RT_SCOPE_HOST],
+        &LOOPBACK_INDEX.to_ne_bytes(),
+        // rtattr: length, type and value.
+        &(4 + address.len() as u16).to_ne_bytes(),
+        &libc::IFA_LOCAL.to_ne_bytes(),
+        address,
+    ];
+    parts.concat()
 }
 
 /// Whether this process's network namespace has no sockets, including those in `TIME_WAIT`.

@@ -71,10 +71,10 @@ pub(crate) fn filter() -> Vec<sock_filter> {
         jump(BPF_JEQ, 0x541c, 0, 1),
         refuse(libc::EPERM),
         give(SECCOMP_RET_ALLOW),
-        // Allow prlimit64 on pid 0 (the caller), or as a query: both halves of the new-limit
+        // Allow prlimit64 on all but pid 1 (the init), or as a query: both halves of the new-limit
         // pointer are 0.
         load(FIRST_ARGUMENT),
-        jump(BPF_JEQ, 0, 5, 0),
+        jump(BPF_JEQ, 1, 0, 5),
         load(THIRD_ARGUMENT),
         jump(BPF_JEQ, 0, 0, 2),
         load(THIRD_ARGUMENT + 4),
@@ -230,7 +230,8 @@ mod tests {
             (1, 0, SECCOMP_RET_ALLOW),
             (1, 0x1000, refused),
             (1, 0x1_0000_0000, refused),
-            (7, 0x7fff_0000_1000, refused),
+            (0x1_0000_0001, 0x1000, refused),
+            (7, 0x7fff_0000_1000, SECCOMP_RET_ALLOW),
         ] {
             assert_eq!(
                 with(libc::SYS_prlimit64, [process, 0, limit]),

@@ -16,7 +16,7 @@ pub(super) enum Verdict {
     Flags = 3,
     /// Refused if it injects input into a terminal.
     Request = 8,
-    /// Refused if it sets a limit of another process: an init without CPU time or files could not report.
+    /// Refused if it sets a limit of the init, which could not report without CPU time or files.
     Limits = 13,
 }
 
@@ -81,14 +81,11 @@ const RESTRICTED: &[(&str, Verdict, [u32; 4])] = &[
     ("syslog",            Refuse,  [ 103,  103,  116,  103]),
     ("iopl",              Refuse,  [ 172,  110, NONE, NONE]),
     ("ioperm",            Refuse,  [ 173,  101, NONE, NONE]),
-    // The clock.
+    // The clock. adjtimex and clock_adjtime also read it, and set it only with a capability.
     ("stime",             Refuse,  [NONE,   25, NONE, NONE]),
     ("settimeofday",      Refuse,  [ 164,   79,  170,   79]),
     ("clock_settime",     Refuse,  [ 227,  264,  112,  262]),
     ("clock_settime64",   Refuse,  [NONE,  404, NONE,  404]),
-    ("clock_adjtime",     Refuse,  [ 305,  343,  266,  372]),
-    ("clock_adjtime64",   Refuse,  [NONE,  405, NONE,  405]),
-    ("adjtimex",          Refuse,  [ 159,  124,  171,  124]),
     // Interfaces with a history of vulnerabilities.
     ("bpf",               Refuse,  [ 321,  357,  280,  386]),
     ("perf_event_open",   Refuse,  [ 298,  336,  241,  364]),

@@ -17,8 +17,11 @@ use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
 };
 
+use super::cgroupfs::MOUNTED;
+use super::covers;
 use super::identity::{self, Folder};
 use crate::fault::{During, Fault, Step};
+use crate::hidden::Covers;
 use crate::message::Settings;
 use crate::sys;
 
@@ -39,8 +42,14 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
 ];
 
 /// Hidden if actions have uid 0 on the host and could read them.
-const SECRETS: [&str; 6] =
-    ["etc/shadow", "etc/shadow-", "etc/gshadow", "etc/gshadow-", "etc/ssh", "etc/ssl/private"];
+const SECRETS: [&str; 6] = [
+    "/etc/shadow",
+    "/etc/shadow-",
+    "/etc/gshadow",
+    "/etc/gshadow-",
+    "/etc/ssh",
+    "/etc/ssl/private",
+];
 
 /// The DNS resolver configuration.
 const RESOLVER: &str = "/etc/resolv.conf";
@@ -48,11 +57,21 @@ const RESOLVER: &str = "/etc/resolv.conf";
 /// Replace the host's files, so that an action has the same user name on every node.
 const ACCOUNTS: [(&str, &str); 2] = [
     (
-        "etc/passwd",
+        "/etc/passwd",
         "root:x:0:0:root:/:/bin/sh\nbuild:x:1000:1000:build:/build:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n",
     ),
-    ("etc/group", "root:x:0:\nbuild:x:1000:\nnogroup:x:65534:\n"),
+    ("/etc/group", "root:x:0:\nbuild:x:1000:\nnogroup:x:65534:\n"),
 ];
+
+/// The host's files that are always mounted over.
+pub(crate) fn account_files<'a>() -> impl Iterator<Item = &'a Path> {
+    ACCOUNTS.iter().map(|(path, _)| Path::new(*path))
+}
+
+/// The host's files and folders that are mounted over if actions have uid 0 on the host.
+pub(crate) fn root_only_paths<'a>() -> impl Iterator<Item = &'a Path> {
+    SECRETS.iter().map(|path| Path::new(*path))
+}
 
 /// The finished file system.
 pub(crate) struct Template {
@@ -80,6 +99,7 @@ impl Template {
             MountPropagationFlags::REC | MountPropagationFlags::PRIVATE,
         )
         .during(Step::PrivateMounts)?;
+        settings.required_folders.iter().try_for_each(|path| covers::check_shown(path))?;
         let sources = Sources::open(settings, assumed.folders)?;
         let base = BASES
             .iter()
@@ -94,11 +114,13 @@ impl Template {
         )
         .during(Step::MountRoot)?;
         let base = Path::new(base);
-        populate_root(base, &sources, assumed.is_host_root)?;
+        populate_root(base, &sources, &settings.covers, assumed.is_host_root)?;
         rustix::process::chdir(base).during(Step::PivotRoot)?;
         rustix::process::pivot_root(".", ".").during(Step::PivotRoot)?;
         rustix::mount::unmount(".", UnmountFlags::DETACH).during(Step::PivotRoot)?;
         rustix::process::chdir("/").during(Step::PivotRoot)?;
+        // A later mount may have hidden one.
+        settings.required_folders.iter().try_for_each(|path| covers::check_shown(path))?;
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let root = rustix::mount::open_tree(rustix::fs::CWD, "/", flags).during(Step::MountRoot)?;
         set_attributes(Path::new("/"), false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
@@ -189,13 +211,19 @@ fn descriptor_path(fd: &OwnedFd) -> String {
 }
 
 /// Fills the new root at `base`.
-fn populate_root(base: &Path, sources: &Sources, is_host_root: bool) -> Result<(), Fault> {
-    for folder in ["dev", "proc", "sys", "tmp", "build", "var", "run", FOLDERS] {
+fn populate_root(
+    base: &Path,
+    sources: &Sources,
+    hidden: &Covers,
+    is_host_root: bool,
+) -> Result<(), Fault> {
+    for folder in ["dev", "proc", MOUNTED, "tmp", "build", "var", "run", FOLDERS] {
         make_folder(&inside(base, Path::new(folder)))?;
     }
     for (path, source) in &sources.system {
         mount_system(&inside(base, path), source).map_err(|fault| fault.about(path.display()))?;
     }
+    covers::mount(base, hidden)?;
     // Absolute links are fine: they are followed in the finished root.
     let _ = symlink("/tmp", base.join("var/tmp"));
     populate_dev(&base.join("dev"))?;
@@ -284,7 +312,7 @@ fn populate_dev(dev: &Path) -> Result<(), Fault> {
 
 fn mount_accounts(base: &Path) -> Result<(), Fault> {
     for (path, content) in ACCOUNTS {
-        let target = base.join(path);
+        let target = inside(base, Path::new(path));
         if fs::symlink_metadata(&target).is_ok_and(|found| found.is_file()) {
             mount_content(content, base, &target)?;
         }
@@ -304,7 +332,7 @@ fn mount_content(content: &str, base: &Path, target: &Path) -> Result<(), Fault>
 
 fn cover_secrets(base: &Path) -> Result<(), Fault> {
     for secret in SECRETS {
-        let path = base.join(secret);
+        let path = inside(base, Path::new(secret));
         match fs::metadata(&path) {
             Ok(found) if found.is_dir() => {
                 rustix::mount::mount_bind(base.join("run"), &path).during(Step::SystemFolder)?;
@@ -317,7 +345,8 @@ fn cover_secrets(base: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-fn inside(base: &Path, path: &Path) -> PathBuf {
+/// Where `path` is while the new root is at `base`.
+pub(super) fn inside(base: &Path, path: &Path) -> PathBuf {
     base.join(path.strip_prefix("/").unwrap_or(path))
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bbb_sandbox::Mode;
+use bbb_sandbox::{Enforced, Mode, Sandbox};
 
 use crate::rig::Rig;
 
@@ -34,10 +34,62 @@ async fn sys_shows_the_topology_read_only_and_nothing_else() {
     let mut shown =
         ["cpu", "memory", "node"].map(|name| format!("/sys/devices/system/{name}")).to_vec();
     shown.retain(|path| fs::exists(path).unwrap());
-    let listed = rig.script("echo /sys/* /sys/*/* /sys/*/*/*").await.stdout;
-    assert_eq!(listed, format!("/sys/devices /sys/devices/system {}\n", shown.join(" ")));
+    let listed = rig.script("echo /sys/* /sys/*/* /sys/devices/*/*").await.stdout;
+    assert_eq!(
+        listed,
+        format!("/sys/devices /sys/fs /sys/devices/system /sys/fs/cgroup {}\n", shown.join(" "))
+    );
     let modes = rig.script("grep ' /sys/' /proc/mounts | cut -d' ' -f4 | cut -d, -f1 | uniq").await;
     assert_eq!(modes.stdout, "ro\n");
+}
+
+#[tokio::test]
+async fn the_limits_that_hold_are_shown_as_in_a_container() {
+    let rig = Rig::new(Mode::Namespaces).await;
+    let enforced = rig.sandbox.probe().limits;
+    let script = "cd /sys/fs/cgroup; cat memory.max cpu.max memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us
+        grep -cv ':/$' /proc/self/cgroup; grep ' cgroup' /proc/mounts | grep -v ' ro,'";
+    // The second action gets the group of the first.
+    for (memory_bytes, thousandths) in [(100 << 20, 500), (200 << 20, 700)] {
+        let staged = rig.stage();
+        let mut request = staged.script(&rig.sandbox, script);
+        request.limits.memory_bytes = Some(memory_bytes);
+        request.limits.cpu_thousandths = Some(thousandths);
+        let left = rig.run(&staged, request).await;
+        let shows = |number: u64| left.stdout.split_whitespace().any(|it| it == number.to_string());
+        assert_eq!(shows(memory_bytes), enforced.memory == Enforced::Action, "{left:?}");
+        assert_eq!(
+            shows(u64::from(thousandths) * 100),
+            enforced.cpu == Enforced::Action,
+            "{left:?}"
+        );
+        // Runtimes append the path of their group to the mount point.
+        assert!(enforced.memory != Enforced::Action || left.stdout.ends_with("\n0\n"), "{left:?}");
+    }
+}
+
+#[tokio::test]
+async fn calls_that_work_in_a_container_work() {
+    let rig = Rig::new(Mode::Namespaces).await;
+    let script = "
+import ctypes, os, resource, subprocess
+from socket import *
+hosts = [('localhost', AF_INET), ('localhost', AF_UNSPEC), ('127.0.0.1', AF_INET)]
+hosts += [('::1', AF_INET6), ('::1', AF_UNSPEC)] * os.path.exists('/proc/net/if_inet6')
+for host, family in hosts:
+    getaddrinfo(host, 80, family, flags=AI_ADDRCONFIG)
+for pid in os.getpid(), subprocess.Popen(['sleep', '100']).pid:
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (99, 99))
+socket().bind(('127.0.0.1', 80))
+socket(AF_INET, SOCK_DGRAM, IPPROTO_ICMP)
+assert ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) >= 0
+print('done')";
+    // The second action reuses the network namespace.
+    for _ in 0..2 {
+        let staged = rig.stage();
+        let left = rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", script])).await;
+        assert_eq!(left.stdout, "done\n", "{}", left.stderr);
+    }
 }
 
 #[tokio::test]

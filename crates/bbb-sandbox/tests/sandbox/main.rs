@@ -8,6 +8,7 @@
 )]
 
 mod ending;
+mod hidden;
 mod isolation;
 mod limits;
 mod machine;

@@ -93,7 +93,9 @@ async fn a_kill_is_noticed_where_control_groups_are_read_only() {
     let Some(machine) = SmallMachine::start(read_only).await else { return };
     let ended = machine.run_hog(None).await;
     assert!(matches!(ended, Err(Error::PossiblyOutOfMemory(_))), "{ended:?}");
-    assert_eq!(machine.rig.script("echo fine").await.stdout, "fine\n");
+    // Actions share the limit of the node, and see it.
+    let left = machine.rig.script("cat /sys/fs/cgroup/memory/memory.limit_in_bytes").await;
+    assert_eq!(left.stdout, format!("{}\n", 64 << 20), "{}", left.stderr);
     machine.stop().await;
 }
 

@@ -89,10 +89,7 @@ impl Rig {
         let folder = tempfile::tempdir().unwrap();
         let mut config = Config::new(folder.path().to_owned());
         config.mode = Mode::Namespaces;
-        // `scripts/kernel-trial` runs these tests against a given node binary.
-        let launcher = std::env::var_os("BBB_LAUNCHER");
-        config.launcher =
-            Some(launcher.map_or(env!("CARGO_BIN_EXE_bbb-launcher").into(), PathBuf::from));
+        config.launcher = Some(launcher());
         change(&mut config);
         let sandbox = bbb_sandbox::start(config).await.unwrap();
         // Set where control groups are known to work, so that no test of them is passed over.
@@ -156,6 +153,12 @@ impl Drop for Rig {
         // `TempDir` cannot remove the unreadable directories that overlays leave.
         let _ = bbb_sandbox::remove_tree(self.folder.path());
     }
+}
+
+/// The launcher to test. `scripts/kernel-trial` names a node binary.
+pub(crate) fn launcher() -> PathBuf {
+    std::env::var_os("BBB_LAUNCHER")
+        .map_or(env!("CARGO_BIN_EXE_bbb-launcher").into(), PathBuf::from)
 }
 
 /// Waits until `done`; fails after half a minute.

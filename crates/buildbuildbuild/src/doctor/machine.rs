@@ -16,6 +16,7 @@ use super::finding::Check;
 use crate::{
     flags::{SandboxChoice, Settings, format_bytes, free_bytes},
     open_files,
+    summary::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, sandbox_remedy},
 };
 
 /// More slots for each core than this only make actions wait for the processor.
@@ -105,18 +106,44 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
     // The check of the disk reports a failure of this.
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
-        Ok(sandbox) => judge_sandbox(check, sandbox.probe(), settings.sandbox),
-        Err(error) => {
-            check.error(with_causes(&error), "The node does not start.", ALLOW_NAMESPACES);
+        Ok(sandbox) => {
+            judge_sandbox(&mut check, sandbox.probe(), settings.sandbox);
+            judge_network(&mut check, sandbox.probe(), settings.sandbox_network);
         }
+        Err(error) => {
+            let (flag, fix) = sandbox_remedy(&error, settings);
+            let what = format!("{} ({flag})", with_causes(&error));
+            check.error(what, "The node does not start.", fix);
+        }
+    }
+    if let Some(file) = bbb_sandbox::killed_together() {
+        check.warning(
+            format!("{} is set", file.display()),
+            "If actions exhaust the memory, the kernel kills the node and all its actions.",
+            KILL_SINGLE_PROCESSES,
+        );
     }
     let _ = bbb_sandbox::remove_tree(scratch.path());
 }
 
-const ALLOW_NAMESPACES: &str = "Allow user namespaces: sysctl user.max_user_namespaces above 0, and on Ubuntu \
-    kernel.apparmor_restrict_unprivileged_userns=0. For containers, see docs/install.md.";
+fn judge_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {
+    let reach = "whatever this machine reaches, its cloud role included";
+    if probe.forbids_network {
+        check.ok("no action can use the host network");
+    } else if probe.mode == Mode::None || is_on_by_default {
+        check.warning(
+            format!("all actions reach {reach}"),
+            "Any client that may execute can use internal services, and the bucket if the machine's role may.",
+            "Use --sandbox=namespaces without --sandbox_network, or block the metadata service with a firewall.",
+        );
+    } else {
+        check.ok(format!(
+            "an action that sets network=on reaches {reach}; --platform=network=off forbids that"
+        ));
+    }
+}
 
-fn judge_sandbox(mut check: Check<'_>, probe: &Probe, choice: SandboxChoice) {
+fn judge_sandbox(check: &mut Check<'_>, probe: &Probe, choice: SandboxChoice) {
     let consequence = "Actions can read and change all that the node can, including the cache.";
     match (probe.mode, choice) {
         (Mode::None, SandboxChoice::None) => {

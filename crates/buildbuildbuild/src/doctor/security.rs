@@ -50,12 +50,5 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
             let what = format!("every user may read the secret in {path}");
             check.warning(what, "Any of them can act as this node.", format!("chmod o-r {path}"));
         }
-        // The systemd unit hides this folder from the node and its actions.
-        if let Some(problem) =
-            summary::exposed_secret(settings, path).filter(|_| !path.starts_with("/etc/default"))
-        {
-            let fix = "Keep it in the node's home or state folder, which actions do not see.";
-            check.warning(problem, "Any client that may execute can act as this node.", fix);
-        }
     }
 }

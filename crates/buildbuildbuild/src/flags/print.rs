@@ -31,7 +31,8 @@ pub fn describe(flags: &Flags, settings: &Settings) -> String {
     lines.join("\n") + "\n"
 }
 
-fn without_secret(flag: &str, value: &str) -> String {
+/// The value of a flag as it may be shown.
+pub(crate) fn without_secret(flag: &str, value: &str) -> String {
     match (flag, value.split_once('=')) {
         // A pattern to redact may be the secret itself.
         ("secret_key" | "redact", _) => HIDDEN.to_owned(),

@@ -90,6 +90,8 @@ pub struct Settings {
     pub tls: Option<TlsFlags>,
     /// The files with keys or other secrets that the flags name.
     pub secret_files: Vec<PathBuf>,
+    /// Those files and `--config`, which actions must not see.
+    pub(super) hidden_files: Vec<PathBuf>,
     /// The web pages.
     pub pages: PagesFlags,
     /// Which exec roots are kept.
@@ -205,6 +207,7 @@ impl Settings {
             )?,
             tls: tls::resolve(flags)?,
             secret_files: secret_files(flags),
+            hidden_files: super::hidden::named_by(flags),
             pages: PagesFlags::parse(flags, host)?,
             keep_exec_root: keep_exec_root(flags)?,
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
@@ -215,6 +218,7 @@ impl Settings {
             notes,
         };
         check_contradictions(flags, &settings)?;
+        super::network::check(&settings)?;
         settings.notes.extend(oversize::cache_size(settings.cache_size_bytes, &settings.cache_dir));
         settings.notes.extend(oversize::memory(settings.memory_bytes, machine.memory_bytes));
         Ok(settings)
@@ -251,6 +255,8 @@ impl Settings {
                 SandboxChoice::None => Mode::None,
             },
             extra_system_folders: self.sandbox_folders.clone(),
+            hidden: self.hidden_paths(),
+            forbids_network: self.forbids_network(),
             ..bbb_sandbox::Config::new(folder.to_owned())
         }
     }

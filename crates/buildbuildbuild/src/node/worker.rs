@@ -1,16 +1,19 @@
 //! Starts a node's sandbox and worker, for `node.rs`.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
+use bbb_sandbox::{Launched, Mode, Sandbox as _};
 use bbb_scheduler::steering::INPUT_ROOT;
+use bbb_sync::with_causes;
 use bbb_worker::{Keep, Local, Slots};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{data::NodeData, parts::Parts};
 use crate::{
     flags::{KeepExecRoot, Settings},
     groups::Groups,
-    summary::WorkerCapabilities,
+    summary::{KILL_SINGLE_PROCESSES, WorkerCapabilities, sandbox_remedy},
     terminated::RetryTerminated,
 };
 
@@ -26,14 +29,8 @@ pub(super) async fn start(
     groups: &Groups,
 ) -> anyhow::Result<WorkerCapabilities> {
     let folder = disk.dir().join("actions");
-    // The sandbox opens its folders once, at its start.
-    std::fs::create_dir_all(&folder).context(
-        "cannot create the worker's folder (--cache_dir); check its permissions and free space",
-    )?;
-    let config = settings.sandbox_config(&folder);
-    let sandbox =
-        bbb_sandbox::start(config).await.context("cannot start the sandbox (--sandbox)")?;
-    let probe = bbb_sandbox::Sandbox::probe(&sandbox).clone();
+    let sandbox = start_sandbox(settings, &folder).await?;
+    let probe = sandbox.probe().clone();
     let mut worker = bbb_worker::Settings::new(&settings.node_name, &folder);
     worker.download_concurrency = settings.download_concurrency;
     worker.upload_concurrency = match storage.tiered() {
@@ -65,4 +62,28 @@ pub(super) async fn start(
         .with_drain_timeout(settings.drain_timeout)
         .start(&groups.worker);
     Ok(WorkerCapabilities { probe, staging_choice, folder })
+}
+
+/// Prepares the worker's `folder`, and starts a sandbox whose actions work there.
+async fn start_sandbox(settings: &Settings, folder: &Path) -> anyhow::Result<Launched> {
+    // The sandbox opens its folders once, at its start.
+    std::fs::create_dir_all(folder).context(
+        "cannot create the worker's folder (--cache_dir); check its permissions and free space",
+    )?;
+    if let Err(error) = bbb_worker::stop_inheritance(folder) {
+        tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs");
+    }
+    let sandbox = bbb_sandbox::start(settings.sandbox_config(folder)).await.map_err(|error| {
+        let (flag, remedy) = sandbox_remedy(&error, settings);
+        anyhow::anyhow!("cannot start the sandbox ({flag}): {}. {remedy}", with_causes(&error))
+    })?;
+    if sandbox.probe().mode == Mode::None {
+        // Actions have the node's user, so they could otherwise read its memory.
+        set_dumpable_behavior(DumpableBehavior::NotDumpable)
+            .context("cannot protect the node's memory from actions")?;
+    }
+    if let Some(file) = bbb_sandbox::killed_together() {
+        tracing::warn!(file = %file.display(), remedy = KILL_SINGLE_PROCESSES, "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions");
+    }
+    Ok(sandbox)
 }

@@ -5,10 +5,41 @@
 
 use std::path::PathBuf;
 
-use bbb_sandbox::{Enforced, Enforcement, Mode, Probe};
+use bbb_sandbox::{Enforced, Enforcement, Mode, Probe, StartError};
 use bbb_worker::StagingChoice;
 
 use crate::flags::{KeepExecRoot, SandboxChoice, Settings};
+
+/// The remedy where namespaces do not work.
+pub(crate) const ALLOW_NAMESPACES: &str = "Allow user namespaces: sysctl user.max_user_namespaces above 0, and on \
+    Ubuntu 24.04 or later load the AppArmor profile /etc/apparmor.d/buildbuildbuild. docs/install.md has the profile, \
+    and the options for containers.";
+
+/// The remedy where `memory.oom.group` is set.
+pub(crate) const KILL_SINGLE_PROCESSES: &str = "Set singleProcessOOMKill: true in the kubelet's configuration \
+    (Kubernetes 1.32), or OOMPolicy=continue in the systemd unit. Until then, give large actions the property memory.";
+
+/// The flag to name, and the remedy, for a sandbox that does not start.
+pub(crate) fn sandbox_remedy(
+    error: &StartError,
+    settings: &Settings,
+) -> (&'static str, &'static str) {
+    match error {
+        StartError::Show { .. } => (
+            "--sandbox_folder",
+            "Name a folder outside the node's own that every user may reach and read; a node that is root runs \
+             actions as another user.",
+        ),
+        StartError::Hide { .. } => (
+            "--sandbox",
+            "Move that path out of the folders that actions see, or into a folder of its own.",
+        ),
+        _ if settings.forbids_network() => {
+            ("--platform=network=off needs namespaces", ALLOW_NAMESPACES)
+        }
+        _ => ("--sandbox", ALLOW_NAMESPACES),
+    }
+}
 
 /// The machine's capabilities for running actions, probed at startup.
 #[derive(Clone, Debug)]
@@ -41,7 +72,7 @@ impl WorkerCapabilities {
             ),
             (Mode::None, _) => format!(
                 "actions run without a sandbox, as {actor}, with the same access as the node; \
-                 {notes}"
+                 {notes}. {ALLOW_NAMESPACES}"
             ),
             _ => {
                 let separator = if notes.is_empty() { "" } else { "; " };
@@ -72,6 +103,9 @@ impl WorkerCapabilities {
         };
         let network = match (self.probe.mode, settings.sandbox_network) {
             (Mode::None, _) => "all actions can use the host network",
+            _ if self.probe.forbids_network => {
+                "no action can use the host network (--platform=network=off)"
+            }
             (_, true) => "all actions can use the host network (--sandbox_network)",
             (_, false) => "no network unless an action sets network=on",
         };

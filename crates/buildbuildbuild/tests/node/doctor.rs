@@ -140,11 +140,8 @@ fn names_wrong_addresses_and_exposed_secrets() {
             "warning access",
             "every user may read the secret in key",
         ),
-        (
-            "--worker_slots=1 --tls_cert=tls --tls_key=/etc/passwd",
-            "warning access",
-            "actions can read the secret in /etc/passwd",
-        ),
+        ("--worker_slots=1", "ok sandbox", "network=on reaches whatever this machine reaches"),
+        ("--worker_slots=1 --sandbox_network", "warning sandbox", "its cloud role included"),
         ("--tls_cert=tls --tls_key=absent", "error tls", "--tls_key=absent"),
         ("--tls_cert=tls --tls_key=tls", "warning tls", "expires within 14 days"),
     ] {

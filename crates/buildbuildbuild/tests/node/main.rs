@@ -16,6 +16,7 @@ mod flags;
 mod forget;
 mod histories;
 mod init;
+mod isolation;
 mod lifecycle;
 mod limits;
 mod metrics;

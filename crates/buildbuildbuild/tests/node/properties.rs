@@ -50,6 +50,36 @@ async fn network_property_overrides_the_default_of_the_worker() {
 }
 
 #[tokio::test]
+async fn actions_with_network_run_only_on_workers_that_do_not_forbid_it() {
+    let host = std::fs::read_link("/proc/self/ns/net").unwrap();
+    let script = "readlink /proc/self/ns/net";
+    let bucket = tempfile::tempdir().unwrap();
+    let closed = Node::start_member(bucket.path(), &["--platform=network=off"]).await;
+    assert!(closed.line("limits").ends_with("(--platform=network=off)"));
+    assert_ne!(host.as_os_str(), stdout(&closed, "", script).await.trim());
+    let request = action(&closed, "dockerNetwork=bridge", script).await;
+    let refusal = closed.response(request).await.unwrap().status.unwrap();
+    assert_eq!(refusal.code, Code::FailedPrecondition as i32);
+    assert!(refusal.message.contains("--platform=network=off"), "{refusal:?}");
+    let _open =
+        Node::start_member(bucket.path(), &[&closed.join_flag(), "--platform=open=1"]).await;
+    closed.await_text("/cluster", "\"open\"").await;
+    for number in 0..5 {
+        let seen = stdout(&closed, "network=on", &format!("{script} # {number}")).await;
+        assert_eq!(host.as_os_str(), seen.trim());
+    }
+    assert!(!closed.log().contains("forbids the network"), "{}", closed.log());
+}
+
+#[tokio::test]
+async fn a_worker_without_a_sandbox_does_not_run_an_action_that_turns_the_network_off() {
+    let node = Node::start(&["--sandbox=none"]).await;
+    let response = node.response(action(&node, "network=off", "true").await).await.unwrap();
+    let status = response.status.unwrap();
+    assert!(status.message.contains("cannot turn the network off"), "{status:?}");
+}
+
+#[tokio::test]
 async fn secrets_appear_in_no_refusal_page_or_log() {
     let node = Node::start(&["--loglevel=debug", "--platform=token=hunter0"]).await;
     let properties = "container-image=docker://me:hunter1@host/a env-overrides=A=hunter2 \

@@ -177,6 +177,11 @@ impl Node {
         format!("--join={}", words.find(|word| word.starts_with("127.0.0.1:")).unwrap())
     }
 
+    /// The id of the node's process.
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Where the folders of actions are.
     pub(crate) fn actions(&self) -> PathBuf {
         self.folder.path().join("store/actions")

@@ -22,7 +22,7 @@ pub(super) const KERNEL: &[Case] = &[
             [175, $b, 1, ""], [313, 0, "", 0], [176, "x", 0], [246, 0, 0, 0, 0],              # modules, kexec
             [169, 0xfee1dead, 672274793, 0, 0], [167, "x", 0], [168, "x"], [163, "x"],        # reboot, swap, acct
             [179, 0, 0, 0, 0], [443, 0, 0, 0, 0], [103, 3, $b, 1], [153],                     # quotactl, syslog, vhangup
-            [164, $b, 0], [227, 0, $b], [159, $b], [305, 0, $b],                              # clocks
+            [164, $b, 0], [227, 0, $b],                                                       # clocks
             [172, 3], [173, 0, 1, 1], [154, 0, $b, 16], [134, "x"]) {                         # ports, LDT, uselib
             $r = syscall(shift @$_, @$_) if ($n = $$_[0]) + 1; next if $r == -1; exit if $r == 0 && $n == 56; print "$n\n" }'
         echo done"#,

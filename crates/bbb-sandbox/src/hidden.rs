@@ -1,0 +1,201 @@
+//! Finds where [`crate::Config::hidden`] paths would appear in a sandbox, and notices when that changes.
+//! `launcher::covers` makes the mounts.
+//!
+//! This runs in the node, which can resolve paths that the launcher's user cannot. The kernel detaches a mount when
+//! the file below it is replaced, so a file is hidden by a copy of its folder's listing that lacks it (ADR 52).
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use crate::wire::fields;
+
+/// The most symlinks that are followed for one path, as in the kernel.
+const MAX_LINKS: usize = 40;
+
+/// A folder is listed again only after it has been unchanged for this long. Otherwise the listing could include the
+/// temporary file that is about to replace a secret.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// What a launcher hides, by the paths that actions see.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Covers {
+    /// Folders that appear empty.
+    pub(crate) folders: Vec<PathBuf>,
+    /// Files and symlinks that are left out of their folders.
+    pub(crate) files: Vec<PathBuf>,
+}
+
+fields!(Covers { folders, files });
+
+/// The covers of one launcher, and the state of the host that they were made for.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    pub(crate) covers: Covers,
+    /// The hidden files that actions would see, now or once they exist, each with its locations.
+    secrets: Vec<(PathBuf, Vec<PathBuf>)>,
+    /// The folders of those locations.
+    listed: Vec<(PathBuf, Option<Version>)>,
+    /// Files below a mount of their own, which ends when they are replaced.
+    mounted_over: Vec<(PathBuf, Option<Version>)>,
+}
+
+/// Identifies a file and its last change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Version {
+    inode: (u64, u64),
+    changed: SystemTime,
+}
+
+impl Plan {
+    /// Plans to hide `hidden` from actions that see the folders `shown`. The files that the `previous` plan hid
+    /// stay hidden while their folders exist: a rotated key often remains beside its successor.
+    pub(crate) fn new(hidden: &[PathBuf], shown: &[PathBuf], previous: &Covers) -> Self {
+        let shown: Vec<_> = (shown.iter())
+            .filter(|folder| !folder.is_symlink())
+            .filter_map(|folder| Some((fs::canonicalize(folder).ok()?, folder)))
+            .collect();
+        let views = |location: &Path| -> Vec<PathBuf> {
+            let view = |(real, folder): &(PathBuf, &PathBuf)| {
+                Some(folder.join(location.strip_prefix(real).ok()?))
+            };
+            shown.iter().filter_map(view).collect()
+        };
+        let mut plan = Self::default();
+        let mut folders = BTreeSet::new();
+        let mut files = BTreeSet::new();
+        for path in hidden {
+            match fs::canonicalize(path) {
+                Ok(real) if real.is_dir() => folders.extend(views(&real)),
+                _ => {
+                    let found = locations(path);
+                    let visible: Vec<_> = found.iter().flat_map(|at| views(at)).collect();
+                    let nearest = path.ancestors().find_map(|it| fs::canonicalize(it).ok());
+                    if !visible.is_empty() || nearest.is_some_and(|it| !views(&it).is_empty()) {
+                        files.extend(visible);
+                        plan.secrets.push((path.clone(), found));
+                    }
+                }
+            }
+        }
+        let has_folder = |file: &&PathBuf| file.parent().is_some_and(Path::is_dir);
+        files.extend(previous.files.iter().filter(has_folder).cloned());
+        let parents: BTreeSet<_> = files.iter().filter_map(|file| file.parent()).collect();
+        plan.listed = parents.into_iter().map(versioned).collect();
+        plan.covers = Covers { folders: Vec::from_iter(folders), files: Vec::from_iter(files) };
+        plan
+    }
+
+    /// Makes the plan outdated as soon as one of the files `paths` changes.
+    pub(crate) fn watch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
+        self.mounted_over.extend(paths.map(versioned));
+    }
+
+    /// Stops watching the files `paths`.
+    pub(crate) fn unwatch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
+        for path in paths {
+            self.mounted_over.retain(|(watched, _)| watched != path);
+        }
+    }
+
+    /// Whether a launcher with these covers would show a hidden file, or an old listing of a folder.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.mounted_over.iter().any(|(path, then)| Version::of(path) != *then)
+            || self.listed.iter().any(|(path, then)| needs_listing(*then, Version::of(path)))
+            || self.secrets.iter().any(|(path, then)| {
+                // A secret may be absent for a moment while it is replaced.
+                locations(path).iter().any(|location| !then.contains(location))
+            })
+    }
+}
+
+impl Version {
+    fn of(path: &Path) -> Option<Self> {
+        let found = fs::metadata(path).ok()?;
+        let seconds = u64::try_from(found.ctime()).unwrap_or(0);
+        let nanos = u32::try_from(found.ctime_nsec()).unwrap_or(0);
+        let changed = SystemTime::UNIX_EPOCH + Duration::new(seconds, nanos);
+        Some(Self { inode: (found.dev(), found.ino()), changed })
+    }
+}
+
+fn versioned(path: &Path) -> (PathBuf, Option<Version>) {
+    (path.to_owned(), Version::of(path))
+}
+
+fn needs_listing(then: Option<Version>, now: Option<Version>) -> bool {
+    match then.zip(now) {
+        Some((then, now)) if then.inode == now.inode => {
+            then != now && now.changed.elapsed().is_ok_and(|age| age >= SETTLE_TIME)
+        }
+        // The folder was replaced, and the mount on it has gone with the old one.
+        _ => then != now,
+    }
+}
+
+/// The real path of the file `path`, and of each symlink that leads to it: a rename can put the next secret at any
+/// of them.
+fn locations(path: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut next = std::path::absolute(path).ok();
+    while let Some(path) = next.take().filter(|_| found.len() < MAX_LINKS) {
+        // Devices and pipes hold nothing to hide.
+        if !path.symlink_metadata().is_ok_and(|it| it.is_file() || it.is_symlink()) {
+            break;
+        }
+        let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
+        let Some((folder, name)) = folder.zip(path.file_name()) else { break };
+        next = fs::read_link(&path).ok().map(|target| folder.join(target));
+        found.push(folder.join(name));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn finds_every_view_of_a_file_behind_symlinks() {
+        let base = tempfile::tempdir().unwrap();
+        let at = |path: &str| base.path().join(path);
+        for folder in ["real/tools/live", "real/tools/archive", "real/tools/store", "private"] {
+            fs::create_dir_all(at(folder)).unwrap();
+        }
+        fs::write(at("real/tools/archive/key1"), "").unwrap();
+        fs::write(at("private/other"), "").unwrap();
+        for (target, link) in [
+            ("../archive/key1", "real/tools/live/key"),
+            ("../real/tools/live/key", "private/key"),
+            ("../real/tools/store", "private/store"),
+            ("loop", "private/loop"),
+            ("real", "alias"),
+        ] {
+            symlink(target, at(link)).unwrap();
+        }
+        let hidden =
+            ["key", "store", "other", "loop", "absent"].map(|name| at("private").join(name));
+        let plan = Plan::new(&hidden, &[at("alias/tools")], &Covers::default());
+        assert_eq!(plan.covers.folders, [at("alias/tools/store")]);
+        assert_eq!(plan.covers.files, ["alias/tools/archive/key1", "alias/tools/live/key"].map(at));
+        assert!(!plan.is_outdated());
+    }
+
+    #[test]
+    fn lists_a_changed_folder_again_only_after_it_has_settled() {
+        let version = |inode, age| {
+            Some(Version { inode: (1, inode), changed: SystemTime::now() - SETTLE_TIME * age })
+        };
+        let then = version(1, 1000);
+        assert!(!needs_listing(then, then));
+        assert!(needs_listing(then, version(1, 2)));
+        let soon = SystemTime::now() + SETTLE_TIME * 1000;
+        assert!(!needs_listing(then, Some(Version { inode: (1, 1), changed: soon })));
+        assert!(needs_listing(then, version(2, 0)));
+        assert!(needs_listing(then, None));
+    }
+}

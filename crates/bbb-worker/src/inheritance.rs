@@ -1,0 +1,42 @@
+//! Keeps a volume's settings out of actions.
+//!
+//! New files inherit the group and the set-group-ID bit of their folder, which Kubernetes sets for `fsGroup`, and its
+//! default ACL, which replaces the umask. Both would show in outputs such as archives.
+
+use std::{fs::File, io, path::Path};
+
+use rustix::{fs::Mode, io::Errno, process::getegid};
+
+use crate::cleanup::TREES;
+
+const DEFAULT_ACL: &str = "system.posix_acl_default";
+
+/// Makes files that are created below a worker's `folder` belong to the node's group and follow the umask. Call it
+/// before the sandbox starts, whose trials depend on it too.
+///
+/// # Errors
+/// If the folder has such a setting and the node may not change it.
+pub fn stop_inheritance(folder: &Path) -> io::Result<()> {
+    reset(&File::open(folder)?)?;
+    // The only folder of an earlier process in which new inputs are staged.
+    match File::open(folder.join(TREES)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        trees => reset(&trees?),
+    }
+}
+
+fn reset(folder: &File) -> io::Result<()> {
+    let found = rustix::fs::fstat(folder)?;
+    // A file system that is mounted with `grpid` passes the group on without the bit.
+    if found.st_gid != getegid().as_raw() {
+        rustix::fs::fchown(folder, None, Some(getegid()))?;
+    }
+    let mode = Mode::from_raw_mode(found.st_mode);
+    if mode.contains(Mode::SGID) {
+        rustix::fs::fchmod(folder, mode - Mode::SGID)?;
+    }
+    match rustix::fs::fgetxattr(folder, DEFAULT_ACL, &mut [0_u8; 0]) {
+        Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
+        _ => Ok(rustix::fs::fremovexattr(folder, DEFAULT_ACL)?),
+    }
+}

@@ -1,0 +1,33 @@
+//! `--platform=network=off`: a worker that gives no action the host's network.
+
+use super::{
+    refusal::Refusal,
+    settings::{SandboxChoice, Settings},
+};
+
+impl Settings {
+    /// Whether `--platform` forbids the host's network.
+    pub fn forbids_network(&self) -> bool {
+        let forbids = |(name, value): &(String, String)| bbb_platform::forbids_network(name, value);
+        self.platform.iter().any(|property| forbids(property) == Ok(true))
+    }
+}
+
+/// Refuses network properties that are not understood, or that could not hold.
+pub(super) fn check(settings: &Settings) -> Result<(), Refusal> {
+    for (name, value) in &settings.platform {
+        let property = format!("{name}={value}");
+        let forbids = bbb_platform::forbids_network(name, value)
+            .map_err(|valid| Refusal::value("platform", &property, format!("use {valid}")))?;
+        let other = match settings.sandbox {
+            SandboxChoice::None => Some("--sandbox=none"),
+            _ => settings.sandbox_network.then_some("--sandbox_network"),
+        };
+        if let Some(other) = other.filter(|_| forbids) {
+            return Err(Refusal::Contradiction(format!(
+                "--platform={property} forbids the network, and {other} gives it to actions: leave one out"
+            )));
+        }
+    }
+    Ok(())
+}
