@@ -29,6 +29,9 @@ const WORDS_SHARE: f64 = 0.6;
 /// hexadecimal digits.
 const REPEAT_CHARS: usize = 5;
 
+/// No shorter part of a secret has [`MIN_BITS`].
+const MIN_PART_BYTES: usize = 22;
+
 /// How many of a UUID's 32 digits count as random.
 const UUID_DIGITS: usize = 30;
 
@@ -36,7 +39,19 @@ const UUID_DIGITS: usize = 30;
 const ROWS: &str = "01234567890 abcdefghijklmnopqrstuvwxyz qwertyuiop asdfghjkl zxcvbnm qwertzuiop yxcvbnm azertyuiop qsdfghjklm wxcvbn";
 
 /// About how many bits an attacker has to guess.
+///
+/// A label like `prod-` does not weaken the random text beside it, although the whole may look like
+/// words. So the strongest part counts.
 pub(super) fn bits(secret: &str) -> u32 {
+    let lower_hex = secret.split(|c| !matches!(c, '0'..='9' | 'a'..='f'));
+    let upper_hex = secret.split(|c| !matches!(c, '0'..='9' | 'A'..='F'));
+    let separated = secret.split(['-', '_', ':', '.', ' ']);
+    let parts = lower_hex.chain(upper_hex).chain(separated);
+    let parts = parts.filter(|part| (MIN_PART_BYTES..secret.len()).contains(&part.len()));
+    parts.map(bits_of_whole).fold(bits_of_whole(secret), u32::max)
+}
+
+fn bits_of_whole(secret: &str) -> u32 {
     let mut chars: Vec<char> = secret.chars().collect();
     if is_hex_but_for(&chars, &['-', ':', ' ']) {
         chars.retain(|c| !matches!(c, '-' | ':' | ' '));

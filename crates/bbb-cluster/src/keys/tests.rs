@@ -34,6 +34,19 @@ fn accepts_random_keys() {
 }
 
 #[test]
+fn accepts_random_hexadecimal_digits_beside_a_label() {
+    let mut state = 7;
+    for (before, after) in [("key", ""), ("prod-", ""), ("cluster_", "_new"), ("", "xyz")] {
+        for alphabet in ["0123456789abcdef", "0123456789ABCDEF"] {
+            for _ in 0..40 {
+                let key = format!("{before}{}{after}", random_text(alphabet, 48, &mut state));
+                assert!(key.parse::<SecretKey>().is_ok(), "{key}: {}", strength::bits(&key));
+            }
+        }
+    }
+}
+
+#[test]
 fn accepts_long_passphrases() {
     for phrase in [
         "gander vocation duplex skater unhappily ladybug radiance chatroom gizmo tinker overlap",
@@ -67,6 +80,7 @@ fn rejects_weak_keys_and_suggests_a_command() {
         "0123456789abcdef0123456789abcdef",
         "00000000000000000000000000000000",
         "deadbeefdeadbeefdeadbeefdeadbeef",
+        "prod-deadbeefdeadbeefdeadbeefdeadbeefdeadbeefdeadbeef",
         "qwertyuiopasdfghjklzxcvbnm1234567890QWERTYUIOPASDFGHJKLZXCVBNM",
         "31415926535897932384626433832795",
         "0b6f1d5e-5b0d-4e57-9d3c-0f2f8a6b7c1d",

@@ -3,14 +3,16 @@
 //!
 //! The table holds [`MAX_SENDERS`] senders and evicts the longest silent one. A packet from an
 //! unknown sender is admitted only if it is newer than the last packet of every evicted sender.
-//! This does not refuse timely packets in a cluster smaller than the table.
+//! The sender keeps that limit, because it may itself have been evicted, and its new window has
+//! forgotten its earlier packets. This does not refuse timely packets in a cluster smaller than the
+//! table.
 //!
 //! The table is not persistent. After a restart a packet that has not expired can be admitted once
 //! more.
 
 use std::collections::HashMap;
 
-/// At about 170 bytes per sender, the table stays below half a megabyte.
+/// At about 190 bytes per sender, the table stays below half a megabyte.
 pub(super) const MAX_SENDERS: usize = 2048;
 
 /// Tolerated reordering, in packets per sender.
@@ -29,6 +31,8 @@ pub(super) struct Replays {
 /// One sender's replay window.
 struct Sender {
     newest_ms: u64,
+    /// [`Replays::evicted_ms`] when the sender entered the table.
+    evicted_ms: Option<u64>,
     /// The largest counter.
     highest: u64,
     /// One bit per counter, indexed modulo [`WINDOW`].
@@ -41,13 +45,14 @@ impl Replays {
         if let Some(sender) = self.senders.get_mut(&boot) {
             return sender.admit(counter, sealed_ms);
         }
-        if self.evicted_ms.is_some_and(|dropped| sealed_ms <= dropped) {
+        if Some(sealed_ms) <= self.evicted_ms {
             return false;
         }
+        let sender = Sender::new(counter, sealed_ms, self.evicted_ms);
         if self.senders.len() >= MAX_SENDERS {
             self.evict_oldest();
         }
-        self.senders.insert(boot, Sender::new(counter, sealed_ms));
+        self.senders.insert(boot, sender);
         true
     }
 
@@ -68,13 +73,17 @@ impl Replays {
 }
 
 impl Sender {
-    fn new(counter: u64, sealed_ms: u64) -> Self {
-        let mut sender = Self { newest_ms: sealed_ms, highest: counter, seen: [0; WORDS] };
+    fn new(counter: u64, sealed_ms: u64, evicted_ms: Option<u64>) -> Self {
+        let mut sender =
+            Self { newest_ms: sealed_ms, evicted_ms, highest: counter, seen: [0; WORDS] };
         sender.mark_seen(counter);
         sender
     }
 
     fn admit(&mut self, counter: u64, sealed_ms: u64) -> bool {
+        if Some(sealed_ms) <= self.evicted_ms {
+            return false;
+        }
         if counter > self.highest {
             // Clear the bits of the counters that leave the window.
             for passed in (self.highest + 1..=counter).take(WINDOW as usize) {

@@ -146,6 +146,18 @@ fn eviction_does_not_readmit_old_packets() {
     assert!(!replays.admit(senders, 0, 1_000), "younger than who was dropped? nobody can tell");
 }
 
+#[test]
+fn sender_that_returns_after_its_eviction_cannot_be_replayed() {
+    let mut replays = Replays::default();
+    assert!(replays.admit(0, 0, 1_000) && replays.admit(0, 1, 1_001));
+    for boot in 1..=MAX_SENDERS as u64 {
+        assert!(replays.admit(boot, 0, 2_000));
+    }
+    assert!(replays.admit(0, 3, 3_000));
+    assert!(!replays.admit(0, 0, 1_000) && !replays.admit(0, 1, 1_001));
+    assert!(replays.admit(0, 2, 1_002), "a late packet that was never admitted");
+}
+
 proptest! {
     /// Against a model that remembers everything.
     #[test]
