@@ -167,8 +167,19 @@ impl Bucket {
         lifetime.end_write(kind, key, begun).await
     }
 
-    /// Writes a whole object, and repeats the write if a concurrent delete removed it.
+    /// Writes a whole object, together with concurrent writes of the same key.
     pub(super) async fn put(
+        &self,
+        kind: Kind,
+        key: &Path,
+        object: PutPayload,
+    ) -> Result<(), Failure> {
+        let send = |object| self.put_until_kept(kind, key, object);
+        self.writes.write(kind, key, object, self.settings.deadline, send).await
+    }
+
+    /// Repeats a write if a concurrent delete removed the object.
+    async fn put_until_kept(
         &self,
         kind: Kind,
         key: &Path,
@@ -176,7 +187,15 @@ impl Bucket {
     ) -> Result<(), Failure> {
         // A collector does not delete the new object again once its deletion window is over.
         for _ in 0..MAX_WRITES {
-            if self.keep(kind, key, self.store.put(key, object.clone())).await? {
+            let put = async {
+                match kind {
+                    Kind::Blob => self.store.put_shared(key, object.clone()).await,
+                    Kind::Result | Kind::Log | Kind::Asset => {
+                        self.store.put(key, object.clone()).await
+                    }
+                }
+            };
+            if self.keep(kind, key, put).await? {
                 return Ok(());
             }
         }

@@ -1,16 +1,18 @@
 //! Builds the object store clients for `Bucket::open` from the settings. Sends no request.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use bbb_sync::with_causes;
+use http::Uri;
 use object_store::{
     ClientConfigKey, ClientOptions, HeaderMap, HeaderValue, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    client::HttpConnector as _,
 };
 
 use super::{
     BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment, folder::Folder,
-    wire::Wire,
+    retention::SettingsClient,
 };
 
 /// The HTTP client options that this module or the environment may have set.
@@ -32,37 +34,30 @@ const CLIENT_KEYS: [ClientConfigKey; 12] = [
 /// Builds the clients for an S3 bucket or a folder.
 pub(super) fn connect(settings: &BucketSettings) -> Result<Objects, BucketError> {
     match &settings.location {
-        BucketLocation::S3 { bucket, .. } => {
-            let environment = AwsEnvironment::of_process();
-            let mut builder = environment.builder()?;
-            if settings.endpoint.is_none()
-                && let Some(url) = environment.endpoint()
-            {
-                builder = builder.with_allow_http(url.starts_with("http://")).with_endpoint(url);
-            }
-            s3(builder, bucket, settings)
-        }
+        BucketLocation::S3 { bucket, .. } => s3(&AwsEnvironment::of_process(), bucket, settings),
         BucketLocation::Folder(folder) => Folder::open(folder)
             .map(Objects::folder)
             .map_err(|source| BucketError::Folder { folder: folder.clone(), source }),
     }
 }
 
-/// Builds the S3 clients from a builder that already has the credentials.
+/// Builds the S3 clients.
 pub(super) fn s3(
-    builder: AmazonS3Builder,
+    environment: &AwsEnvironment,
     bucket: &str,
     settings: &BucketSettings,
 ) -> Result<Objects, BucketError> {
-    // Fails harmlessly if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder = builder
+    let bucket_url = bucket_url(environment, bucket, settings)?;
+    let uses_tls = bucket_url.starts_with("https://");
+    let wire = environment.wire()?;
+    let mut builder = environment
+        .builder()?
         .with_bucket_name(bucket)
         .with_region(&settings.region)
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)
         // `retry.rs` does the retries, under one overall deadline.
         .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-        .with_http_connector(Wire::default());
+        .with_http_connector(wire.clone());
     for (key, value) in [
         (ClientConfigKey::ConnectTimeout, "5 seconds"),
         // Long enough that the per-attempt timeout of `retry.rs` always fires first.
@@ -73,64 +68,85 @@ pub(super) fn s3(
     ] {
         builder = builder.with_config(AmazonS3ConfigKey::Client(key), value);
     }
-    if let Some(endpoint) = &settings.endpoint {
-        builder = with_endpoint(builder, endpoint, bucket, settings.virtual_hosted_style)?;
+    if settings.endpoint.is_some() || environment.endpoint().is_some() {
+        // In this mode `object_store` adds nothing to the URL, which has the bucket's name in either style.
+        builder = builder
+            .with_virtual_hosted_style_request(true)
+            .with_endpoint(&bucket_url)
+            .with_allow_http(!uses_tls);
     }
-    let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint]
-        .iter()
-        .find_map(|key| builder.get_config_value(key));
-    let uses_tls = endpoint.is_none_or(|endpoint| endpoint.starts_with("https://"));
     // TLS already protects the body, and hashing it for the signature would cost three times as
     // much as the rest of the request.
     builder = builder.with_unsigned_payload(uses_tls);
     let failed = |error: object_store::Error| BucketError::Settings { what: with_causes(&error) };
     let copier = copier(builder.clone()).build().map_err(failed)?;
     let bulk = builder.clone().build().map_err(failed)?;
+    let http = wire.connect(&client_options(&builder)).map_err(failed)?;
     // Every server has the plain DELETE; the library would send even one key in bulk.
     let store = builder.with_disable_bulk_delete(true).build().map_err(failed)?;
+    let credentials = Arc::clone(store.credentials());
+    let region = settings.region.clone();
     Ok(Objects::with_parts(Arc::new(store))
         .with_copier(Arc::new(copier))
-        .with_bulk_delete(Arc::new(bulk)))
+        .with_bulk_delete(Arc::new(bulk))
+        .with_settings_client(SettingsClient { http, credentials, region, bucket_url }))
 }
 
 /// Configures a client whose copies replace the metadata. S3 copies an object onto itself only in
 /// that mode.
 fn copier(builder: AmazonS3Builder) -> AmazonS3Builder {
-    let options = CLIENT_KEYS.iter().fold(ClientOptions::new(), |options, key| {
+    let mut headers = HeaderMap::new();
+    headers.insert("x-amz-metadata-directive", HeaderValue::from_static("REPLACE"));
+    let options = client_options(&builder).with_default_headers(headers);
+    builder.with_client_options(options)
+}
+
+fn client_options(builder: &AmazonS3Builder) -> ClientOptions {
+    CLIENT_KEYS.iter().fold(ClientOptions::new(), |options, key| {
         match builder.get_config_value(&AmazonS3ConfigKey::Client(*key)) {
             Some(value) => options.with_config(*key, value),
             None => options,
         }
-    });
-    let mut headers = HeaderMap::new();
-    headers.insert("x-amz-metadata-directive", HeaderValue::from_static("REPLACE"));
-    builder.with_client_options(options.with_default_headers(headers))
+    })
 }
 
-fn with_endpoint(
-    builder: AmazonS3Builder,
-    endpoint: &str,
+/// The URL that the keys of objects are appended to, without a slash at its end.
+fn bucket_url(
+    environment: &AwsEnvironment,
     bucket: &str,
-    virtual_hosted_style: bool,
-) -> Result<AmazonS3Builder, BucketError> {
+    settings: &BucketSettings,
+) -> Result<String, BucketError> {
+    let is_flag = settings.endpoint.is_some();
+    let configured = settings.endpoint.clone().or_else(|| environment.endpoint());
+    let amazon = || format!("https://s3.{}.amazonaws.com", settings.region);
+    let is_from_environment = configured.is_some() && !is_flag;
+    let endpoint = configured.clone().unwrap_or_else(amazon);
     let endpoint = endpoint.trim_end_matches('/');
-    let bad = || BucketError::Endpoint { endpoint: endpoint.to_owned() };
-    let (scheme, host) = endpoint.split_once("://").ok_or_else(bad)?;
-    if !matches!(scheme, "http" | "https") || host.is_empty() || host.contains(['/', ' ']) {
+    let bad = || match configured {
+        Some(_) if is_flag => BucketError::Endpoint { endpoint: endpoint.to_owned() },
+        _ => BucketError::Settings { what: format!("'{endpoint}' is not the URL of a server") },
+    };
+    let (scheme, rest) = endpoint.split_once("://").ok_or_else(bad)?;
+    let uri: Uri = endpoint.parse().map_err(|_| bad())?;
+    if !matches!(scheme, "http" | "https") || is_flag && rest.contains('/') {
         return Err(bad());
     }
-    // For virtual-hosted requests, `object_store` expects the bucket name in the endpoint.
-    let url = if virtual_hosted_style {
-        format!("{scheme}://{bucket}.{host}")
+    let host = uri.host().ok_or_else(bad)?;
+    // An IP address has no subdomains. The AWS tools use the path then, too.
+    if !settings.virtual_hosted_style || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+        Ok(format!("{endpoint}/{bucket}"))
+    } else if is_from_environment && host.starts_with(&format!("{bucket}.")) {
+        // Earlier releases need the name there.
+        Ok(endpoint.to_owned())
     } else {
-        endpoint.to_owned()
-    };
-    Ok(builder.with_endpoint(url).with_allow_http(scheme == "http"))
+        Ok(format!("{scheme}://{bucket}.{rest}"))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::environment;
 
     fn settings(endpoint: &str) -> BucketSettings {
         let mut settings = BucketSettings::new("s3://builds".parse().unwrap());
@@ -149,6 +165,29 @@ mod tests {
         let mut hosted = settings("https://storage.example");
         hosted.virtual_hosted_style = true;
         connect(&hosted).unwrap();
+    }
+
+    #[test]
+    fn bucket_name_is_in_the_url_wherever_the_endpoint_comes_from() {
+        for (endpoint, virtual_hosted_style, expected) in [
+            ("https://s3.example/", true, "https://builds.s3.example"),
+            ("https://s3.example", false, "https://s3.example/builds"),
+            ("http://127.0.0.1:9000", true, "http://127.0.0.1:9000/builds"),
+            ("http://[::1]:9000", true, "http://[::1]:9000/builds"),
+        ] {
+            let by_flag = BucketSettings { virtual_hosted_style, ..settings(endpoint) };
+            assert_eq!(bucket_url(&environment(&[]), "builds", &by_flag).unwrap(), expected);
+            let variables = environment(&[("AWS_ENDPOINT_URL", endpoint)]);
+            let no_flag = BucketSettings { endpoint: None, ..by_flag };
+            assert_eq!(bucket_url(&variables, "builds", &no_flag).unwrap(), expected);
+        }
+        let hosted = BucketSettings { endpoint: None, virtual_hosted_style: true, ..settings("") };
+        let url = |endpoint| {
+            bucket_url(&environment(&[("AWS_ENDPOINT_URL", endpoint)]), "builds", &hosted)
+        };
+        assert_eq!(url("https://builds.s3.example").unwrap(), "https://builds.s3.example");
+        assert_eq!(url("https://example/s3").unwrap(), "https://builds.example/s3");
+        assert!(url("s3.example").is_err());
     }
 
     #[test]

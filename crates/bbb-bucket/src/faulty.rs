@@ -1,8 +1,9 @@
 //! An object store wrapper that injects faults at configurable rates, for tests.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fmt,
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -17,6 +18,7 @@ use object_store::{
     path::Path,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tokio::time::Instant;
 
 use crate::wire::ServerFault;
 
@@ -39,6 +41,8 @@ pub struct Faults {
     pub outage: bool,
     /// The server rejects writes for lack of space.
     pub full: bool,
+    /// The server answers 429 to a PUT within a second of the last one to the same key.
+    pub one_write_a_second: bool,
 }
 
 /// An object store that injects faults.
@@ -52,6 +56,9 @@ struct State {
     chance: StdRng,
     uploads: HashSet<MultipartId>,
     requests: u64,
+    last_writes: HashMap<Path, Instant>,
+    /// The bytes that are lost, by the ETag of their object.
+    lost: HashMap<Option<String>, Range<u64>>,
 }
 
 impl<S> Faulty<S> {
@@ -59,13 +66,25 @@ impl<S> Faulty<S> {
     pub fn new(inner: Arc<S>, seed: u64) -> Self {
         let faults = Faults::default();
         let chance = StdRng::seed_from_u64(seed);
-        let state = State { faults, chance, uploads: HashSet::new(), requests: 0 };
+        let state = State {
+            faults,
+            chance,
+            uploads: HashSet::new(),
+            requests: 0,
+            last_writes: HashMap::new(),
+            lost: HashMap::new(),
+        };
         Self { inner, state: Mutex::new(state) }
     }
 
     /// Sets the faults to inject from now on.
     pub fn set(&self, faults: Faults) {
         self.state().faults = faults;
+    }
+
+    /// Makes every GET that touches `bytes` of this version of an object miss it. HEAD still finds it.
+    pub fn lose(&self, object: &ObjectMeta, bytes: Range<u64>) {
+        self.state().lost.insert(object.e_tag.clone(), bytes);
     }
 
     /// How many multipart uploads are neither completed nor aborted.
@@ -108,6 +127,18 @@ impl<S> Faulty<S> {
             Some((status, code)) => Err(failed(status, code)),
             None => Ok(()),
         }
+    }
+
+    fn limit_writes(&self, key: &Path) -> Result<()> {
+        let mut state = self.state();
+        if state.faults.one_write_a_second {
+            let last = state.last_writes.get(key);
+            if last.is_some_and(|last| last.elapsed() < Duration::from_secs(1)) {
+                return Err(failed(429, "TooManyRequests"));
+            }
+            state.last_writes.insert(key.clone(), Instant::now());
+        }
+        Ok(())
     }
 
     /// May replace the answer with an error.
@@ -163,6 +194,7 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
         options: PutOptions,
     ) -> Result<PutResult> {
         self.before(true).await?;
+        self.limit_writes(key)?;
         self.after(self.inner.put_opts(key, payload, options).await)
     }
 
@@ -177,7 +209,16 @@ impl<S: ObjectStore> ObjectStore for Faulty<S> {
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
         self.before(false).await?;
+        let is_head = options.head;
         let result = self.after(self.inner.get_opts(key, options).await)?;
+        let touches =
+            |lost: &Range<u64>| lost.start < result.range.end && result.range.start < lost.end;
+        if !is_head && self.state().lost.get(&result.meta.e_tag).is_some_and(touches) {
+            return Err(object_store::Error::NotFound {
+                path: key.to_string(),
+                source: "lost".into(),
+            });
+        }
         let meta = result.meta.clone();
         let range = result.range.clone();
         let attributes = result.attributes.clone();

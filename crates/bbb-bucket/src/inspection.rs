@@ -14,10 +14,11 @@ use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::time::Instant;
 
 use super::{
-    BucketError, BucketSettings, connect,
+    BucketError, BucketSettings, RetentionFinding, connect,
     keys::Keys,
     prefix,
     probe::{VERSION, VERSION_NAME},
+    retention,
     retry::Failure,
     stats::Request,
     store::{Part, Store},
@@ -44,6 +45,8 @@ pub struct Inspection {
     pub clock_ahead_s: Option<f64>,
     /// Whether no node has used the bucket yet.
     pub is_new: bool,
+    /// The findings about lifecycle rules and versioning; `None` for a folder.
+    pub retention: Option<Vec<RetentionFinding>>,
 }
 
 /// Inspects the bucket of `settings`.
@@ -70,7 +73,8 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     inspected.await.map_err(|error: BucketError| error.explained_by(settings))?;
     let deleted = inspector.store.delete(&key).await.and(inspector.store.delete(&copy).await);
     inspector.note("s3:DeleteObject", deleted)?;
-    Ok(inspector.found)
+    let retention = retention::check(&inspector.store.objects, settings).await;
+    Ok(Inspection { retention: retention.map(|checked| checked.findings), ..inspector.found })
 }
 
 struct Inspector {

@@ -12,7 +12,11 @@
 //! failed requests. The crate does not know about other tiers or about the blobs that a result
 //! references.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bbb_cas::{ActionCache, Cas, Result, blocking, journal::JournalStore};
 use bbb_digest::InstanceName;
@@ -41,6 +45,7 @@ mod journal;
 mod keys;
 mod lifetime;
 mod location;
+mod lost_body;
 mod marks;
 mod object;
 mod pack;
@@ -49,7 +54,9 @@ mod probe;
 mod quarantine;
 mod read;
 mod results;
+mod retention;
 mod retry;
+mod same_key;
 mod shared_settings;
 mod stats;
 mod store;
@@ -63,6 +70,7 @@ pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
 pub use marks::{Mark, MarkError};
 pub use probe::BucketError;
+pub use retention::{RetentionFinding, RetentionKind};
 pub use stats::BucketStats;
 pub use store::Objects;
 
@@ -72,6 +80,7 @@ use identity_check::IdentityCheck;
 use keys::Keys;
 use lifetime::{Lifetime, Policy, Registry};
 use retry::Failure;
+use same_key::MergedWrites;
 use store::Store;
 
 /// The configuration of a bucket tier.
@@ -120,6 +129,8 @@ pub struct Bucket {
     keys: Keys,
     store: Arc<Store>,
     existence: Existence,
+    writes: MergedWrites,
+    retention: Mutex<Option<Vec<RetentionFinding>>>,
     budget: Arc<Budget>,
     honours_conditions: bool,
     registry: Arc<Registry>,
@@ -168,7 +179,9 @@ impl Bucket {
         if let BucketLocation::Folder(root) = &bucket.settings.location {
             folder::maintain(root, group);
         }
-        Ok(Arc::new(Self { anchor: Some(IdentityCheck::default()), ..bucket }))
+        let bucket = Arc::new(Self { anchor: Some(IdentityCheck::default()), ..bucket });
+        group.spawn("bucket settings", Arc::clone(&bucket).watch_retention(group.stop()));
+        Ok(bucket)
     }
 
     /// Creates a tier from existing clients without probing the bucket.
@@ -220,6 +233,8 @@ impl Bucket {
         Self {
             existence: Existence::new(policy.existence_ttl()),
             registry: Arc::new(Registry::new(&store, &keys, policy)),
+            writes: MergedWrites::default(),
+            retention: Mutex::default(),
             lifetime: None,
             honours_conditions,
             anchor: None,

@@ -62,6 +62,14 @@ pub enum BucketError {
         /// What is wrong.
         what: String,
     },
+    /// The file of certificate authorities cannot be used.
+    #[error("cannot use '{bundle}' of AWS_CA_BUNDLE or of the profile's ca_bundle: {what}")]
+    CaBundle {
+        /// The configured path.
+        bundle: String,
+        /// What is wrong.
+        what: String,
+    },
     /// The folder of a `file://` bucket cannot be used.
     #[error("--bucket=file://{} cannot be used", folder.display())]
     Folder {
@@ -229,7 +237,7 @@ impl Probe<'_> {
     }
 
     async fn write(&self, key: &Path, body: PutPayload) -> Result<(), BucketError> {
-        let written = self.store.put(key, body).await;
+        let written = self.store.put_shared(key, body).await;
         written.map_err(|failure| self.error("write (s3:PutObject)", failure))
     }
 

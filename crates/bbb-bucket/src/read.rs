@@ -145,7 +145,7 @@ impl BlobObject {
     }
 
     async fn fetch(&self, part: Part, limit_bytes: u64) -> Result<Fetched> {
-        match self.bucket.store.get(&self.key, part, limit_bytes, None).await {
+        match self.get_part(part, limit_bytes).await {
             Ok(fetched) => Ok(fetched),
             Err(failure) => Err(self.error(failure).await),
         }
@@ -293,7 +293,12 @@ impl Reader {
             None => self.unpacker().end_input(),
             // Another node rewrote the blob, perhaps in another encoding.
             Some(Err(RangeError::Bucket(Failure::Condition))) => self.follow_change().await?,
-            Some(Err(RangeError::Bucket(failure))) => return Err(self.place.error(failure).await),
+            Some(Err(RangeError::Bucket(failure))) => {
+                if matches!(failure, Failure::Missing) {
+                    self.place.quarantine_if_unchanged(&self.meta).await;
+                }
+                return Err(self.place.error(failure).await);
+            }
             Some(Err(RangeError::Memory(error))) => return Err(error),
         }
         Ok(())

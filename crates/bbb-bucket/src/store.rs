@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 use super::{
     folder::Folder,
     hang_up,
+    retention::SettingsClient,
     retry::{self, Failure},
     stats::{Counters, Request, add},
 };
@@ -55,6 +56,8 @@ pub struct Objects {
     /// A client that deletes many keys in one request; `store` then sends plain deletes.
     pub(super) bulk: Option<Arc<dyn ObjectStore>>,
     pub(super) backend: Backend,
+    /// `None` unless this is an S3 bucket.
+    pub(super) settings_client: Option<Arc<SettingsClient>>,
 }
 
 impl Objects {
@@ -67,12 +70,17 @@ impl Objects {
     /// Uses a store through the basic `ObjectStore` interface only.
     pub fn plain(store: Arc<dyn ObjectStore>) -> Self {
         let backend = Backend::Server { copier: Arc::clone(&store) };
-        Self { store, parts: None, bulk: None, backend }
+        Self { store, parts: None, bulk: None, backend, settings_client: None }
     }
 
     /// A folder.
     pub(super) fn folder(store: Folder) -> Self {
-        Self { store: Arc::new(store), parts: None, bulk: None, backend: Backend::Files }
+        Self { backend: Backend::Files, ..Self::plain(Arc::new(store)) }
+    }
+
+    /// Adds the client that reads the bucket's settings.
+    pub(super) fn with_settings_client(self, client: SettingsClient) -> Self {
+        Self { settings_client: Some(Arc::new(client)), ..self }
     }
 
     /// Adds the client for bulk deletes.
@@ -274,11 +282,21 @@ impl Store {
 
     /// Copies an object within the bucket.
     pub(super) async fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
+        self.copy_sized(from, to, 0).await
+    }
+
+    /// Like [`Self::copy`], and allows each attempt the time for `size_bytes`.
+    pub(super) async fn copy_sized(
+        &self,
+        from: &Path,
+        to: &Path,
+        size_bytes: u64,
+    ) -> Result<(), Failure> {
         let copy = || {
             let options = CopyOptions { mode: CopyMode::Overwrite, ..CopyOptions::default() };
             self.objects.store.copy_opts(from, to, options)
         };
-        self.run(Request::Copy, 0, copy).await
+        self.run(Request::Copy, size_bytes, copy).await
     }
 
     /// Lists the objects under a prefix, page by page.

@@ -10,13 +10,21 @@ use crate::faulty::Faulty;
 
 use super::*;
 
+mod aws;
 mod big;
 mod damage;
 mod dialects;
 mod faults;
 mod folders;
 mod proxy;
+mod same_key;
 mod servers;
+
+/// An environment with only these variables.
+pub(crate) fn environment(variables: &[(&str, &str)]) -> crate::aws::AwsEnvironment {
+    let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+    crate::aws::AwsEnvironment::new(variables)
+}
 
 fn instance(name: &str) -> InstanceName {
     name.parse().unwrap()

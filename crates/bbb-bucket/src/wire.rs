@@ -6,8 +6,9 @@
 use std::fmt;
 
 use async_trait::async_trait;
+use http::{HeaderValue, Method, header::CONTENT_LENGTH};
 use object_store::{
-    ClientOptions,
+    Certificate, ClientOptions,
     client::{
         HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
         HttpService, ReqwestConnector,
@@ -40,12 +41,19 @@ impl ServerFault {
 }
 
 /// The default HTTP connector, with parsing of error responses.
-#[derive(Debug, Default)]
-pub(super) struct Wire(ReqwestConnector);
+#[derive(Clone, Debug)]
+pub(super) struct Wire {
+    /// Certificate authorities to trust besides the system's.
+    pub(super) authorities: Vec<Certificate>,
+}
 
 impl HttpConnector for Wire {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Service(self.0.connect(options)?)))
+        // Fails harmlessly if a provider is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let authorities = self.authorities.iter().cloned();
+        let options = authorities.fold(options.clone(), ClientOptions::with_root_certificate);
+        Ok(HttpClient::new(Service(ReqwestConnector::default().connect(&options)?)))
     }
 }
 
@@ -54,7 +62,14 @@ struct Service(HttpClient);
 
 #[async_trait]
 impl HttpService for Service {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        // The HTTP client leaves out the length of an empty body, as in a copy. Google Cloud Storage then answers 411.
+        // Not `is_empty`: `object_store` 0.14 has it inverted for the body of an upload.
+        if matches!(*request.method(), Method::PUT | Method::POST)
+            && request.body().content_length() == 0
+        {
+            request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(0));
+        }
         let is_head = request.method().as_str() == "HEAD";
         // Copies, bulk deletes and completions of multipart uploads can report errors under status 200.
         let may_fail_late = request.method().as_str() == "POST"

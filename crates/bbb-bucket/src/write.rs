@@ -55,12 +55,14 @@ impl BlobObject {
             let found = file.digest().to_string();
             return Err(Error::Mismatch { expected: self.digest, found });
         }
-        if self.bucket.existence.is_known(self.id) {
-            return Ok(());
-        }
         let is_small = self.digest.size_bytes() <= SMALL_BYTES;
-        // For a big blob, a HEAD request is cheaper than a duplicate upload.
-        if !is_small && self.bucket.exists(self.key.clone(), self.id).await? {
+        let is_stored = if is_small {
+            self.bucket.existence.is_known(self.id)
+        } else {
+            // For a big blob, two small requests are cheaper than a duplicate upload.
+            self.bucket.exists(self.key.clone(), self.id).await? && !self.lacks_its_end().await
+        };
+        if is_stored {
             return Ok(());
         }
         let feed = self.feed_of(source, hashing).await?;

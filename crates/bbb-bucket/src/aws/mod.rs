@@ -2,24 +2,26 @@
 //!
 //! Flags take precedence over variables, and variables over the profile. `docs/aws.md` has the full order.
 
+mod container;
 pub(crate) mod ini;
 mod profile;
 
 use std::{
     collections::HashMap,
-    env,
+    env, fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::{
+    Certificate,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+};
 
-use crate::BucketError;
+use crate::{BucketError, wire::Wire};
+use container::ContainerKeys;
 use ini::ProfileFile;
 use profile::{Profile, ProfileKeys};
-
-const CONTAINER_VARIABLES: [&str; 2] =
-    ["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
 
 /// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's files.
 pub fn aws_region() -> Option<String> {
@@ -39,6 +41,8 @@ enum KeySource {
         role: String,
         session: Option<String>,
     },
+    /// A container's URL for credentials, without a token file.
+    Container(String),
     /// Nothing is configured, so `object_store` asks the machine's metadata service.
     MetadataService,
 }
@@ -51,7 +55,7 @@ impl AwsEnvironment {
         )
     }
 
-    fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
+    pub(crate) fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
         // Environment files with CRLF and secrets made by `echo` leave a line ending in the value.
         let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
         Self(trimmed.filter(|(_, value)| !value.is_empty()).collect())
@@ -69,6 +73,11 @@ impl AwsEnvironment {
         Ok(match self.key_source()? {
             KeySource::Variables | KeySource::MetadataService => builder,
             KeySource::Profile(keys) => builder.with_credentials(Arc::new(keys)),
+            KeySource::Container(uri) => {
+                let token = self.first(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]);
+                let keys = ContainerKeys::new(&uri, token.as_deref(), &self.wire()?)?;
+                builder.with_credentials(Arc::new(keys))
+            }
             KeySource::WebIdentity { token_file, role, session } => builder
                 .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file)
                 .with_config(AmazonS3ConfigKey::RoleArn, role)
@@ -77,6 +86,20 @@ impl AwsEnvironment {
                     session.as_deref().unwrap_or("buildbuildbuild"),
                 ),
         })
+    }
+
+    /// The HTTP connector, which trusts the authorities of `AWS_CA_BUNDLE` or the profile's `ca_bundle`.
+    pub(crate) fn wire(&self) -> Result<Wire, BucketError> {
+        let Some(bundle) = self.setting(&["AWS_CA_BUNDLE"], "ca_bundle") else {
+            return Ok(Wire { authorities: Vec::new() });
+        };
+        let unusable = |what: String| BucketError::CaBundle { bundle: bundle.clone(), what };
+        let path = self.expand_home(&bundle).unwrap_or_else(|| bundle.clone().into());
+        let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+        match Certificate::from_pem_bundle(&pem) {
+            Ok(authorities) if !authorities.is_empty() => Ok(Wire { authorities }),
+            Ok(_) | Err(_) => Err(unusable("it is not a list of certificates in PEM".to_owned())),
+        }
     }
 
     /// The server to use without `--endpoint`; none means Amazon S3.
@@ -98,10 +121,20 @@ impl AwsEnvironment {
 
     fn key_source(&self) -> Result<KeySource, BucketError> {
         let is_chosen = self.chosen_profile().is_some();
-        if self.0.contains_key("AWS_ACCESS_KEY_ID")
-            || self.0.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") && !is_chosen
-        {
+        if self.0.contains_key("AWS_ACCESS_KEY_ID") {
             return Ok(KeySource::Variables);
+        }
+        if let Some(token_file) = self.first(&["AWS_WEB_IDENTITY_TOKEN_FILE"])
+            && !is_chosen
+        {
+            // Without a role, `object_store` would go on to the machine's.
+            let what = "AWS_WEB_IDENTITY_TOKEN_FILE needs AWS_ROLE_ARN".to_owned();
+            let role = self.setting(&["AWS_ROLE_ARN"], "role_arn");
+            let role = role.ok_or(BucketError::Settings { what })?;
+            let session = self.setting(&["AWS_ROLE_SESSION_NAME"], "role_session_name");
+            // The default is that of `object_store`; policies may name it.
+            let session = session.or_else(|| Some("WebIdentitySession".to_owned()));
+            return Ok(KeySource::WebIdentity { token_file, role, session });
         }
         let profile = self.profile();
         let unusable = |what| BucketError::Profile { name: profile.name.clone(), what };
@@ -118,8 +151,16 @@ impl AwsEnvironment {
         if is_chosen {
             return Err(unusable(settings.why_no_keys()));
         }
-        if self.first(&CONTAINER_VARIABLES).is_some() {
+        if self.0.contains_key("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
             return Ok(KeySource::Variables);
+        }
+        if let Some(uri) = self.first(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"]) {
+            let has_token_file = self.0.contains_key("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
+            return Ok(if has_token_file {
+                KeySource::Variables
+            } else {
+                KeySource::Container(uri)
+            });
         }
         if self.is_true("AWS_EC2_METADATA_DISABLED") {
             let why = settings.why_no_keys();

@@ -30,8 +30,7 @@ const MAX_READINGS: usize = 3;
 #[derive(Debug)]
 pub(crate) struct ServerClock {
     store: Arc<Store>,
-    /// The object whose `Last-Modified` shows the time.
-    key: Path,
+    keys: Keys,
     reading: Mutex<Option<Reading>>,
     /// Lets concurrent calls of [`Self::check`] share one measurement.
     measuring: Semaphore,
@@ -48,12 +47,7 @@ struct Reading {
 impl ServerClock {
     /// A clock that shows the machine's own time until it is first measured.
     pub(crate) fn new(store: Arc<Store>, keys: &Keys) -> Self {
-        Self {
-            store,
-            key: keys.meta("clock"),
-            reading: Mutex::default(),
-            measuring: Semaphore::new(1),
-        }
+        Self { store, keys: keys.clone(), reading: Mutex::default(), measuring: Semaphore::new(1) }
     }
 
     /// The server's time: within [`CLOCK_ERROR`](super::policy::CLOCK_ERROR) after [`Self::check`], otherwise
@@ -89,18 +83,36 @@ impl ServerClock {
 
     /// Reads the server's clock. Fails if the bucket fails, or is too slow for a precise reading.
     pub(super) async fn measure(&self) -> Result<(), Failure> {
-        for _ in 0..MAX_READINGS {
-            let begun = Instant::now();
-            let local = ClockPair::now();
-            self.store.put(&self.key, "what time is it?".into()).await?;
-            let server = self.store.head(&self.key).await?.last_modified.into();
-            if begun.elapsed() <= MAX_ROUND_TRIP {
-                let reading = Reading { server, taken: Instant::now(), local };
-                *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = Some(reading);
+        // All nodes write the usual key, and some servers take one write a second to a key.
+        if let Ok(read) = time::timeout(MAX_ROUND_TRIP, self.read(&self.keys.meta("clock"))).await
+            && read?
+        {
+            return Ok(());
+        }
+        for _ in 1..MAX_READINGS {
+            let key = self.keys.meta(&format!("probe/{:032x}", rand::random::<u128>()));
+            let is_precise = self.read(&key).await?;
+            // The collector removes the object if this fails.
+            let _ = time::timeout(MAX_ROUND_TRIP, self.store.delete(&key)).await;
+            if is_precise {
                 return Ok(());
             }
         }
         Err(Failure::unknown(format!("reading the bucket's clock takes over {MAX_ROUND_TRIP:?}")))
+    }
+
+    /// Writes `key` and reads its time. Returns `false` if that took too long to be of use.
+    async fn read(&self, key: &Path) -> Result<bool, Failure> {
+        let begun = Instant::now();
+        let local = ClockPair::now();
+        self.store.put(key, "what time is it?".into()).await?;
+        let server = self.store.head(key).await?.last_modified.into();
+        let is_precise = begun.elapsed() <= MAX_ROUND_TRIP;
+        if is_precise {
+            let reading = Reading { server, taken: Instant::now(), local };
+            *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = Some(reading);
+        }
+        Ok(is_precise)
     }
 
     /// Measures regularly, to bound the drift.

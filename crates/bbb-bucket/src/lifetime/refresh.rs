@@ -2,7 +2,7 @@
 //!
 //! S3 has no request for that, so the cheapest working method is used. Files get a new modification
 //! time. S3 copies an object onto itself when told to replace the metadata. Other servers copy it
-//! to a temporary key and back. The last resort is to upload it again.
+//! to a temporary key and back, as all servers do with large objects. The last resort is to upload it again.
 //!
 //! A method is trusted only after it has advanced the timestamp of a real object, because on some
 //! servers a self-copy succeeds and does nothing.
@@ -45,6 +45,10 @@ const MAX_PARTS: u64 = 10_000;
 /// Larger objects are rewritten, because one copy request would take too long or exceed S3's size
 /// limit.
 const MAX_COPY_BYTES: u64 = 1 << 30;
+
+/// Larger objects are never copied onto themselves. Ceph keeps the bytes beyond this size apart, and
+/// its release 19.2.1 deletes them some time after such a copy, so no check after the copy would notice.
+const MAX_SELF_COPY_BYTES: u64 = 4 << 20;
 
 /// The folder of temporary copies, below `meta`.
 pub(super) const TEMPORARY_COPIES: &str = "aside";
@@ -144,6 +148,8 @@ impl Refresher {
         let mut known = *lock(&self.known);
         if meta.size > MAX_COPY_BYTES && known.way != RenewalMethod::SetTime {
             known = CurrentMethod { way: RenewalMethod::Rewrite, proven: true };
+        } else if meta.size > MAX_SELF_COPY_BYTES && known.way == RenewalMethod::CopyOntoItself {
+            known = CurrentMethod { way: RenewalMethod::CopyAside, proven: false };
         }
         let mut refused = Vec::new();
         loop {
@@ -212,8 +218,8 @@ impl Refresher {
                 let aside = self
                     .keys
                     .meta(&format!("{TEMPORARY_COPIES}/{}", uuid::Uuid::new_v4().simple()));
-                self.store.copy(key, &aside).await?;
-                let copied = self.store.copy(&aside, key).await;
+                self.store.copy_sized(key, &aside, meta.size).await?;
+                let copied = self.store.copy_sized(&aside, key, meta.size).await;
                 // The collector removes the copy if this fails.
                 let _ = self.store.delete(&aside).await;
                 copied

@@ -111,7 +111,7 @@ impl Registry {
     }
 
     async fn heartbeat(&self) -> Result<(), Failure> {
-        self.store.put(&self.own_key, "in use\n".into()).await
+        self.store.put_shared(&self.own_key, "in use\n".into()).await
     }
 
     /// Silence is measured against this node's own heartbeat, so no local clock is involved.

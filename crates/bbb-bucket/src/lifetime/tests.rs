@@ -97,7 +97,7 @@ async fn selects_the_cheapest_working_renewal_method() {
             let before = store.now();
             let renewed = refresher.renew(&store.head(&key).await.unwrap(), before).await.unwrap();
             let after = store.head(&key).await.unwrap();
-            assert!(renewed <= after.last_modified.into(), "{quirks:?}");
+            assert!(renewed <= std::time::SystemTime::from(after.last_modified), "{quirks:?}");
             assert!(store.now().duration_since(renewed).unwrap() <= Duration::from_secs(1));
             assert_eq!(store.get(&key).await.unwrap().bytes().await.unwrap(), "hello");
         }
@@ -105,6 +105,20 @@ async fn selects_the_cheapest_working_renewal_method() {
         assert_eq!(store.copies.load(Relaxed), copies, "{quirks:?}");
         assert_eq!(store.puts.load(Relaxed) - 10, puts, "{quirks:?}");
         assert_eq!(store.keys().await.len(), 10, "something was left aside");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_object_is_not_copied_onto_itself() {
+    let store = Aged::new(Quirks::default(), 0, 1);
+    let refresher = refresher(objects(&store), &TaskGroup::new("test"));
+    let key = key(Kind::Blob, 1);
+    for (len, copies) in [((4 << 20) + 1, 2), (4 << 20, 1)] {
+        store.put(&key, vec![0; len].into()).await.unwrap();
+        store.age(&key, HOUR);
+        refresher.renew(&store.head(&key).await.unwrap(), store.now()).await.unwrap();
+        assert_eq!(store.copies.swap(0, Relaxed), copies, "{len}");
+        assert_eq!(store.keys().await, std::slice::from_ref(&key));
     }
 }
 

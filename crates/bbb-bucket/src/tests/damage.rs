@@ -119,3 +119,33 @@ async fn truncated_or_swapped_objects_count_as_damaged() {
         assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
     }
 }
+
+/// Stores a blob whose object then loses these bytes.
+async fn with_lost_bytes(len: usize, lost: std::ops::Range<u64>) -> (Tier, Digest, Bytes) {
+    let tier = tier(BucketSettings { compress: false, ..settings() });
+    let (digest, bytes) = blob(len);
+    put(&tier.cas, digest, &bytes).await;
+    tier.faulty.lose(&tier.memory.head(&key(&tier, keys::Kind::Blob, digest)).await.unwrap(), lost);
+    (tier, digest, bytes)
+}
+
+#[tokio::test]
+async fn object_that_has_lost_its_body_counts_as_missing_after_a_read() {
+    for (len, lost) in [(1000, 0..1), (5 << 20, 4 << 20..u64::MAX), (5 << 20, 100..101)] {
+        let (tier, digest, bytes) = with_lost_bytes(len, lost).await;
+        let first = read(&tier, digest, Wanted::ALL).await;
+        assert!(matches!(first, Err(Error::Missing(_))), "{len}: {first:?}");
+        assert_eq!(tier.bucket.stats().damaged, 1);
+        let other = tier_over(Arc::clone(&tier.memory), settings());
+        assert_eq!(other.cas.find_missing(&[digest]).await.unwrap(), [digest]);
+        put(&tier.cas, digest, &bytes).await;
+        assert!(read(&tier, digest, Wanted::ALL).await.unwrap() == bytes);
+    }
+}
+
+#[tokio::test]
+async fn upload_repairs_a_lost_end_that_no_read_has_found() {
+    let (tier, digest, bytes) = with_lost_bytes(5 << 20, 4 << 20..u64::MAX).await;
+    put(&tier.cas, digest, &bytes).await;
+    assert!(read(&tier, digest, Wanted::ALL).await.unwrap() == bytes);
+}

@@ -16,18 +16,18 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
-use object_store::aws::AmazonS3Builder;
 use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-type Answer = (u16, Bytes);
+pub(super) type Answer = (u16, Bytes);
 
 /// The server closes the connection instead of answering.
 const HANG_UP: Answer = (0, Bytes::new());
 
 /// Answers the requests in which a server differs from the plain one.
-type Dialect = fn(&Parts) -> Option<Answer>;
+pub(super) type Dialect = fn(&Parts) -> Option<Answer>;
 
 /// Stores objects, and ignores conditions and `start-after`.
 struct Server {
@@ -57,8 +57,9 @@ impl Server {
         let mut objects = self.objects.lock().unwrap();
         let Some(key) = request.uri.path().strip_prefix("/builds/") else {
             let mut query = request.uri.query().unwrap().split('&');
-            let prefix =
-                query.find_map(|pair| pair.strip_prefix("prefix=")).unwrap().replace("%2F", "/");
+            let prefix = query.find_map(|pair| pair.strip_prefix("prefix="));
+            let Some(prefix) = prefix else { return error(501, "NotImplemented") };
+            let prefix = prefix.replace("%2F", "/");
             return listing(objects.keys().filter(|key| key.starts_with(&prefix)).cloned());
         };
         match request.method.as_str() {
@@ -81,13 +82,18 @@ fn listing(keys: impl Iterator<Item = String>) -> Answer {
     (200, format!("<ListBucketResult>{}</ListBucketResult>", entries.concat()).into())
 }
 
-fn error(status: u16, code: &str) -> Answer {
+pub(super) fn error(status: u16, code: &str) -> Answer {
     (status, format!("<Error><Code>{code}</Code><Message>no</Message></Error>").into())
 }
 
-async fn open(dialect: Dialect) -> Result<Arc<Bucket>, BucketError> {
+pub(super) const KEYS: [(&str, &str); 2] =
+    [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
+/// Starts a server on loopback and returns its URL.
+pub(super) async fn serve(dialect: Dialect, tls: Option<TlsAcceptor>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let url = format!("{scheme}://{}", listener.local_addr().unwrap());
     let server = Arc::new(Server { dialect, objects: Mutex::default() });
     let tasks = TaskGroup::new("test");
     let connections = tasks.clone();
@@ -95,15 +101,30 @@ async fn open(dialect: Dialect) -> Result<Arc<Bucket>, BucketError> {
         while let Ok((connection, _)) = listener.accept().await {
             let server = Arc::clone(&server);
             let service = service_fn(move |request| Arc::clone(&server).answer(request));
+            let tls = tls.clone();
             connections.spawn("connection", async move {
-                let _ =
-                    http1::Builder::new().serve_connection(TokioIo::new(connection), service).await;
+                let http = http1::Builder::new();
+                let _ = match tls {
+                    None => http.serve_connection(TokioIo::new(connection), service).await,
+                    Some(tls) => {
+                        let Ok(connection) = tls.accept(connection).await else { return };
+                        http.serve_connection(TokioIo::new(connection), service).await
+                    }
+                };
             });
         }
     });
-    let settings = BucketSettings { endpoint, ..settings() };
-    let builder = AmazonS3Builder::new().with_access_key_id("key").with_secret_access_key("secret");
-    Bucket::open_over(connect::s3(builder, "builds", &settings)?, settings, &tasks).await
+    url
+}
+
+async fn open(dialect: Dialect) -> Result<Arc<Bucket>, BucketError> {
+    open_with(dialect, settings()).await
+}
+
+async fn open_with(dialect: Dialect, settings: BucketSettings) -> Result<Arc<Bucket>, BucketError> {
+    let settings = BucketSettings { endpoint: Some(serve(dialect, None).await), ..settings };
+    let objects = connect::s3(&environment(&KEYS), "builds", &settings)?;
+    Bucket::open_over(objects, settings, &TaskGroup::new("test")).await
 }
 
 async fn three_objects(bucket: &Bucket) -> [Path; 3] {
@@ -219,4 +240,54 @@ async fn listing_ends_when_start_after_is_ignored() {
     });
     let listing = opened.await.unwrap().store.list(Path::from("many"));
     assert_eq!(listing.take(2000).try_collect::<Vec<_>>().await.unwrap().len(), 1500);
+}
+
+#[tokio::test]
+async fn copies_carry_a_content_length() {
+    let opened = open(|request| {
+        let has_length = request.headers.contains_key("content-length");
+        (request.method == "PUT" && !has_length).then(|| error(411, "MissingContentLength"))
+    });
+    let bucket = opened.await.unwrap();
+    bucket.store.copy(&Path::from("a"), &Path::from("b")).await.unwrap();
+}
+
+async fn retention_of(dialect: Dialect) -> Vec<RetentionKind> {
+    let expire_after = Some(Duration::from_secs(30 * 24 * 3600));
+    let bucket = open_with(dialect, BucketSettings { expire_after, ..settings() }).await.unwrap();
+    let checked = async {
+        loop {
+            match bucket.retention_findings() {
+                Some(findings) => return findings,
+                None => tokio::time::sleep(Duration::from_millis(1)).await,
+            }
+        }
+    };
+    let findings = tokio::time::timeout(Duration::from_secs(30), checked).await.unwrap();
+    assert_eq!(bucket.recent_attempts().failed, None, "a refused question is no fault");
+    findings.iter().map(|finding| finding.kind).collect()
+}
+
+#[tokio::test]
+async fn checks_lifecycle_rules_and_versioning_at_start() {
+    const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status>\
+                         <Expiration><Days>7</Days></Expiration></Rule></LifecycleConfiguration>";
+    const VERSIONED: &str =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let harmful = retention_of(|request| match request.uri.query()? {
+        "lifecycle=" => Some((200, RULES.into())),
+        "versioning=" => Some((200, VERSIONED.into())),
+        _ => None,
+    });
+    assert_eq!(harmful.await, [RetentionKind::LifecycleRule, RetentionKind::Versioning]);
+    let plain = retention_of(|request| match request.uri.query()? {
+        "lifecycle=" => Some(error(404, "NoSuchLifecycleConfiguration")),
+        "versioning=" => Some((200, "<VersioningConfiguration/>".into())),
+        _ => None,
+    });
+    assert_eq!(plain.await, []);
+    let refused = retention_of(|request| {
+        (request.uri.query()? == "lifecycle=").then(|| error(403, "AccessDenied"))
+    });
+    assert_eq!(refused.await, [RetentionKind::Unknown; 2]);
 }

@@ -12,6 +12,7 @@ use crate::faulty::Faults;
 use super::*;
 
 const MIXED: Faults = Faults {
+    one_write_a_second: false,
     errors: 0.08,
     slow_down: 0.04,
     lost_answers: 0.08,

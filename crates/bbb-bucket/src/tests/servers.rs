@@ -13,7 +13,6 @@ use std::{
 
 use bbb_cas::{ActionResult, Encoding, Wanted, conformance::read_all};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
-use object_store::aws::AmazonS3Builder;
 use tempfile::TempDir;
 use tokio::time::{self, Instant};
 
@@ -123,8 +122,8 @@ impl Server {
 
 async fn open(settings: BucketSettings, secret: &str) -> Result<Arc<Bucket>, BucketError> {
     let BucketLocation::S3 { bucket, .. } = &settings.location else { panic!("no S3") };
-    let builder = AmazonS3Builder::new().with_access_key_id(KEY).with_secret_access_key(secret);
-    let objects = connect::s3(builder, bucket, &settings)?;
+    let keys = environment(&[("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", secret)]);
+    let objects = connect::s3(&keys, bucket, &settings)?;
     Bucket::open_over(objects, settings, &TaskGroup::new("test")).await
 }
 
@@ -222,7 +221,7 @@ async fn renews(server: Server) {
         assert!(after.last_modified > before.last_modified, "{before:?} {after:?}");
         assert_eq!(after.size, before.size);
     }
-    assert_eq!(bucket.stats().copy - copies, 2, "not the cheapest way");
+    assert_eq!(bucket.stats().copy - copies, 3, "one for the small blob, two for the large");
     assert_eq!(bucket.stats().renewed, 2);
     for (digest, bytes) in &blobs {
         let blob = cas.get(*digest, Wanted::ALL).await.unwrap();

@@ -1,0 +1,120 @@
+//! Checks whether the bucket's own settings work against the cache: lifecycle rules that delete or archive its objects,
+//! and versioning that keeps what it deletes.
+//!
+//! `request` reads the two settings, and `rules` judges them. A server that does not show a setting gives a finding of
+//! its own, never a clean result.
+
+mod request;
+mod rules;
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_lifecycle::Stop;
+use bbb_sync::lock;
+use tokio::time::sleep;
+
+pub(crate) use self::request::SettingsClient;
+use crate::{Bucket, BucketSettings, Objects, keys::Keys, prefix};
+
+/// How often a node checks. Servers apply lifecycle rules about once a day.
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
+
+/// How often a node checks while there is a hazard or the server does not answer, so that a remedy shows soon.
+const RECHECK_EVERY: Duration = Duration::from_secs(5 * 60);
+
+/// What a check of the bucket's settings can find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetentionKind {
+    /// A lifecycle rule deletes or archives objects that the nodes rely on.
+    LifecycleRule,
+    /// Versioning keeps the objects that expire.
+    Versioning,
+    /// The server does not show a setting, so it may or may not be harmful.
+    Unknown,
+}
+
+impl RetentionKind {
+    /// Whether the setting is known to do harm.
+    pub fn is_hazard(self) -> bool {
+        self != Self::Unknown
+    }
+}
+
+/// A setting of the bucket that works against the cache, or that cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RetentionFinding {
+    /// The class of the finding.
+    pub kind: RetentionKind,
+    /// What was found: one line in lower case.
+    pub what: String,
+    /// The consequence, as a sentence.
+    pub consequence: &'static str,
+    /// The remedy, as a sentence.
+    pub remedy: &'static str,
+}
+
+/// The result of one check.
+pub(crate) struct Checked {
+    pub(crate) findings: Vec<RetentionFinding>,
+    /// Whether the server answered both requests, if only with a refusal.
+    is_answered: bool,
+}
+
+/// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
+pub(crate) async fn check(objects: &Objects, settings: &BucketSettings) -> Option<Checked> {
+    let client = objects.settings_client.as_ref()?;
+    let (lifecycle, versioning) = tokio::join!(client.get("lifecycle"), client.get("versioning"));
+    let is_answered = [&lifecycle, &versioning]
+        .iter()
+        .all(|read| !matches!(read, Err(request::Unread::NoAnswer(_))));
+    let keys = Keys::new(&prefix(&settings.location));
+    let [lifecycle, versioning] =
+        [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));
+    let findings = rules::judge(lifecycle, versioning, &keys, settings.expire_after);
+    Some(Checked { findings, is_answered })
+}
+
+impl Bucket {
+    /// The findings of the latest check of the bucket's lifecycle rules and versioning, hazards first. `None` until the
+    /// first check has ended, and for a folder. Sends no request.
+    pub fn retention_findings(&self) -> Option<Vec<RetentionFinding>> {
+        lock(&self.retention).clone()
+    }
+
+    /// Checks at once and then regularly.
+    pub(crate) async fn watch_retention(self: Arc<Self>, stop: Stop) {
+        let watch = async {
+            while let Some(checked) = check(&self.store.objects, &self.settings).await {
+                let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
+                let is_settled = checked.is_answered && !has_hazard;
+                self.record_retention(checked);
+                sleep(if is_settled { CHECK_EVERY } else { RECHECK_EVERY }).await;
+            }
+        };
+        stop.until_requested(watch).await;
+    }
+
+    fn record_retention(&self, checked: Checked) {
+        let mut known = lock(&self.retention);
+        // An outage changes no setting.
+        if !checked.is_answered && known.is_some() {
+            return;
+        }
+        for RetentionFinding { kind, what, consequence, remedy } in &checked.findings {
+            if known.iter().flatten().any(|known| known.kind == *kind) {
+                continue;
+            }
+            if kind.is_hazard() {
+                tracing::warn!(
+                    what,
+                    consequence,
+                    remedy,
+                    "A setting of the bucket works against the cache"
+                );
+            } else {
+                tracing::info!(what, remedy, "Cannot check a setting of the bucket");
+            }
+        }
+        *known = Some(checked.findings);
+    }
+}
