@@ -26,6 +26,8 @@ pub struct Bounds {
     pub result: Duration,
     /// For asking an owner which nodes hold a blob.
     pub locate: Duration,
+    /// For asking a node about its pending write-backs. Nothing can stand in for that node.
+    pub pending: Duration,
     /// For delivering a batch of hints to an owner.
     pub hold: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
@@ -47,6 +49,7 @@ impl Default for Bounds {
             existence: Duration::from_secs(10),
             result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
+            pending: Duration::from_secs(5),
             hold: Duration::from_secs(1),
             tell: Duration::from_millis(200),
             fetched: Duration::from_secs(10),
@@ -69,6 +72,7 @@ impl Bounds {
             existence: self.existence * factor,
             result: self.result * factor,
             locate: self.locate * factor,
+            pending: self.pending * factor,
             hold: self.hold * factor,
             tell: self.tell * factor,
             fetched: self.fetched * factor,

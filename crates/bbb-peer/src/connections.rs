@@ -114,7 +114,8 @@ impl Connections {
         self.peers().remove(id);
     }
 
-    fn connect(&self, id: &MemberId) -> Peer {
+    /// Returns a handle with a connection of its own, outside the pool.
+    pub(crate) fn connect(&self, id: &MemberId) -> Peer {
         let tls = Arc::clone(&self.tls);
         let server_name = self.server_name.clone();
         // The URI is a placeholder; the connector supplies the address and TLS.

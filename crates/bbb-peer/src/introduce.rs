@@ -17,7 +17,7 @@ use bbb_cluster::{
 use bbb_storage::{Bucket, Mark};
 use tonic::Code;
 
-use crate::{CallError, Connections, proto, wire};
+use crate::{CallError, Connections, Writers, proto, wire};
 
 /// The version of the node protocol. Nodes with different versions reject each other.
 pub const PROTOCOL: u32 = 2;
@@ -34,6 +34,7 @@ pub struct Introductions {
     bucket: Arc<Bucket>,
     own: OwnProperties,
     connections: Arc<Connections>,
+    writers: Arc<Writers>,
     heard: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
     seen: Mutex<HashSet<Mark>>,
@@ -41,15 +42,17 @@ pub struct Introductions {
 
 impl Introductions {
     /// Creates the handler for a node that has written `mark` to its bucket and advertises `own`.
+    /// It adds the nodes with `--write_back` to `writers`.
     pub fn new(
         bucket: Arc<Bucket>,
         mark: Mark,
         own: OwnProperties,
         connections: Arc<Connections>,
+        writers: Arc<Writers>,
     ) -> Arc<Self> {
         let heard = OnceLock::new();
         let seen = Mutex::default();
-        Arc::new(Self { mark, bucket, own, connections, heard, seen })
+        Arc::new(Self { mark, bucket, own, connections, writers, heard, seen })
     }
 
     /// Registers a callback for each accepted incoming introduction. Only the first registration
@@ -66,6 +69,7 @@ impl Introductions {
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
+        self.note_writer(&introduction);
         if let (Some(from), Some(heard)) = (wire::read_member(&introduction), self.heard.get()) {
             heard(&from, request.properties.unwrap_or_default().into());
         }
@@ -83,6 +87,13 @@ impl Introductions {
             gossip_address: me.gossip.to_string(),
             port_address: me.port.to_string(),
             bucket_mark: self.mark.to_string(),
+            is_writer: self.writers.is_writer(),
+        }
+    }
+
+    fn note_writer(&self, introduction: &proto::Introduction) {
+        if let Some(writer) = wire::read_member(introduction).filter(|_| introduction.is_writer) {
+            self.writers.add(&writer);
         }
     }
 
@@ -152,6 +163,7 @@ impl Introduce for Introductions {
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;
+        self.note_writer(&introduction);
         Ok(answer.properties.unwrap_or_default().into())
     }
 }

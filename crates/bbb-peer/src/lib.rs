@@ -5,11 +5,12 @@
 //!   bucket.
 //! - [`PeerTier`] sits between disk and bucket. Each digest has an owner node, which is asked
 //!   first.
+//! - [`Writers`] finds the writes that nodes with `--write_back` have not uploaded yet.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
 //! Every wait for a peer has a named timeout. A slow or dead peer is skipped in favour of the
 //! bucket, and a peer's failure is never reported as a cache miss. Acknowledged writes are in the
-//! bucket. Every table, queue and batch is bounded.
+//! bucket, or pending on a writer. Every table, queue and batch is bounded.
 //!
 //! This crate implements neither gossip, discovery nor the public gRPC services; it assumes that
 //! peers serve those.
@@ -23,6 +24,7 @@ mod hint_sender;
 mod hints;
 mod introduce;
 mod logs;
+mod pending;
 mod proto;
 mod service;
 mod stats;
@@ -35,6 +37,7 @@ pub use call::CallError;
 pub use connections::{Connections, Peer};
 pub use introduce::{Introductions, PROTOCOL};
 pub use logs::SharedLogs;
+pub use pending::Writers;
 pub use proto::node_server::NodeServer;
 pub use service::NodeService;
 pub use stats::PeerStats;

@@ -1,17 +1,20 @@
-//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions and blob-location hints.
+//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, blob-location hints and pending
+//! write-backs.
 
 use std::{fmt, sync::Arc};
 
 use bbb_cluster::IntroduceError;
 use bbb_digest::InstanceName;
 use bbb_storage::Disk;
+use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::{
     Introductions, PeerTier,
     proto::{
-        HoldRequest, HoldResponse, IntroduceRequest, IntroduceResponse, LocateRequest,
-        LocateResponse,
+        FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
+        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
+        ReadPendingResultResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -87,6 +90,26 @@ impl Node for NodeService {
             self.tier.record_hints(&instance, &digests, &holder, holding.is_written);
         }
         Ok(Response::new(HoldResponse {}))
+    }
+
+    async fn find_pending(
+        &self,
+        request: Request<FindPendingRequest>,
+    ) -> Result<Response<FindPendingResponse>, Status> {
+        Ok(Response::new(self.tier.writers().answer(&request.get_ref().keys)))
+    }
+
+    async fn read_pending_result(
+        &self,
+        request: Request<ReadPendingResultRequest>,
+    ) -> Result<Response<ReadPendingResultResponse>, Status> {
+        let ReadPendingResultRequest { instance_name, action } = request.into_inner();
+        let action = action.as_ref().and_then(wire::read_digest);
+        let action =
+            action.ok_or_else(|| Status::invalid_argument("action is missing or invalid"))?;
+        let result = self.tier.writers().own_result(&instance(&instance_name)?, action).await;
+        let result = result.map(|result| result.encode_to_vec().into());
+        Ok(Response::new(ReadPendingResultResponse { result }))
     }
 }
 

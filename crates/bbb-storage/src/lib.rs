@@ -7,7 +7,8 @@ mod tiered;
 
 pub use bbb_bucket::{
     Bucket, BucketError, BucketLocation, BucketSettings, BucketStats, LocationError,
-    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, aws_region, inspection,
+    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_region,
+    inspection,
 };
 pub use bbb_cas::{
     ActionCache, ActionResult, Blob, Cas, CasExt, Complete, Content, Encoding, Error, Found,
@@ -24,7 +25,10 @@ pub use bbb_logs::{
     ActionLogs, JournalFolder, LocalLogs, LogBytes, LogError, LogPiece, LogStores, Logs, PagesOf,
     Written,
 };
-pub use tiered::{BackingStore, PendingWriteBacks, Tiered, TieredSettings, WriteBackSettings};
+pub use tiered::{
+    BackingStore, PendingEntries, PendingSince, PendingWriteBacks, Tiered, TieredSettings,
+    WriteBackSettings,
+};
 
 /// The conformance suites of the traits and a bucket that fails on demand, for tests.
 #[cfg(feature = "conformance")]

@@ -110,11 +110,13 @@ impl Membership {
             .await
             .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
+        let writers = bbb_peer::Writers::new(Arc::clone(&connections), peers);
         let introductions = Introductions::new(
             Arc::clone(bucket),
             mark,
             Arc::clone(&own),
             Arc::clone(&connections),
+            Arc::clone(&writers),
         );
         let envelope = Sealed {
             sealer: Sealer::new(&ring, Purpose::Gossip),
@@ -130,6 +132,7 @@ impl Membership {
             Arc::clone(bucket),
             cluster.view(),
             Arc::clone(&connections),
+            writers,
             peers,
         );
         Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, about })

@@ -28,7 +28,7 @@ const FIND_MISSING: &str =
 type BatchKey = (Option<MemberId>, Function);
 
 impl InstanceTier {
-    /// Asks the owners which blobs are missing from the bucket, and returns those without
+    /// Asks the owners which blobs are missing, and returns those without
     /// duplicates. Falls back to the bucket for an owner that fails.
     pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut seen = HashSet::with_capacity(digests.len());
@@ -61,7 +61,7 @@ impl InstanceTier {
         function: Function,
         digests: Vec<Digest>,
     ) -> Result<Vec<Digest>> {
-        let Some(owner) = owner else { return self.bucket.find_missing(&digests).await };
+        let Some(owner) = owner else { return self.missing_everywhere(&digests).await };
         match self.ask_missing(&owner, function, &digests).await {
             Ok(missing) => Ok(missing),
             Err(error) => {
@@ -70,7 +70,7 @@ impl InstanceTier {
                 }
                 add(&self.tier.counters.fallbacks, 1);
                 tracing::debug!(%owner, %error, "Existence check at the owner failed; using the bucket");
-                self.bucket.find_missing(&digests).await
+                self.missing_everywhere(&digests).await
             }
         }
     }

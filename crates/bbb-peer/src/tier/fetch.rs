@@ -1,13 +1,13 @@
 //! Reads blobs from peers for both routes of the peer tier. An interrupted read resumes from the
 //! bucket.
 
-use std::{ops::Range, time::Duration};
+use std::{io, ops::Range, time::Duration};
 
 use bbb_cas::checked::verify_read;
 use bbb_cluster::MemberId;
 use bbb_digest::Digest;
 use bbb_reapi::{BlobResource, Compressor, proto::bytestream::ReadRequest};
-use bbb_storage::{Blob, Content, Encoding, Result, Wanted};
+use bbb_storage::{Blob, Content, Encoding, Error, Result, Wanted};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use prost::Message;
@@ -100,6 +100,19 @@ impl InstanceTier {
         }
     }
 
+    /// Reads a pending blob from the disk of its writer. No other source has it, so this ignores
+    /// open breakers and waits as long as for an owner.
+    pub(super) async fn ask_writer(
+        &self,
+        writer: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> PeerRead {
+        let peer = self.tier.peer(writer);
+        let within = self.bounds().pending;
+        self.ask(&peer, peer.enter_anyway(), Side::DiskOnly, digest, wanted, within).await
+    }
+
     async fn ask(
         &self,
         peer: &Peer,
@@ -116,7 +129,8 @@ impl InstanceTier {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
                 let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
-                match verify_read(self.blob(first, incoming, digest, wanted), digest, wanted).await
+                match verify_read(self.blob(first, incoming, side, digest, wanted), digest, wanted)
+                    .await
                 {
                     Ok(blob) => PeerRead::Given(blob),
                     Err(error) => {
@@ -170,6 +184,7 @@ impl InstanceTier {
         &self,
         first: Bytes,
         incoming: Incoming<Piece>,
+        side: Side,
         digest: Digest,
         wanted: Wanted,
     ) -> Blob {
@@ -181,7 +196,7 @@ impl InstanceTier {
         } else {
             let shared = self.clone();
             Content::Stream(
-                PeerStream { shared, digest, incoming, range, rest: None }.stream(first),
+                PeerStream { shared, side, digest, incoming, range, rest: None }.stream(first),
             )
         };
         Blob { size_bytes, encoding: Encoding::Identity, content }
@@ -191,6 +206,7 @@ impl InstanceTier {
 /// A blob that is being streamed from a peer.
 struct PeerStream {
     shared: InstanceTier,
+    side: Side,
     digest: Digest,
     incoming: Incoming<Piece>,
     /// The remaining byte range.
@@ -237,7 +253,17 @@ impl PeerStream {
         tracing::debug!(%digest, offset, why, "Peer read was interrupted; resuming from the bucket");
         add(&self.shared.tier.counters.resumed, 1);
         let part = Wanted::part(offset, Some(self.range.end - offset));
-        self.rest = Some(self.shared.bucket.get(digest, part).await?.into_stream());
+        let rest = match self.side {
+            Side::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
+            // The peer may be the blob's writer. The client resumes, so that this read cannot loop.
+            Side::DiskOnly => match self.shared.bucket.get(digest, part).await {
+                Err(Error::Missing(_)) if self.shared.tier.writers.has_others() => {
+                    Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
+                }
+                rest => rest,
+            },
+        };
+        self.rest = Some(rest?.into_stream());
         Ok(())
     }
 

@@ -10,7 +10,10 @@
 //! [`PeerTier::others`] for the rest. The first reads only peers' disks, so requests cannot loop
 //! even while nodes disagree about ownership.
 //!
-//! Only the bucket acknowledges writes. A dead, slow or failing peer costs a bounded time before
+//! Before the bucket, both routes ask the nodes with `--write_back` ([`Writers`]), which wait for
+//! no other node either.
+//!
+//! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded time before
 //! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
 //! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
 
@@ -18,6 +21,7 @@ mod existence;
 mod fetch;
 pub(crate) use fetch::{Piece, READ};
 mod own;
+mod pending;
 mod remote_owned;
 mod results;
 
@@ -26,11 +30,11 @@ use std::{fmt, sync::Arc};
 use bbb_cluster::{ClusterView, MemberId};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{BackingStore, Bucket, Cas, Result};
+use bbb_storage::{ActionCache, BackingStore, Bucket, Cas, PendingEntries, Result};
 use tokio::sync::watch;
 
 use crate::{
-    Bounds, Connections, Peer, PeerStats,
+    Bounds, Connections, Peer, PeerStats, Writers,
     hint_sender::{Hint, HintSender},
     hints::Hints,
     stats::{Counters, add},
@@ -55,6 +59,7 @@ pub struct PeerTier {
     bucket: Arc<Bucket>,
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
+    writers: Arc<Writers>,
     hints: Hints,
     hint_sender: Arc<HintSender>,
     counters: Arc<Counters>,
@@ -68,6 +73,7 @@ impl PeerTier {
         bucket: Arc<Bucket>,
         view: watch::Receiver<Arc<ClusterView>>,
         connections: Arc<Connections>,
+        writers: Arc<Writers>,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let name = Arc::clone(&view.borrow().me().name);
@@ -75,7 +81,7 @@ impl PeerTier {
         let hint_sender =
             HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
         let hints = Hints::new(settings.hints_bytes);
-        Arc::new(Self { bucket, view, connections, hints, hint_sender, counters })
+        Arc::new(Self { bucket, view, connections, writers, hints, hint_sender, counters })
     }
 
     /// Whether this node owns a digest, as it sees the cluster.
@@ -108,9 +114,42 @@ impl PeerTier {
         }
     }
 
+    /// Lets peers find this node's pending write-backs. Call it before the node serves. A task in
+    /// `group` ends write-back when the node begins to leave other members behind.
+    pub fn share_pending(&self, entries: PendingEntries, group: &TaskGroup) {
+        self.writers.share(entries.clone());
+        let mut view = self.view.clone();
+        let end_write_back = async move {
+            let leaves =
+                |view: &Arc<ClusterView>| view.own().properties.is_leaving && !view.is_alone();
+            if view.wait_for(leaves).await.is_ok() {
+                entries.stop_adding();
+            }
+        };
+        let stop = group.stop();
+        group.spawn(
+            "end of write-back",
+            async move { _ = stop.until_requested(end_write_back).await },
+        );
+    }
+
+    /// Adds the results that are pending on other nodes to `results`, the action cache of this
+    /// node's clients. They take precedence over the copy that an owner has cached.
+    pub fn with_pending_results(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        results: Arc<dyn ActionCache>,
+    ) -> Arc<dyn ActionCache> {
+        Arc::new(pending::WithPendingResults { shared: self.shared(instance), results })
+    }
+
     /// Peer traffic since this node started.
     pub fn stats(&self) -> PeerStats {
         PeerStats { hints: self.hints.len() as u64, ..self.counters.stats() }
+    }
+
+    pub(crate) fn writers(&self) -> &Writers {
+        &self.writers
     }
 
     /// This node's current member id.

@@ -103,7 +103,7 @@ impl Cas for Blobs {
         {
             return Ok(blob);
         }
-        self.shared.bucket.get(digest, wanted).await
+        self.shared.get_pending_or_stored(digest, wanted).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
@@ -115,7 +115,7 @@ impl Cas for Blobs {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.shared.bucket.find_missing(digests).await
+        self.shared.missing_everywhere(digests).await
     }
 
     fn verifies_reads(&self) -> bool {

@@ -47,7 +47,7 @@ impl Cas for Blobs {
             }
         }
         add(&self.shared.tier.counters.fallbacks, 1);
-        self.shared.bucket.get(digest, wanted).await
+        self.shared.get_pending_or_stored(digest, wanted).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {

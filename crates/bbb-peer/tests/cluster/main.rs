@@ -12,3 +12,4 @@ mod results;
 mod rig;
 mod seams;
 mod work;
+mod write_back;

@@ -2,19 +2,20 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_cluster::{ClusterView, KeyRing, Member, MemberId, NodeTls, Properties};
+use bbb_cluster::{ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::{
     Bounds, Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings,
+    Writers,
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
 use bbb_reapi::proto::asset::fetch_server::FetchServer;
 use bbb_storage::{
     ActionCache, BackingStore, Bucket, BucketSettings, Cas, Disk, DiskSettings, Instances, Objects,
-    Stores, Tiered, TieredSettings, TreeCache, Trees, Wanted,
+    Stores, Tiered, TieredSettings, TreeCache, Trees, Wanted, WriteBackSettings,
     conformance::{self, Faulty},
 };
 use bytes::Bytes;
@@ -90,8 +91,21 @@ impl Rig {
 
     /// Starts a node that is in no other node's view yet.
     pub(crate) async fn add(&mut self, name: &str) {
-        let node = Node::start(name, &self.objects, self.bounds).await;
+        self.add_node(name, false).await;
+    }
+
+    /// Like `add`, with or without `--write_back`.
+    pub(crate) async fn add_node(&mut self, name: &str, write_back: bool) {
+        let node = Node::start(name, &self.objects, self.bounds, write_back).await;
         self.nodes.push(node);
+    }
+
+    /// Has a node introduce itself to all others, as it does when gossip reports them.
+    pub(crate) async fn introduce(&self, name: &str) {
+        let from = self.node(name);
+        for to in self.nodes.iter().filter(|to| to.name() != name) {
+            from.introductions.introduce(&from.member, &to.member.id).await.unwrap();
+        }
     }
 
     /// Puts all nodes in every view.
@@ -178,7 +192,7 @@ impl Rig {
 }
 
 impl Node {
-    async fn start(name: &str, objects: &Arc<InMemory>, bounds: Bounds) -> Self {
+    async fn start(name: &str, objects: &Arc<InMemory>, bounds: Bounds, write_back: bool) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -202,19 +216,22 @@ impl Node {
         let work_service = WorkService::new(Arc::clone(&dispatch) as Arc<dyn Work>, &work);
         let assets = SharedAssets::new(seen.clone(), Arc::clone(&connections));
         let origin = Arc::new(Origin::default());
+        let writers = Writers::new(Arc::clone(&connections), &group);
         let peers = PeerTier::new(
             &PeerTierSettings::default(),
             Arc::clone(&bucket),
             seen,
             Arc::clone(&connections),
+            Arc::clone(&writers),
             &group,
         );
-        let tiered = tiered(&near, &peers, &group);
+        let tiered = tiered(&near, &peers, write_back, &group).await;
         let mark = bucket.publish_mark(&group).await.unwrap();
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
         let own = Arc::new(Properties::default);
-        let introductions = Introductions::new(Arc::clone(&bucket), mark, own, connections);
+        let introductions =
+            Introductions::new(Arc::clone(&bucket), mark, own, connections, writers);
 
         let service =
             NodeService::new(Arc::clone(&near), Arc::clone(&peers), Arc::clone(&introductions));
@@ -248,7 +265,7 @@ impl Node {
 
     /// Its results, as its clients see them.
     pub(crate) fn results(&self) -> Arc<dyn ActionCache> {
-        self.tiered.action_cache(&instance())
+        self.peers.with_pending_results(&instance(), self.tiered.action_cache(&instance()))
     }
 
     /// Writes a blob and waits until its hints are delivered or dropped. On a busy machine the
@@ -314,19 +331,30 @@ impl Node {
 }
 
 /// Builds a node's store: the local disk in front of both routes of the peer tier.
-fn tiered(near: &Arc<Disk>, peers: &Arc<PeerTier>, group: &TaskGroup) -> Tiered {
+async fn tiered(
+    near: &Arc<Disk>,
+    peers: &Arc<PeerTier>,
+    write_back: bool,
+    group: &TaskGroup,
+) -> Tiered {
     let own = Arc::clone(peers);
     let others = Arc::clone(peers);
     let is_own = Arc::clone(peers);
     let settings = TieredSettings { buffer_bytes: 64 << 20, ..TieredSettings::default() };
-    Tiered::new(&settings, near, move |name| own.own(name), group)
+    let tiered = Tiered::new(&settings, near, move |name| own.own(name), group)
         .with_remote_owned(
             64 << 20,
             move |digest| is_own.is_own(digest),
             move |name, own| others.others(name, own),
             group,
         )
-        .with_first_reads(8 << 20)
+        .with_first_reads(8 << 20);
+    if !write_back {
+        return tiered;
+    }
+    let tiered = tiered.with_write_back(WriteBackSettings::default(), group).await.unwrap();
+    peers.share_pending(tiered.pending_entries().unwrap(), group);
+    tiered
 }
 
 fn port(

@@ -50,7 +50,7 @@ use read_once::{FirstReads, ReadOnce};
 use results::{RecentResults, Results};
 use write_back::{Queue, Queued, Target};
 
-pub use write_back::{PendingWriteBacks, WriteBackSettings};
+pub use write_back::{PendingEntries, PendingSince, PendingWriteBacks, WriteBackSettings};
 
 /// The size of the tree cache used for writing back results.
 const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
@@ -203,6 +203,11 @@ impl Tiered {
         self.queue.as_ref().map(|queue| queue.waiting()).unwrap_or_default()
     }
 
+    /// The pending write-backs, for peers that ask. `None` if there are none and will be none.
+    pub fn pending_entries(&self) -> Option<PendingEntries> {
+        self.queue.clone().map(PendingEntries)
+    }
+
     /// Whether write-backs are pending, not counting those that the backing store keeps refusing.
     pub fn is_writing_back(&self) -> bool {
         self.queue.as_ref().is_some_and(|queue| !queue.is_stalled())
@@ -240,8 +245,8 @@ impl Tiered {
     }
 
     /// The stores that answer peers. They always use this node's own route, so that requests cannot
-    /// loop. They do not report pending write-backs as present, because those exist only on this
-    /// machine.
+    /// loop. They do not look into the write-back queue; peers find that through
+    /// [`Self::pending_entries`].
     pub fn for_peers(&self, instance: &InstanceName) -> BackingStore {
         self.own.stores(instance, &self.local)
     }

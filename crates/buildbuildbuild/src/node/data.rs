@@ -121,7 +121,7 @@ async fn tiers(
         results_bytes: memory.results_bytes,
         ..TieredSettings::default()
     };
-    let tiered = match peers {
+    let tiered = match peers.clone() {
         Some(peers) => {
             let is_own = Arc::clone(&peers);
             let own = Arc::clone(&peers);
@@ -151,6 +151,9 @@ async fn tiers(
     };
     let tiered = tiered.with_write_back(write_back, tasks).await;
     let tiered = tiered.context("cannot resume pending write-backs (--cache_dir)")?;
+    if let Some((peers, pending)) = peers.zip(tiered.pending_entries()) {
+        peers.share_pending(pending, tasks);
+    }
     Ok(Arc::new(tiered))
 }
 
@@ -212,12 +215,16 @@ fn must_sync(settings: &Settings) -> bool {
 /// The stores of each instance. A result is served only if it is trusted and all its blobs exist.
 pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) -> Arc<Instances> {
     let storage = data.storage.clone();
+    let peers = data.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
     let synced = must_sync(settings).then(|| Arc::clone(&data.disk));
     let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
     let cache = Arc::new(TreeCache::new(data.memory.trees_bytes));
     Arc::new(Instances::new(move |name| {
         let mut cas = storage.cas(name);
         let mut results = storage.action_cache(name);
+        if let Some(peers) = &peers {
+            results = peers.with_pending_results(name, results);
+        }
         if let Some(disk) = &synced {
             cas = Arc::new(Synced::new(cas, disk, name));
             results = Arc::new(Synced::new(results, disk, name));

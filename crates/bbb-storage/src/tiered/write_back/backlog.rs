@@ -111,8 +111,13 @@ impl Backlog {
 
     /// Whether an entry has waited over a restart, or for longer than [`STALE_AFTER`].
     pub(super) fn is_stale(&self, entry: &Entry, now: SystemTime) -> bool {
-        let added = self.items.get(&entry.number).and_then(|item| item.added);
-        added.is_none_or(|added| added + STALE_AFTER < now)
+        self.age(entry, now).is_none()
+    }
+
+    /// How long an entry has waited; `None` if it is stale.
+    pub(super) fn age(&self, entry: &Entry, now: SystemTime) -> Option<Duration> {
+        let added = self.items.get(&entry.number)?.added?;
+        Some(now.duration_since(added).unwrap_or_default()).filter(|age| *age <= STALE_AFTER)
     }
 
     /// Whether every entry is set aside or waits for one that is. True for an empty backlog.
