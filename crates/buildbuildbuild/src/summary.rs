@@ -205,7 +205,10 @@ pub(crate) fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Opti
 fn bucket_line(bucket: &BucketFlags) -> String {
     // Another node's longer --expire_after wins.
     let how_long = match bucket.expire_after {
-        Some(age) => format!("for at least {} since its last use", format_duration(age)),
+        Some(age) => format!(
+            "for at least {} (half of --expire_after) after it was last written or looked up,",
+            format_duration(age / 2)
+        ),
         None => "forever".to_owned(),
     };
     let write_back =
@@ -296,6 +299,15 @@ mod tests {
         let guarded = summarize(tls(Some("a")), "10.1.2.3:1234");
         assert!(guarded.lines[2].contains("--tls_client_certificate=<signed by"), "{guarded:?}");
         assert!(guarded.warnings.is_empty());
+    }
+
+    #[test]
+    fn promises_half_of_expire_after() {
+        let [bucket, expire_after] = ["builds", "30d"].map(|value| Some(value.to_owned()));
+        let advertise_host = Some("192.0.2.1".to_owned());
+        let flags = Flags { bucket, expire_after, advertise_host, ..Flags::default() };
+        let Summary { lines, .. } = summarize(flags, "10.1.2.3:1234");
+        assert!(lines[2].contains("for at least 15d (half of --expire_after)"), "{lines:?}");
     }
 
     const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";

@@ -25,7 +25,7 @@ pub struct BucketFlags {
     pub virtual_hosted_style: bool,
     /// Whether blobs are written as zstd frames.
     pub compress: bool,
-    /// How long unused entries are retained. `None` disables expiry.
+    /// Twice the time for which an unused entry is sure to be retained. `None` disables expiry.
     pub expire_after: Option<Duration>,
     /// Whether writes are acknowledged before they are in the bucket.
     pub write_back: bool,

@@ -97,7 +97,8 @@ pub struct Flags {
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub virtual_hosted_style: Option<String>,
-    /// Delete blobs, results and logs that were not used for this long [default: none, keep]
+    /// Delete unused blobs, results and logs. Each is kept for at least half of this time after it
+    /// was last written or looked up [default: none, keep]
     #[arg(long, value_name = "DURATION", help_heading = BUCKET)]
     pub expire_after: Option<String>,
     /// Acknowledge uploads from the local disk and copy them to the bucket in the background
