@@ -8,7 +8,7 @@ use std::{
 use bbb_cluster::{ClusterView, KeyRing};
 use bbb_grpc::{Health, HealthState};
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Disk, DiskHealth};
+use bbb_storage::{Bucket, Disk, DiskHealth, RetentionKind};
 use bbb_sync::lock;
 use tokio::{
     sync::watch,
@@ -62,7 +62,7 @@ impl NodeHealth {
         tasks: &TaskGroup,
     ) {
         let (to_bucket_problem, bucket_problem) = watch::channel(None);
-        if let Some(bucket) = bucket {
+        if let Some(bucket) = bucket.clone() {
             let watching = watch_bucket(bucket, self.health.clone(), to_bucket_problem);
             let stop = tasks.stop();
             tasks.spawn("bucket health", async move { _ = stop.until_requested(watching).await });
@@ -74,6 +74,7 @@ impl NodeHealth {
             while stop.until_requested(sleep(UPDATE_EVERY)).await.is_some() {
                 let of_peers = isolation.as_mut().and_then(Isolation::problem);
                 let problem = disk_problem(&disk).or(bucket_problem.borrow().clone()).or(of_peers);
+                let problem = problem.or_else(|| retention_problem(bucket.as_ref()?));
                 let (state, problem) = problem.unzip();
                 *lock(&this.problem) = problem;
                 this.health.set(state.unwrap_or_default());
@@ -88,6 +89,16 @@ fn disk_problem(disk: &Disk) -> Option<Problem> {
         DiskHealth::Full(problem) => Some((HealthState::DiskFull, problem)),
         DiskHealth::Failing(problem) => Some((HealthState::DiskFailing, problem)),
     }
+}
+
+fn retention_problem(bucket: &Bucket) -> Option<Problem> {
+    let found = bucket.retention_findings()?.into_iter().next()?;
+    let name = match found.kind {
+        RetentionKind::LifecycleRule => "bucket lifecycle rule",
+        RetentionKind::Versioning => "bucket versioning",
+        RetentionKind::Unknown => return None,
+    };
+    Some((HealthState::Degraded(name), format!("{}. {}", found.what, found.remedy)))
 }
 
 async fn watch_bucket(

@@ -1,9 +1,12 @@
-//! Checks the bucket's permissions, its speed and its clock.
+//! Checks the bucket's permissions, its lifecycle rules and versioning, its speed and its clock.
 
 use std::time::Duration;
 
 use bbb_html::format::duration;
-use bbb_storage::inspection::{Inspection, inspect};
+use bbb_storage::{
+    RetentionFinding, RetentionKind,
+    inspection::{Inspection, inspect},
+};
 use bbb_sync::with_causes;
 
 use super::finding::{Check, Findings};
@@ -38,9 +41,26 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
         let consequence = "The bucket grows, and costs more, for ever.";
         check.warning("nothing expires", consequence, "Set --expire_after=30d on all nodes.");
     }
+    if let Some(retention) = &found.retention {
+        judge_retention(&mut check, retention);
+    }
     judge_speed(check, &found);
     if let Some(ahead_s) = found.clock_ahead_s {
         judge_clock(findings.of("clock"), ahead_s, "the bucket");
+    }
+}
+
+fn judge_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
+    if found.is_empty() {
+        check.ok("no lifecycle rule and no versioning works against the cache");
+    }
+    for RetentionFinding { kind, what, consequence, remedy } in found {
+        match kind {
+            RetentionKind::LifecycleRule => check.error(what, consequence, remedy),
+            RetentionKind::Versioning | RetentionKind::Unknown => {
+                check.warning(what, consequence, remedy)
+            }
+        }
     }
 }
 
