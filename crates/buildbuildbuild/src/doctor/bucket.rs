@@ -58,7 +58,7 @@ fn judge_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
         match kind {
             RetentionKind::LifecycleRule => check.error(what, consequence, remedy),
             RetentionKind::Versioning | RetentionKind::Unknown => {
-                check.warning(what, consequence, remedy)
+                check.warning(what, consequence, remedy);
             }
         }
     }
