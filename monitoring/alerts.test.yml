@@ -93,6 +93,7 @@ tests:
     input_series:
       - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
       - {series: 'bbb_health{job="buildbuildbuild", instance="a", state="disk full"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="disk_full", severity="critical"}', values: 1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m
@@ -107,6 +108,7 @@ tests:
     input_series:
       - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
       - {series: 'bbb_health{job="buildbuildbuild", instance="a", state="disk failing"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="disk_failing", severity="critical"}', values: 1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m
@@ -121,6 +123,7 @@ tests:
     input_series:
       - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
       - {series: 'bbb_health{job="buildbuildbuild", instance="a", state="bucket failing"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="bucket_failing", severity="critical"}', values: 1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m
@@ -135,6 +138,7 @@ tests:
     input_series:
       - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
       - {series: 'bbb_health{job="buildbuildbuild", instance="a", state="no peers"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="no_peers", severity="warning"}', values: 1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m
@@ -221,6 +225,76 @@ tests:
         eval_time: 35m
         exp_samples:
           - {labels: '{alertname="BbbActionErrors"}', value: 1}
+
+  - name: a cluster without slots is only a cache
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'buildbuildbuild_slots{job="buildbuildbuild", instance="a"}', values: 0x40}
+      - {series: 'bbb_actions_total{job="buildbuildbuild", instance="a", outcome="error"}', values: 3x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="no_worker", severity="critical"}', values: 0x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="disk_nearly_full", severity="warning"}', values: 0x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="cache_too_small", severity="critical"}', values: 0x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+
+  - name: the last worker has gone
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="no_worker", severity="critical"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="BbbNoWorker"}', value: 1}
+
+  - name: actions fail without workers, in a release without findings
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'buildbuildbuild_slots{job="buildbuildbuild", instance="a"}', values: 0x40}
+      - {series: 'bbb_actions_total{job="buildbuildbuild", instance="a", outcome="error"}', values: 0+1x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="BbbNoWorker"}', value: 1}
+          - {labels: '{alertname="BbbActionErrors"}', value: 1}
+
+  - name: a critical finding has no rule of its own
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="cache_too_small", severity="critical"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="BbbCriticalFinding"}', value: 1}
+
+  - name: one finding lasts, and one refused action passes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="disk_nearly_full", severity="warning"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="a", kind="refused_actions", severity="warning"}', values: 1x10 0x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="BbbFinding"}', value: 1}
 
   - name: actions wait for long
     interval: 1m

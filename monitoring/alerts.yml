@@ -45,6 +45,31 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot join its cluster."
           runbook: docs/runbook.md#bbbnopeers
+      # The second part also covers nodes of releases without bbb_finding.
+      - alert: BbbNoWorker
+        expr: |
+          max by (job) (bbb_finding{kind="no_worker"}) == 1
+          or (sum by (job) (buildbuildbuild_slots) == 0 and sum by (job) (increase(bbb_actions_total{outcome="error"}[5m])) > 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has no worker, so remote execution fails.
+          runbook: docs/runbook.md#bbbnoworker
+      # These two cover every finding that has no rule above.
+      - alert: BbbCriticalFinding
+        expr: sum by (job, kind) (bbb_finding{severity="critical", kind!~"disk_full|disk_failing|bucket_failing|no_worker"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nodes with the finding {{ $labels.kind }}: {{ $value }}. `buildbuildbuild status` has its cause and remedy."
+          runbook: docs/runbook.md#bbbcriticalfinding
+      - alert: BbbFinding
+        expr: sum by (job, kind) (bbb_finding{severity="warning", kind!="no_peers"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes with the finding {{ $labels.kind }}: {{ $value }}. `buildbuildbuild status` has its cause and remedy."
+          runbook: docs/runbook.md#bbbfinding
       - alert: BbbLongDrain
         expr: bbb_health{state="stopping"} == 1
         for: 30m

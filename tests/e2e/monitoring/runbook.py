@@ -115,7 +115,9 @@ def alerts():
 def states():
     code = (ROOT / "crates/bbb-grpc/src/health.rs").read_text()
     section = RUNBOOK.read_text().split("\n## Health states\n")[1].split("\n## ")[0]
-    yield from compare("health state", re.findall(r'Self::\w+ => "(.+)",', code), quoted_rows(section))
+    kinds = (ROOT / "crates/buildbuildbuild/src/health/kinds.rs").read_text()
+    names = re.findall(r'Self::\w+ => "(.+)",', code) + re.findall(r'Degraded\("(.+)"\)', kinds)
+    yield from compare("health state", names, quoted_rows(section))
 
 
 def anchors(page):

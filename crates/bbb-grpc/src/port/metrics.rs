@@ -37,7 +37,8 @@ impl Default for CallMetrics {
         Self(histograms(
             "bbb_rpc_seconds",
             "Duration of the gRPC calls of clients, to the end of the response.",
-            &["service", "method", "code"],
+            // A ServiceMonitor of the Prometheus operator overwrites the label `service`.
+            &["service", "rpc_service", "method", "code"],
             &REQUEST_SECONDS,
         ))
     }
@@ -73,7 +74,8 @@ impl Measurement {
 
 impl Drop for Measurement {
     fn drop(&mut self) {
-        let labels = [self.method.service, self.method.name, CODES[self.code as usize]];
+        let Method { service, name, .. } = self.method;
+        let labels = [service, service, name, CODES[self.code as usize]];
         self.metrics.0.with_label_values(&labels).observe(self.began.elapsed().as_secs_f64());
     }
 }
