@@ -14,9 +14,12 @@ use crate::digest::parse_function;
 /// and errors.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The server: grpc://HOST:PORT
-    #[arg(required_unless_present_any = ["list", "serve_ceiling"])]
-    pub(crate) server: Option<Address>,
+    /// The server, instead of --server
+    #[arg(value_name = "URL", required_unless_present_any = ["server", "list", "serve_ceiling"])]
+    positional_server: Option<Address>,
+    /// The server: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS
+    #[arg(long, value_name = "URL", conflicts_with = "positional_server")]
+    server: Option<Address>,
     /// PID of a local server, for reading its CPU time and memory from /proc
     #[arg(long = "server_pid", value_name = "PID")]
     pub(crate) server_pid: Option<u32>,
@@ -109,23 +112,38 @@ pub struct Args {
 }
 
 impl Args {
+    /// Whether any server has a `grpcs://` address.
+    pub fn uses_tls(&self) -> bool {
+        let others = [&self.vs, &self.through, &self.vs_through].into_iter().flatten();
+        others.chain(self.server()).any(|address| address.is_tls)
+    }
+
+    pub(crate) fn server(&self) -> Option<&Address> {
+        self.server.as_ref().or(self.positional_server.as_ref())
+    }
+
     /// The headers of every call.
     pub(crate) fn headers(&self) -> HeaderMap {
         self.header.iter().map(|Header(name, value)| (name.clone(), value.clone())).collect()
     }
 }
 
-/// A server address: `grpc://HOST:PORT` or `HOST:PORT`.
+/// A server address: `grpc://HOST:PORT`, `grpcs://HOST:PORT` or `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address(pub(crate) String);
+pub struct Address {
+    /// `HOST:PORT`
+    pub(crate) authority: String,
+    pub(crate) is_tls: bool,
+}
 
 impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let authority = match text.split_once("://") {
-            None => text,
-            Some(("grpc" | "http", rest)) => rest.trim_end_matches('/'),
+        let (authority, is_tls) = match text.split_once("://") {
+            None => (text, false),
+            Some(("grpc" | "http", rest)) => (rest.trim_end_matches('/'), false),
+            Some(("grpcs" | "https", rest)) => (rest.trim_end_matches('/'), true),
             Some((scheme, _)) => {
                 return Err(format!("{scheme}:// is not supported, use grpc://HOST:PORT"));
             }
@@ -133,7 +151,7 @@ impl FromStr for Address {
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         match port {
             Some(_) if authority.parse::<http::uri::Authority>().is_ok() => {
-                Ok(Self(authority.to_owned()))
+                Ok(Self { authority: authority.to_owned(), is_tls })
             }
             _ => Err("use grpc://HOST:PORT".to_owned()),
         }
@@ -212,11 +230,11 @@ mod tests {
 
     #[test]
     fn addresses() {
-        let good = |text: &str| text.parse::<Address>().unwrap().0;
+        let good = |text: &str| text.parse::<Address>().unwrap().authority;
         assert_eq!(good("grpc://127.0.0.1:1234"), "127.0.0.1:1234");
         assert_eq!(good("grpc://[::1]:1/"), "[::1]:1");
         assert_eq!(good("localhost:80"), "localhost:80");
-        for bad in ["grpcs://a:1", "grpc://a", "a", "", "grpc://a:x", "grpc://a b:1"] {
+        for bad in ["ftp://a:1", "grpc://a", "a", "", "grpc://a:x", "grpc://a b:1"] {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
     }

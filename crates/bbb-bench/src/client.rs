@@ -3,6 +3,7 @@
 //! It spreads calls round-robin over several HTTP/2 connections with large windows, reopens broken
 //! ones, and passes bodies through without copying. It is independent of any service.
 
+use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -13,8 +14,10 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use tonic::Code;
 
 use crate::failure::Failure;
@@ -28,7 +31,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// How to connect.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Settings {
     /// HTTP/2 connections per server.
     pub(crate) connections: usize,
@@ -36,6 +39,14 @@ pub(crate) struct Settings {
     pub(crate) frame_bytes: u32,
     /// Headers that every call carries.
     pub(crate) headers: HeaderMap,
+    /// With `None`, connections are in plain text.
+    pub(crate) tls: Option<TlsConnector>,
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings").field("connections", &self.connections).finish_non_exhaustive()
+    }
 }
 
 /// Connections to one server.
@@ -91,7 +102,7 @@ impl Client {
         body: Outgoing,
     ) -> Result<ResponseBody, Failure> {
         let uri = Uri::builder()
-            .scheme("http")
+            .scheme(if self.settings.tls.is_some() { "https" } else { "http" })
             .authority(self.authority.as_str())
             .path_and_query(path)
             .build()
@@ -150,6 +161,19 @@ async fn open(
     let stream =
         TcpStream::connect(authority).await.map_err(|error| Failure::connection(&error))?;
     stream.set_nodelay(true).map_err(|error| Failure::connection(&error))?;
+    let Some(tls) = &settings.tls else { return handshake(stream, settings, drivers).await };
+    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    let name = name.map_err(|error| Failure::connection(&error))?;
+    let stream = tls.connect(name, stream).await.map_err(|error| Failure::connection(&error))?;
+    handshake(stream, settings, drivers).await
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    settings: &Settings,
+    drivers: &mut JoinSet<()>,
+) -> Result<SendRequest<Outgoing>, Failure> {
     let (sender, connection) = Builder::new(TokioExecutor::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -23,6 +23,7 @@ use std::io::Write;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use tokio_rustls::TlsConnector;
 
 pub use args::{Address, Args, Header, Size};
 
@@ -38,11 +39,11 @@ use workloads::Row;
 /// HTTP/2 frames are of 16 KiB to 16 MiB less one byte (RFC 9113, section 4.2).
 const FRAME_BYTES: std::ops::Range<usize> = (16 << 10)..(16 << 20);
 
-/// Runs the benchmark and prints the results to stdout.
+/// Runs the benchmark and prints the results to stdout. `tls` is for the servers with a `grpcs://` address.
 ///
 /// # Errors
 /// If the options are invalid, a server is unreachable or any call fails.
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub async fn run(args: Args, tls: Option<TlsConnector>) -> anyhow::Result<()> {
     if args.serve_ceiling {
         return ceiling::serve().await;
     }
@@ -52,7 +53,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         return list(&rows);
     }
     let rows = chosen(&args, rows)?;
-    let (targets, _ceiling) = targets(&args).await?;
+    let (targets, _ceiling) = targets(&args, tls).await?;
     let mut out = std::io::stdout();
     writeln!(out, "{}", report::head())?;
     let mut all: Vec<Series> = Vec::new();
@@ -130,7 +131,10 @@ fn chosen(args: &Args, rows: Vec<Row>) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Connects to all servers that are asked for.
-async fn targets(args: &Args) -> anyhow::Result<(Vec<Arc<Target>>, Option<Ceiling>)> {
+async fn targets(
+    args: &Args,
+    tls: Option<TlsConnector>,
+) -> anyhow::Result<(Vec<Arc<Target>>, Option<Ceiling>)> {
     if !FRAME_BYTES.contains(&args.frame_size.0) {
         bail!("--frame_size {}: must be from 16KiB to below 16MiB", args.frame_size);
     }
@@ -138,6 +142,7 @@ async fn targets(args: &Args) -> anyhow::Result<(Vec<Arc<Target>>, Option<Ceilin
         connections: usize::from(args.connections),
         frame_bytes: args.frame_size.0 as u32,
         headers: args.headers(),
+        tls,
     };
     let request_settings = RequestSettings {
         instance: args.instance.clone(),
@@ -152,7 +157,7 @@ async fn targets(args: &Args) -> anyhow::Result<(Vec<Arc<Target>>, Option<Ceilin
     let servers = [
         (
             "server",
-            node(args.server.as_ref(), args.server_pid),
+            node(args.server(), args.server_pid),
             node(args.through.as_ref(), args.through_pid),
         ),
         (
@@ -185,12 +190,13 @@ async fn target(
     settings: &Settings,
     request_settings: &RequestSettings,
 ) -> anyhow::Result<Target> {
-    let client = Client::connect(&address.0, settings.clone())
+    let tls = settings.tls.clone().filter(|_| address.is_tls);
+    let client = Client::connect(&address.authority, Settings { tls, ..settings.clone() })
         .await
-        .with_context(|| format!("cannot connect to {}", address.0))?;
+        .with_context(|| format!("cannot connect to {}", address.authority))?;
     Target::new(label, pid, client, request_settings.clone())
         .await
-        .with_context(|| format!("cannot get the capabilities of {}", address.0))
+        .with_context(|| format!("cannot get the capabilities of {}", address.authority))
 }
 
 /// The concurrencies with which a row is run.

@@ -294,8 +294,12 @@ fn respond(answer: Answer) -> http::Response<Frames> {
 
 async fn target(fake: Fake, tasks: &mut JoinSet<()>) -> Target {
     let address = serve(Arc::new(fake), tasks).await;
-    let settings =
-        Settings { connections: 2, frame_bytes: 16 << 10, headers: http::HeaderMap::new() };
+    let settings = Settings {
+        connections: 2,
+        frame_bytes: 16 << 10,
+        headers: http::HeaderMap::new(),
+        tls: None,
+    };
     let client = Client::connect(&address, settings).await.unwrap();
     let request_settings = RequestSettings {
         instance: String::new(),

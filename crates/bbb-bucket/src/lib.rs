@@ -58,7 +58,7 @@ mod wire;
 mod write;
 
 pub use attempts::RecentAttempts;
-pub use aws::aws_region;
+pub use aws::{aws_endpoint, aws_region};
 pub use lifetime::MIN_EXPIRE_AFTER;
 pub use location::{BucketLocation, LocationError};
 pub use marks::{Mark, MarkError};

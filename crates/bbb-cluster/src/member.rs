@@ -62,6 +62,8 @@ pub struct Load {
     pub bucket_faults: u64,
     /// Rows that could not be recorded in the last hour.
     pub dropped_rows: u64,
+    /// One bit for each kind of health finding that the node reports; 0 from releases that do not report them.
+    pub findings: u64,
 }
 
 /// A node of the cluster, this one or another.

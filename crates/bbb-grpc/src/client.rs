@@ -10,7 +10,8 @@ use tonic::transport::server::TcpConnectInfo;
 #[derive(Clone, Debug)]
 pub(crate) struct CertificateName(pub(crate) Arc<str>);
 
-pub(crate) fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
+/// The sender of a request with these headers and extensions.
+pub fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
     let address = extensions.get().and_then(TcpConnectInfo::remote_addr);
     let trace_parent = headers.get("traceparent").and_then(|value| value.to_str().ok());
     Client {

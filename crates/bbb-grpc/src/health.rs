@@ -29,12 +29,14 @@ pub enum HealthState {
     BucketFailing,
     /// The node should have peers and has none.
     NoPeers,
+    /// The node has another finding, with this name, which sending its clients elsewhere would not cure.
+    Degraded(&'static str),
     /// The node is draining. This state is final.
     Stopping,
 }
 
 impl HealthState {
-    /// All states.
+    /// All states but [`Self::Degraded`].
     pub const ALL: [Self; 6] = [
         Self::Ok,
         Self::DiskFull,
@@ -49,7 +51,7 @@ impl HealthState {
     /// A failing bucket or a wrong key usually affects all nodes. Removing all of them would fail every build at once,
     /// whereas calls that wait for the bucket outlast a short outage.
     pub const fn is_ready(self) -> bool {
-        matches!(self, Self::Ok | Self::BucketFailing | Self::NoPeers)
+        matches!(self, Self::Ok | Self::BucketFailing | Self::NoPeers | Self::Degraded(_))
     }
 
     /// The state in words.
@@ -60,6 +62,7 @@ impl HealthState {
             Self::DiskFailing => "disk failing",
             Self::BucketFailing => "bucket failing",
             Self::NoPeers => "no peers",
+            Self::Degraded(name) => name,
             Self::Stopping => "stopping",
         }
     }

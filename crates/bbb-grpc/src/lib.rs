@@ -18,7 +18,7 @@ pub mod build_events;
 pub mod bytestream;
 pub mod capabilities;
 pub mod cas;
-mod client;
+pub mod client;
 mod context;
 pub mod execution;
 mod health;

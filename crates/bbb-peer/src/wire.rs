@@ -54,6 +54,7 @@ impl From<Properties> for proto::Properties {
                 disk_failing: load.disk_failing,
                 bucket_faults: load.bucket_faults,
                 dropped_rows: load.dropped_rows,
+                findings: load.findings,
             }),
         }
     }
@@ -78,6 +79,7 @@ impl From<proto::Properties> for Properties {
                 disk_failing: load.disk_failing,
                 bucket_faults: load.bucket_faults,
                 dropped_rows: load.dropped_rows,
+                findings: load.findings,
             },
         }
     }

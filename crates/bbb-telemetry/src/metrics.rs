@@ -15,6 +15,7 @@ use bbb_sync::lock;
 
 use crate::{Client, outcome};
 
+const FAILED_PRECONDITION: u64 = 9;
 const MAX_POOLS: usize = 50;
 const MAX_CLIENTS: usize = 100;
 const PHASE_SECONDS: [f64; 10] = [0.01, 0.05, 0.25, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0];
@@ -33,6 +34,7 @@ pub struct ActionMetrics {
     hits: AtomicU64,
     failed_lookups: AtomicU64,
     runs: AtomicU64,
+    refusals: AtomicU64,
     saved_us: AtomicU64,
     mean_run_times: Mutex<HashMap<String, Duration>>,
 }
@@ -61,6 +63,7 @@ impl Default for ActionMetrics {
             hits: AtomicU64::new(0),
             failed_lookups: AtomicU64::new(0),
             runs: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
             saved_us: AtomicU64::new(0),
             mean_run_times: Mutex::default(),
         }
@@ -76,6 +79,11 @@ impl ActionMetrics {
     /// How many actions were not cached. Some clients look an action up before they execute it, and some do not.
     pub fn misses(&self) -> u64 {
         bbb_facts::misses(self.failed_lookups.load(Relaxed), self.runs.load(Relaxed))
+    }
+
+    /// How many actions failed because no worker matched them.
+    pub fn refusals(&self) -> u64 {
+        self.refusals.load(Relaxed)
     }
 
     /// How long the latest actions of a pool ran on average, if any has run.
@@ -112,6 +120,12 @@ impl ActionMetrics {
         self.saved_us.fetch_add(row.saved_us, Relaxed);
         let count = if row.outcome.ran() { &self.runs } else { &self.hits };
         count.fetch_add(1, Relaxed);
+        if row.outcome == Outcome::Executed
+            && row.status == FAILED_PRECONDITION
+            && row.attempts == 0
+        {
+            self.refusals.fetch_add(1, Relaxed);
+        }
         if row.outcome == Outcome::Executed && row.exit_code.is_some() {
             self.time(pool, row);
         }

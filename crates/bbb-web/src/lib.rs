@@ -30,4 +30,4 @@ mod visit;
 pub use access::{Access, Secret};
 pub use memo::BuildMemos;
 pub use router::router;
-pub use site::{Cluster, Endpoint, Node, Site};
+pub use site::{Cluster, Endpoint, Finding, Node, Site};

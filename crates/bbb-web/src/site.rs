@@ -65,11 +65,31 @@ pub trait Cluster: Send + Sync {
     /// All nodes, this one included.
     fn nodes(&self) -> Vec<Node>;
 
+    /// What is wrong with any node or with the cluster, the most important first.
+    fn findings(&self) -> Vec<Finding>;
+
     /// Whether the cache is in a bucket.
     fn has_bucket(&self) -> bool;
 
     /// Why this node's rows do not reach the journal, if they do not.
     fn journal_problem(&self) -> Option<String>;
+}
+
+/// A problem of one or more nodes.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// A stable name for programs.
+    pub kind: &'static str,
+    /// Whether builds fail or data is at risk.
+    pub is_critical: bool,
+    /// A few words for lists, such as `disk full`.
+    pub label: &'static str,
+    /// What is wrong, and where.
+    pub title: String,
+    /// The cause and the remedy.
+    pub detail: String,
+    /// The names of the nodes that report it.
+    pub nodes: Vec<String>,
 }
 
 /// What a node last reported about itself.

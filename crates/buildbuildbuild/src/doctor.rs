@@ -4,6 +4,7 @@
 
 mod bazelrc;
 mod bucket;
+mod config;
 mod finding;
 mod machine;
 mod network;
@@ -43,6 +44,7 @@ pub struct Report {
 /// Runs all checks that apply to `flags`.
 pub async fn run(args: &Args, flags: &Flags, machine: &Machine) -> Report {
     let mut findings = Findings::default();
+    config::check_file(findings.of("settings"), flags);
     match Settings::resolve(flags, machine) {
         Ok(settings) => check_all(&mut findings, args, &settings).await,
         Err(refusal) => findings.of("settings").error(
@@ -64,10 +66,14 @@ async fn check_all(findings: &mut Findings, args: &Args, settings: &Settings) {
     machine::check_settings(findings.of("settings"), settings);
     machine::check_kernel(findings.of("kernel"));
     machine::check_disk(findings.of("disk"), settings);
+    config::check_cache_size(findings.of("disk"), settings);
     if settings.worker_slots > 0 {
         machine::check_sandbox(findings.of("sandbox"), settings).await;
     }
     let running = network::check_ports(findings.of("ports"), settings).await;
+    if let Some(page) = &running {
+        network::check_health(findings.of("health"), page);
+    }
     if let Some(flags) = &settings.bucket {
         bucket::check(findings, flags).await;
     }

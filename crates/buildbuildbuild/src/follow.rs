@@ -7,10 +7,9 @@ use std::{io::Write, time::Duration};
 
 use anyhow::Context as _;
 use bbb_reapi::proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
-use tonic::{
-    Code, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Request, Status, metadata::MetadataMap};
+
+use crate::inspect::connection::{Connection, ServerArgs};
 
 /// How often in a row a node may fail to answer, and the pause between.
 const MAX_FAILURES: u32 = 30;
@@ -23,20 +22,34 @@ enum Broken {
     Output(std::io::Error),
 }
 
-/// Prints a log from `server`, such as `grpc://127.0.0.1:1234`, until the log ends.
+/// The arguments of the subcommand.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+#[command(override_usage = "buildbuildbuild log [OPTIONS] <NAME>")]
+pub struct Args {
+    /// The log's name, as in an operation's metadata. The node's URL may stand before it instead of --server
+    #[arg(value_name = "NAME")]
+    first: String,
+    #[arg(hide = true)]
+    second: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Prints a log until it ends.
 ///
 /// # Errors
 /// If the log is missing or truncated, the node stays unavailable, or writing to `out` fails.
-pub async fn follow(server: &str, name: &str, out: &mut impl Write) -> anyhow::Result<()> {
-    let address = server.strip_prefix("grpc://").context("give the node as grpc://HOST:PORT")?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .with_context(|| format!("{server} is not a valid address"))?;
-    let mut client = ByteStreamClient::new(endpoint.connect_lazy());
+pub async fn run(Args { first, second, server }: Args, out: &mut impl Write) -> anyhow::Result<()> {
+    let (url, name) = match second {
+        Some(name) => (Some(first), name),
+        None => (None, first),
+    };
+    let connection = server.or_positional(url)?.connect_lazily()?;
     let mut offset = 0;
     let mut failures = 0;
     loop {
         let before = offset;
-        let status = match read(&mut client, name, &mut offset, out).await {
+        let status = match read(&connection, &name, &mut offset, out).await {
             Ok(()) => return Ok(()),
             Err(Broken::Output(error)) => return Err(error).context("cannot print the log"),
             Err(Broken::Status(status)) => status,
@@ -51,13 +64,16 @@ pub async fn follow(server: &str, name: &str, out: &mut impl Write) -> anyhow::R
 
 /// Prints a log from `offset` and advances `offset`.
 async fn read(
-    client: &mut ByteStreamClient<Channel>,
+    connection: &Connection,
     name: &str,
     offset: &mut i64,
     out: &mut impl Write,
 ) -> Result<(), Broken> {
     let request =
         ReadRequest { resource_name: name.to_owned(), read_offset: *offset, read_limit: 0 };
+    let mut request = Request::new(request);
+    *request.metadata_mut() = MetadataMap::from_headers(connection.headers.clone());
+    let mut client = ByteStreamClient::new(connection.channel.clone());
     let mut pieces = client.read(request).await.map_err(Broken::Status)?.into_inner();
     while let Some(piece) = pieces.message().await.map_err(Broken::Status)? {
         out.write_all(&piece.data).and_then(|()| out.flush()).map_err(Broken::Output)?;

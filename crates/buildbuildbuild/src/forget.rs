@@ -3,7 +3,7 @@
 use axum::{
     Router,
     extract::{Query, State},
-    http::{HeaderMap, Method, StatusCode, header::ORIGIN},
+    http::{Extensions, HeaderMap, Method, StatusCode, header::ORIGIN},
     routing::put,
 };
 use bbb_events::Builds;
@@ -47,6 +47,7 @@ pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Rout
 async fn answer(
     State(history): State<History>,
     headers: HeaderMap,
+    extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
 ) -> (StatusCode, String) {
     // A foreign page can reach an unprotected node through its reader's browser.
@@ -62,7 +63,8 @@ async fn answer(
     let (kind, name) = query[0];
     match outcome {
         Ok(true) => {
-            tracing::info!(kind, "Removed recorded data on request");
+            let client = bbb_grpc::client::of(&headers, &extensions);
+            tracing::info!(%client, kind, "Removed recorded data on request");
             (StatusCode::OK, format!("The {kind} {name:?} is forgotten.\n"))
         }
         Ok(false) => (StatusCode::NOT_FOUND, format!("no {kind} {name:?} is recorded\n")),

@@ -1,5 +1,8 @@
 //! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
 
+mod inherited;
+mod service;
+
 use std::{
     fs::{self, OpenOptions},
     io::Write as _,
@@ -10,11 +13,11 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
-use bbb_storage::BucketLocation;
-
+use self::{inherited::Inherited, service::Service};
 use crate::flags::{self, Flags, Given, Machine, Origin, Settings, Sources, variable_of};
 
-const UNIT: &str = include_str!("../../../packaging/systemd/buildbuildbuild.service");
+/// The flags that name a file for the node to read.
+const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
 const OWN_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
@@ -33,7 +36,7 @@ pub struct Args {
 /// If the flags are invalid, or a file exists or cannot be written.
 pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Result<String> {
     let own_flags = flags;
-    let flags = flags::to_flags(completed(&flags.sources, machine), Vec::new())?;
+    let flags = flags::to_flags(completed(&flags.sources, machine)?, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
             match Settings::resolve(own_flags, machine) {
@@ -42,16 +45,17 @@ pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Res
             }
         })?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
-    let writable = writable_folders(&flags, &settings);
+    let inherited = Inherited::of(&flags, &settings, machine)?;
+    let service = Service::new(program, &flags, &settings, &inherited);
     let mut files = vec![
-        ("this-machine.env", variables(&flags, |_| true)?),
-        ("buildbuildbuild.service", unit(&program, &writable)),
+        ("this-machine.env", variables(&flags, &inherited, |_| true)?),
+        ("buildbuildbuild.service", service.unit()),
         ("bazelrc", bazelrc(&settings)),
     ];
     if settings.cluster.is_some() {
         let suits_all =
             |given: &Given| !OWN_FLAGS.contains(&&*given.name) || is_generic(&given.value);
-        files.push(("other-machines.env", variables(&flags, suits_all)?));
+        files.push(("other-machines.env", variables(&flags, &inherited, suits_all)?));
     }
     if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
         anyhow::bail!(
@@ -64,16 +68,18 @@ pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Res
         write_private(dir, &path, text)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(instructions(dir, &settings, &writable))
+    Ok(instructions(dir, &settings, &service, &inherited))
 }
 
-/// Adds secrets and defaults for what the flags leave open.
-fn completed(sources: &Sources, machine: &Machine) -> Sources {
+/// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
+fn completed(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
     let additions = [
         (!has(&["worker_slots"]), "worker_slots", machine.cores.to_string()),
+        // As in the package's file, which this one replaces. Actions without a sandbox could read these secrets.
+        (!has(&["sandbox"]), "sandbox", "namespaces".to_owned()),
         (
             !has(&["required_header", "tls_client_ca"]),
             "required_header",
@@ -89,7 +95,20 @@ fn completed(sources: &Sources, machine: &Machine) -> Sources {
     for (_, name, value) in additions.into_iter().filter(|(is_needed, ..)| *is_needed) {
         sources.given.push(Given { name: name.to_owned(), value, origin: Origin::CommandLine });
     }
-    sources
+    let is_path = |name: &str| name == "cache_dir" || FILE_FLAGS.contains(&name);
+    for given in sources.given.iter_mut().filter(|given| is_path(&given.name)) {
+        given.value = absolute(given)?;
+    }
+    Ok(sources)
+}
+
+fn absolute(Given { name, value, .. }: &Given) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        !value.starts_with("~/"),
+        "{name}={value}: ~ is not expanded; write the whole path"
+    );
+    let path = std::path::absolute(value).with_context(|| format!("{name}={value}: use a path"))?;
+    Ok(path.to_string_lossy().into_owned())
 }
 
 /// Whether an address means the same on every machine.
@@ -99,7 +118,11 @@ fn is_generic(value: &str) -> bool {
 }
 
 /// A file that both `--config` and systemd's `EnvironmentFile=` read.
-fn variables(flags: &Flags, is_wanted: impl Fn(&Given) -> bool) -> anyhow::Result<String> {
+fn variables(
+    flags: &Flags,
+    inherited: &Inherited,
+    is_wanted: impl Fn(&Given) -> bool,
+) -> anyhow::Result<String> {
     let mut text =
         "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n".to_owned();
     let all = &flags.sources.given;
@@ -115,38 +138,26 @@ fn variables(flags: &Flags, is_wanted: impl Fn(&Given) -> bool) -> anyhow::Resul
         } else {
             &given.value
         };
-        anyhow::ensure!(
-            !value.contains(['\'', '\n', '\r']),
-            "--{} contains a single quote or a line break, which the file cannot hold",
-            given.name
-        );
-        text += &format!("{}{number}='{value}'\n", variable_of(&given.name));
+        text += &assignment(&format!("{}{number}", variable_of(&given.name)), value)?;
     }
-    if flags
-        .bucket
-        .as_ref()
-        .is_some_and(|bucket| !bucket.starts_with(['/', '.']) && !bucket.starts_with("file:"))
-    {
+    if !inherited.variables.is_empty() {
+        text += "\n# From the environment in which init ran:\n";
+    }
+    for (name, value) in &inherited.variables {
+        text += &assignment(name, value)?;
+    }
+    if inherited.lacks_keys {
         text += "\n# The bucket's credentials, unless the machine has a role:\n#AWS_ACCESS_KEY_ID=\n#AWS_SECRET_ACCESS_KEY=\n";
     }
     Ok(text)
 }
 
-/// The folders outside its state directory that the service writes to.
-fn writable_folders(flags: &Flags, settings: &Settings) -> Vec<PathBuf> {
-    let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
-        BucketLocation::Folder(folder) => Some(folder.clone()),
-        BucketLocation::S3 { .. } => None,
-    });
-    bucket.into_iter().chain(flags.cache_dir.as_ref().map(|_| settings.cache_dir.clone())).collect()
-}
-
-fn unit(program: &Path, writable: &[PathBuf]) -> String {
-    let paths = writable.iter().map(|folder| format!("\nReadWritePaths=\"{}\"", folder.display()));
-    UNIT.replace("/usr/bin/buildbuildbuild", &program.to_string_lossy()).replace(
-        "ProtectSystem=strict",
-        &format!("ProtectSystem=strict{}", paths.collect::<String>()),
-    )
+fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        !value.contains(['\'', '\n', '\r']),
+        "{name} would contain a single quote or a line break, which the file cannot hold"
+    );
+    Ok(format!("{name}='{value}'\n"))
 }
 
 fn bazelrc(settings: &Settings) -> String {
@@ -199,44 +210,47 @@ fn status_command(quoted_dir: &str, settings: &Settings) -> String {
     }
 }
 
-fn instructions(dir: &Path, settings: &Settings, writable: &[PathBuf]) -> String {
-    let dir = dir.to_string_lossy();
-    let dir = shlex::try_quote(&dir).unwrap_or_default();
-    let folders = writable.iter().map(|folder| {
-        let folder = folder.to_string_lossy();
-        format!(
-            "    install -d -o buildbuildbuild {}\n",
-            shlex::try_quote(&folder).unwrap_or_default()
-        )
-    });
-    let folders: String = folders.collect();
+/// A path as a word of a shell command.
+fn quoted(path: &Path) -> String {
+    shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned()
+}
+
+fn instructions(
+    dir: &Path,
+    settings: &Settings,
+    service: &Service,
+    inherited: &Inherited,
+) -> String {
+    let dir = quoted(dir);
     let others = settings.cluster.as_ref().map(|cluster| {
         format!(
-            "\nDo the same on each other machine, with other-machines.env. Between machines, allow TCP {} and UDP {}.\n",
+            "Do the same on each other machine, with other-machines.env. Between machines, allow TCP {} and UDP {}.",
             settings.listen.port(),
             cluster.bind.port()
         )
     });
+    let others = others.unwrap_or_else(|| {
+        "This is a single node. For a cluster, run init with --bucket.".to_owned()
+    });
     let status = status_command(&dir, settings);
+    let commands: String =
+        service.commands(&dir).iter().map(|line| format!("    {line}\n")).collect();
+    let notes = [settings.notes(), &inherited.notes(), &service.notes()].concat();
+    let notes: String = notes.iter().map(|note| format!("\nNote: {note}.\n")).collect();
     format!(
         "\
 Wrote {dir}. Its files contain secrets.
-
+{notes}
 Check the settings, then try them:
     buildbuildbuild doctor --config={dir}/this-machine.env --bazelrc={dir}/bazelrc
     buildbuildbuild --config={dir}/this-machine.env &
     {status}
 
-Run them as a service, as root. The program must be where all users can run it, such as /usr/local/bin:
-    id buildbuildbuild || useradd --system buildbuildbuild
-{folders}    install -m 644 {dir}/buildbuildbuild.service /etc/systemd/system/
-    install -m 640 -g buildbuildbuild {dir}/this-machine.env /etc/default/buildbuildbuild
-    systemctl enable buildbuildbuild && systemctl restart buildbuildbuild
-{}
+Stop that node (kill $!; wait), then run it as a service, as root:
+{commands}
+{others}
+
 Add the lines of {dir}/bazelrc to your ~/.bazelrc.
-",
-        others.unwrap_or_else(|| {
-            "\nThis is a single node. For a cluster, run init with --bucket.\n".to_owned()
-        })
+"
     )
 }

@@ -1,6 +1,7 @@
 //! The implementation of the `buildbuildbuild` binary, as a library for in-process tests.
 
 mod assets;
+pub mod bench;
 mod build_events;
 pub mod distrust;
 pub mod doctor;

@@ -5,10 +5,13 @@ use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use bbb_cluster::Load;
 use bbb_facts::Recorder;
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Disk, DiskHealth};
+use bbb_storage::{Bucket, Disk};
 use tokio::{sync::watch, time::sleep};
 
-use crate::work::Work;
+use crate::{
+    health::{NodeHealth, kinds},
+    work::Work,
+};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const SAMPLES_PER_MINUTE: usize = 60;
@@ -16,6 +19,7 @@ const SAMPLES_PER_MINUTE: usize = 60;
 /// The parts that are sampled.
 pub(crate) struct LoadSources {
     pub(crate) disk: Arc<Disk>,
+    pub(crate) health: NodeHealth,
     pub(crate) bucket: Option<Arc<Bucket>>,
     pub(crate) work: Work,
     pub(crate) recorder: Recorder,
@@ -36,15 +40,15 @@ impl LoadSources {
         loop {
             let queued = self.work.scheduled_here().await.map_or(0, |scheduled| scheduled.queued);
             let stored = self.disk.stats();
-            let health = self.disk.health();
             load.send_replace(Load {
                 running: self.work.own().await.busy_slots,
                 queued: u32::try_from(queued).unwrap_or(u32::MAX),
                 per_processor: load_per_processor().unwrap_or_default(),
                 stored_bytes: stored.taken_bytes,
                 store_limit_bytes: stored.limit_bytes,
-                disk_full: matches!(health, DiskHealth::Full(_)),
-                disk_failing: matches!(health, DiskHealth::Failing(_)),
+                disk_full: self.health.has(&kinds::DISK_FULL),
+                disk_failing: self.health.has(&kinds::DISK_FAILING),
+                findings: self.health.bits(),
                 bucket_faults: faults
                     .sample(self.bucket.as_ref().map_or(0, |bucket| bucket.stats().faults)),
                 dropped_rows: drops.sample(self.recorder.dropped_total()),

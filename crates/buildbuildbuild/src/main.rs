@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use buildbuildbuild::{
-    distrust, doctor,
+    bench, distrust, doctor,
     flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
     follow, forget, init,
     inspect::{replay, why},
@@ -80,9 +80,10 @@ fn run() -> anyhow::Result<()> {
 }
 
 fn run_node(flags: &Flags) -> anyhow::Result<()> {
-    let settings = Settings::resolve(flags, &machine()?)?;
+    let machine = machine()?;
+    let settings = Settings::resolve(flags, &machine)?;
     if flags.prints_config()? {
-        print(&flags::describe(flags, &settings));
+        print(&flags::describe(flags, &settings, &machine));
         return Ok(());
     }
     start_log(&settings)?;
@@ -97,17 +98,21 @@ fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
             print(&report.text);
             anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
         }
-        Tool::Status(args) => print(&block_on(status::run(args))?),
+        Tool::Status(args) => {
+            let report = block_on(status::run(args))?;
+            print(&report.text);
+            anyhow::ensure!(!report.fails_check, "the cluster is not ok; see its health above");
+        }
         Tool::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Tool::Log { server, name } => block_on(follow::follow(&server, &name, &mut io::stdout()))?,
+        Tool::Log(args) => block_on(follow::run(args, &mut io::stdout()))?,
         Tool::Distrust(args) => print(&block_on(distrust::run(args))?),
         Tool::Why(args) => print(&block_on(why::run(*args))?),
         Tool::Replay(args) => block_on(replay::run(*args))?,
         Tool::Forget(args) => print(&block_on(forget::run(args))?),
-        Tool::Bench(args) => block_on(bbb_bench::run(*args))?,
+        Tool::Bench(args) => block_on(bench::run(*args))?,
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use self::{
 use crate::{
     flags::Settings,
     groups::Groups,
-    health::{NodeHealth, PeerSources},
+    health::{self, NodeHealth, PeerSources},
     listener::BoundPort,
     load::LoadSources,
     log_writer::LossyWriter,
@@ -50,6 +50,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         None => None,
     };
     let data = NodeData::open(&settings, bound, bucket, memory, &groups).await?;
+    settings.remember_node_name();
     let parts = Parts::start(&settings, &data, &groups)?;
     let capabilities = match settings.worker_slots {
         0 => None,
@@ -57,7 +58,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
-    let health = start_health(&settings, &data, &groups);
+    let health = start_health(&settings, &data, &parts, &groups);
     let dependencies = parts.dependencies(&settings, &data, &health);
     let NodeData { bucket, membership, disk, insight, storage, .. } = &data;
     let work = &parts.work;
@@ -67,6 +68,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
             .await?;
     LoadSources {
         disk: Arc::clone(disk),
+        health: health.clone(),
         bucket: bucket.clone(),
         work: work.clone(),
         recorder: insight.recorder.clone(),
@@ -104,8 +106,13 @@ fn memory_split(settings: &Settings) -> MemorySplit {
     }
 }
 
-/// Starts to watch the disk, the bucket and the peers.
-fn start_health(settings: &Settings, data: &NodeData, groups: &Groups) -> NodeHealth {
+/// Starts to watch the disk, the bucket, the peers and the workers.
+fn start_health(
+    settings: &Settings,
+    data: &NodeData,
+    parts: &Parts,
+    groups: &Groups,
+) -> NodeHealth {
     let peers =
         data.membership.as_ref().zip(settings.cluster.as_ref()).map(|(membership, flags)| {
             PeerSources {
@@ -114,9 +121,13 @@ fn start_health(settings: &Settings, data: &NodeData, groups: &Groups) -> NodeHe
                 has_join_list: !flags.join.is_empty(),
             }
         });
-    let health = NodeHealth::default();
-    health.spawn(Arc::clone(&data.disk), data.bucket.clone(), peers, &groups.services);
-    health
+    let sources = health::Sources {
+        disk: Arc::clone(&data.disk),
+        bucket: data.bucket.clone(),
+        peers,
+        telemetry: Arc::clone(&parts.telemetry),
+    };
+    NodeHealth::start(settings, sources, &groups.services)
 }
 
 /// Prints the startup summary to stdout and logs its warnings.

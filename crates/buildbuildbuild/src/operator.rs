@@ -58,6 +58,7 @@ impl NodeState {
             .route("/cluster", get(cluster::page))
             .route("/metrics", get(metrics::page))
             .route("/status", get(status::page))
+            .route("/status.json", get(status::json))
             .with_state(Arc::new(self))
     }
 

@@ -9,11 +9,12 @@ use bbb_facts::Timestamp;
 use bbb_grpc::{ClientTls, Port, Services};
 use bbb_journal::Journal;
 use bbb_lifecycle::TaskGroup;
-use bbb_web::{Access, Cluster, Endpoint, Node, Secret, Site};
+use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Secret, Site};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     flags::{PagesMode, Settings},
+    health::{NodeHealth, kinds::Severity},
     services::Dependencies,
 };
 
@@ -71,6 +72,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
         },
         cluster: Box::new(ClusterState {
             members,
+            health: node.health.clone(),
             has_bucket: node.bucket.is_some(),
             journal: insight.journal.clone(),
         }),
@@ -103,6 +105,7 @@ fn access(settings: &Settings) -> Access {
 
 struct ClusterState {
     members: Members,
+    health: NodeHealth,
     has_bucket: bool,
     journal: Journal,
 }
@@ -142,6 +145,19 @@ impl Cluster for ClusterState {
                 vec![Node { started_ms: *started_ms, schedules: true, ..node }]
             }
         }
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let findings = self.health.findings().into_iter().map(|finding| Finding {
+            kind: finding.kind.id,
+            is_critical: finding.kind.severity == Severity::Critical,
+            label: finding.kind.state.name(),
+            title: finding.title(),
+            detail: finding.sentence().map(|cause| cause + " ").unwrap_or_default()
+                + finding.kind.remedy,
+            nodes: finding.nodes,
+        });
+        findings.collect()
     }
 
     fn has_bucket(&self) -> bool {

@@ -1,20 +1,53 @@
-//! The subcommand `status`, which prints a node's page `/status`.
+//! The subcommand `status`, which prints a node's page `/status` or `/status.json`.
 
+use anyhow::Context as _;
 use axum::http::Method;
+use serde_json::Value;
 
 use crate::inspect::connection::ServerArgs;
 
 /// The arguments of the subcommand.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Exit with 1 if any node has a finding, or this one is stopping
+    #[arg(long)]
+    check: bool,
     #[command(flatten)]
     server: ServerArgs,
 }
 
-/// Returns the text to print.
+/// A node's answer.
+#[derive(Debug)]
+pub struct Report {
+    /// The answer, for people or as JSON.
+    pub text: String,
+    /// Whether `--check` is given and the cluster is not ok.
+    pub fails_check: bool,
+}
+
+/// Asks the node.
 ///
 /// # Errors
 /// If the node cannot be reached or refuses.
-pub async fn run(args: Args) -> anyhow::Result<String> {
-    args.server.connect().await?.text(Method::GET, "/status").await
+pub async fn run(Args { json, check, server }: Args) -> anyhow::Result<Report> {
+    let connection = server.connect().await?;
+    let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
+    let fails_check = if !check {
+        false
+    } else if json {
+        !is_ok(&text)?
+    } else {
+        // Every release has this page.
+        !is_ok(&connection.text(Method::GET, "/cluster").await?)?
+    };
+    Ok(Report { text, fails_check })
+}
+
+/// Reads the keys that `/status.json` and `/cluster` have in common.
+fn is_ok(page: &str) -> anyhow::Result<bool> {
+    let page: Value = serde_json::from_str(page).context("the server's answer is not JSON")?;
+    Ok(page["node"]["health"] == "ok" && page["findings"].as_array().is_none_or(Vec::is_empty))
 }

@@ -26,6 +26,11 @@ pub fn aws_region() -> Option<String> {
     AwsEnvironment::of_process().region()
 }
 
+/// The S3 server that `AWS_ENDPOINT_URL`, a similar variable or the AWS profile names. Reads the profile's files.
+pub fn aws_endpoint() -> Option<String> {
+    AwsEnvironment::of_process().endpoint()
+}
+
 /// Environment variables, trimmed and without the empty ones.
 pub(crate) struct AwsEnvironment(HashMap<String, String>);
 

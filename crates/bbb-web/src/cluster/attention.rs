@@ -3,7 +3,7 @@
 use bbb_html::{Tone, format};
 
 use super::state::{Pool, State};
-use crate::site::{Node, Notice};
+use crate::site::{Finding, Node, Notice};
 
 /// Object stores fail now and then. Fewer faults in a minute are not worth a notice.
 pub(super) const MIN_BUCKET_FAULTS: u64 = 5;
@@ -11,25 +11,30 @@ const LONG_WAIT_MS: u64 = 60_000;
 /// How many nodes a notice names, and how many pools get a notice.
 const MAX_NAMED: usize = 3;
 
-pub(super) fn of_cluster(state: &State) -> Vec<Notice> {
-    let mut notices = of_nodes(&state.nodes);
-    notices.extend(of_queue(state));
+/// The findings, then what the queue and the recent builds show. Those know more than a finding of the same kind, and
+/// replace it.
+pub(super) fn of_cluster(state: &State, refused: Option<Notice>) -> Vec<Notice> {
+    let mut specific = of_queue(state);
+    specific.extend(refused);
+    let mut notices = of_nodes(&state.nodes, &state.findings);
+    notices.retain(|notice| specific.iter().all(|other| other.kind != notice.kind));
+    notices.extend(specific);
     notices
 }
 
-pub(super) fn of_nodes(nodes: &[Node]) -> Vec<Notice> {
-    let full = names(nodes, |node| node.disk_full).map(|names| Notice {
-        kind: "disk_full",
-        tone: Tone::Bad,
-        title: format!("The disk is full on {names}"),
-        detail: "Free some space on the file system of --cache_dir, or lower --cache_size."
-            .to_owned(),
-    });
-    let failing = names(nodes, |node| node.disk_failing).map(|names| Notice {
-        kind: "disk_failing",
-        tone: Tone::Bad,
-        title: format!("The disk is failing on {names}"),
-        detail: "Check the device of --cache_dir. The node's log has the errors.".to_owned(),
+pub(super) const fn tone(finding: &Finding) -> Tone {
+    if finding.is_critical { Tone::Bad } else { Tone::Warn }
+}
+
+/// The findings that any of `nodes` reports, and their faults of the bucket.
+pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
+    let is_reported =
+        |finding: &&Finding| nodes.iter().any(|node| finding.nodes.contains(&node.name));
+    let findings = findings.iter().filter(is_reported).map(|finding| Notice {
+        kind: finding.kind,
+        tone: tone(finding),
+        title: finding.title.clone(),
+        detail: finding.detail.clone(),
     });
     let faults = format::count(nodes.iter().map(|node| node.bucket_faults).sum());
     let bucket = names(nodes, |node| node.bucket_faults >= MIN_BUCKET_FAULTS).map(|names| Notice {
@@ -38,7 +43,7 @@ pub(super) fn of_nodes(nodes: &[Node]) -> Vec<Notice> {
         title: "The bucket is throttling or failing".to_owned(),
         detail: format!("{faults} requests failed in the last minute, which slows builds down. See the log of {names}."),
     });
-    [full, failing, bucket].into_iter().flatten().collect()
+    findings.chain(bucket).collect()
 }
 
 pub(super) fn of_queue(state: &State) -> Vec<Notice> {
@@ -98,12 +103,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_full_disks_make_one_notice() {
-        let node =
-            |index| Node { name: format!("n{index}"), disk_full: index > 0, ..Node::default() };
-        let notices = of_nodes(&(0..6).map(node).collect::<Vec<_>>());
-        assert_eq!(notices.len(), 1);
-        assert_eq!(notices[0].title, "The disk is full on n1, n2, n3 and 2 more");
+    fn the_queue_replaces_a_finding_of_the_same_kind() {
+        let finding = |kind| Finding {
+            kind,
+            is_critical: true,
+            label: kind,
+            title: kind.to_owned(),
+            detail: String::new(),
+            nodes: vec!["n".to_owned()],
+        };
+        let state = State {
+            nodes: vec![Node { name: "n".to_owned(), ..Node::default() }],
+            findings: vec![finding("disk_full"), finding("no_worker")],
+            pools: vec![Pool { queued: 1, ..Pool::default() }],
+            scheduler_answers: true,
+            ..State::default()
+        };
+        let titles: Vec<_> = of_cluster(&state, None).into_iter().map(|it| it.title).collect();
+        assert_eq!(titles, ["disk_full", "No worker can run 1 queued action"]);
     }
 
     #[test]
@@ -115,7 +132,7 @@ mod tests {
                 scheduler_answers: true,
                 ..State::default()
             };
-            of_cluster(&state).iter().map(|notice| notice.kind).collect::<Vec<_>>()
+            of_cluster(&state, None).iter().map(|notice| notice.kind).collect::<Vec<_>>()
         };
         assert!(kinds(1, 4, 5_000).is_empty());
         assert_eq!(kinds(50, 0, 0), ["bucket_faults", "no_worker"]);

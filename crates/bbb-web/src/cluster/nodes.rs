@@ -11,39 +11,41 @@ use serde::Serialize;
 use super::attention::{self, MIN_BUCKET_FAULTS};
 use super::state::State;
 use crate::error::Error;
-use crate::site::Node;
+use crate::site::{Finding, Node};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
 
 #[derive(Serialize)]
 struct NodeView {
     node: Node,
+    #[serde(skip)]
+    findings: Vec<Finding>,
     actions: Vec<LiveAction>,
 }
 
 pub(super) async fn list(visit: Visit) -> Answer {
     visit.answer(&State::read(&visit.site).await, |state| {
         state.page("/nodes").body(html! {
-            div.stack { @for notice in attention::of_nodes(&state.nodes) { (notice) } }
-            (table(&state.nodes))
+            div.stack { @for notice in attention::of_nodes(&state.nodes, &state.findings) { (notice) } }
+            (table(&state.nodes, &state.findings))
         })
     })
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let name = visit.param("name");
-    let mut nodes = State::read(&visit.site).await.nodes.into_iter();
-    let node = nodes.find(|node| node.name == name).ok_or_else(|| {
+    let State { nodes, findings, .. } = State::read(&visit.site).await;
+    let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
         let detail =
             format!("{name} has left the cluster or was never in it. /nodes lists the members.");
         Error::not_found("No such node", detail)
     })?;
     let mut actions = live::list(&visit.site, live::MAX_SEARCHED).await;
     actions.retain(|action| action.worker == name);
-    visit.answer(&NodeView { node, actions }, draw)
+    visit.answer(&NodeView { node, findings, actions }, draw)
 }
 
-pub(super) fn table(nodes: &[Node]) -> Table {
+pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
     let columns = [
         Column::main("Node"),
         Column::text("Address").wide_only(),
@@ -53,9 +55,9 @@ pub(super) fn table(nodes: &[Node]) -> Table {
     ];
     let mut table = Table::new("Nodes", columns);
     for node in nodes {
-        let (tone, label) = health(node);
+        let (tone, label) = health(node, findings);
         let name = html! {
-            (status_icon(tone, label)) a href=(urls::node(&node.name)) { (node.name) }
+            (status_icon(tone, &label)) a href=(urls::node(&node.name)) { (node.name) }
             @if node.schedules && nodes.len() > 1 { " " span.muted { "scheduler" } }
             @if tone != Tone::Good { span.sub { (label) } }
         };
@@ -77,8 +79,8 @@ pub(super) fn table(nodes: &[Node]) -> Table {
     table
 }
 
-fn draw(NodeView { node, actions }: &NodeView) -> Page {
-    let (tone, label) = health(node);
+fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
+    let (tone, label) = health(node, findings);
     let limit =
         html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
     let figures = Figures::new()
@@ -97,21 +99,24 @@ fn draw(NodeView { node, actions }: &NodeView) -> Page {
         if node.slots == 0 { "This node has no worker slots." } else { "The worker is idle." };
     Page::new(Nav::Cluster, &node.name)
         .crumb("Nodes", &Url::new("/nodes"))
-        .meta(status(tone, label))
+        .meta(status(tone, &label))
         .meta(if node.schedules { "Runs the scheduler" } else { "" })
-        .body(html! { div.stack { @for notice in attention::of_nodes(std::slice::from_ref(node)) { (notice) } } })
+        .body(html! { div.stack { @for notice in attention::of_nodes(std::slice::from_ref(node), findings) { (notice) } } })
         .body(figures)
         .body(section("Details", details))
         .body(section("In progress", live::table(actions).or(html! { p.muted { (idle) } })))
         .live(true)
 }
 
-fn health(node: &Node) -> (Tone, &'static str) {
-    match node {
-        Node { disk_failing: true, .. } => (Tone::Bad, "Disk failing"),
-        Node { disk_full: true, .. } => (Tone::Bad, "Disk full"),
+fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
+    if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
+        let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
+        return (attention::tone(finding), initial.to_uppercase() + rest);
+    }
+    let (tone, label) = match node {
         Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
         Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
         _ => (Tone::Good, "Healthy"),
-    }
+    };
+    (tone, label.to_owned())
 }

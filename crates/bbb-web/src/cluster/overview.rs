@@ -60,10 +60,8 @@ pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
         timeout(MAX_WAIT, history(site)),
         timeout(MAX_WAIT, refusals.notice(&site.index))
     );
-    let mut attention = attention::of_cluster(&state);
-    attention.extend(refused.unwrap_or_default());
     let overview = Overview {
-        attention,
+        attention: attention::of_cluster(&state, refused.unwrap_or_default()),
         notices: site.notices(),
         state,
         actions,
@@ -92,7 +90,7 @@ async fn history(site: &Site) -> Result<History, bbb_index::Error> {
 fn draw(view: &Overview) -> Page {
     let state = &view.state;
     let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
-    let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)]);
+    let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
     state.page("/").body(html! {
         div.stack { @for notice in &view.attention { (notice) } }
         @if is_new {

@@ -9,7 +9,7 @@ use bbb_scheduler::PoolState;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::site::{Node, Site};
+use crate::site::{Finding, Node, Site};
 
 /// The pages also load while the scheduler or the bucket does not answer.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -19,6 +19,9 @@ const MAX_POOLS: usize = 100;
 #[derive(Default, Serialize)]
 pub(super) struct State {
     pub(super) nodes: Vec<Node>,
+    /// The overview has them under `attention`.
+    #[serde(skip)]
+    pub(super) findings: Vec<Finding>,
     pub(super) scheduler_answers: bool,
     /// Actions that workers have, including those that they prepare ahead of a free slot.
     pub(super) running: u64,
@@ -40,8 +43,9 @@ impl State {
     pub(super) async fn read(site: &Site) -> Self {
         let mut nodes = site.cluster.nodes();
         nodes.sort_by(|left, right| left.name.cmp(&right.name));
+        let findings = site.cluster.findings();
         let Ok(Ok(snapshot)) = timeout(MAX_WAIT, site.dispatch.snapshot()).await else {
-            return Self { nodes, ..Self::default() };
+            return Self { nodes, findings, ..Self::default() };
         };
         // The scheduler's numbers are newer than those that the nodes reported.
         let busy: HashMap<_, _> =
@@ -54,6 +58,7 @@ impl State {
         pools.truncate(MAX_POOLS);
         Self {
             nodes,
+            findings,
             scheduler_answers: true,
             running: snapshot.executing as u64,
             queued: snapshot.queued as u64,

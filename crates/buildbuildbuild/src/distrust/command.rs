@@ -1,53 +1,49 @@
 //! The subcommand `distrust`, a client of the route `/distrust`.
 
-use std::time::Duration;
+use axum::http::Method;
 
-use anyhow::Context as _;
-
-/// Longer than a node retries a failing bucket, so that the operator sees the node's error.
-const TIMEOUT: Duration = Duration::from_secs(180);
+use crate::inspect::connection::ServerArgs;
 
 /// The arguments of the subcommand.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+#[command(override_usage = "buildbuildbuild distrust [OPTIONS] [BEFORE]")]
 pub struct Args {
-    /// Any node, grpc://HOST:PORT
-    server: String,
-    /// now, a time like 2026-03-01T14:30:00Z, or none to withdraw the cutoff [default: print the cutoff]
-    before: Option<String>,
-    /// The node's --required_header
-    #[arg(long, value_name = "NAME=VALUE")]
-    header: Option<String>,
+    /// now, a time like 2026-03-01T14:30:00Z, or none to withdraw the cutoff. The node's URL may stand before it
+    /// instead of --server [default: print the cutoff]
+    #[arg(value_name = "BEFORE")]
+    first: Option<String>,
+    #[arg(hide = true)]
+    second: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
 }
 
 /// Sends the request and returns the node's answer.
 ///
 /// # Errors
 /// If the node cannot be reached or refuses.
-pub async fn run(Args { server, before, header }: Args) -> anyhow::Result<String> {
-    let address = match server.split_once("://") {
-        None => &server,
-        Some(("grpc" | "http", address)) => address,
-        Some(_) => anyhow::bail!(
-            "{server}: use grpc://HOST:PORT; with TLS, use curl -X PUT -d TIME https://HOST:PORT/distrust"
-        ),
+pub async fn run(Args { first, second, server }: Args) -> anyhow::Result<String> {
+    let (url, before) = match (first, second) {
+        (Some(only), None) if server.is_given() || is_cutoff(&only) => (None, Some(only)),
+        both => both,
     };
-    let url = format!("http://{}/distrust", address.trim_end_matches('/'));
-    // The client needs a TLS provider even for plain HTTP.
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
-    let client =
-        reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
-    let mut request = match before {
-        None => client.get(url),
-        Some(time) if time.eq_ignore_ascii_case("none") => client.delete(url),
-        Some(time) => client.put(url).body(time),
-    };
-    if let Some(header) = header {
-        let (name, value) = header.split_once('=').context("--header: use NAME=VALUE")?;
-        request = request.header(name, value);
+    let connection = server.or_positional(url)?.connect().await?;
+    match before {
+        None => connection.text(Method::GET, "/distrust").await,
+        Some(time) if time.eq_ignore_ascii_case("none") => {
+            connection.text(Method::DELETE, "/distrust").await
+        }
+        Some(time) => connection.send(Method::PUT, "/distrust", time).await,
     }
-    let response = request.send().await.with_context(|| format!("no answer from {server}"))?;
-    let status = response.status();
-    let text = response.text().await?;
-    anyhow::ensure!(status.is_success(), "{server} answered {status}: {}", text.trim());
-    Ok(text)
+}
+
+/// Tells a cutoff from the address of a node.
+fn is_cutoff(word: &str) -> bool {
+    let starts_with_year = word
+        .split_once('-')
+        .is_some_and(|(year, _)| year.len() == 4 && year.parse::<u16>().is_ok());
+    starts_with_year
+        || word.starts_with('@')
+        || word.eq_ignore_ascii_case("now")
+        || word.eq_ignore_ascii_case("none")
 }

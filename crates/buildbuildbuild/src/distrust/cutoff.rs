@@ -9,6 +9,7 @@ use std::{
 
 use bbb_cas::TrustCutoff;
 use bbb_lifecycle::TaskGroup;
+use bbb_telemetry::Client;
 use tokio::{
     sync::{Mutex, Notify, watch},
     time::{Instant, timeout},
@@ -57,7 +58,7 @@ impl Cutoff {
             checked_at: watch::Sender::new(Instant::now()),
             refresh_wanted: Notify::new(),
         });
-        cutoff.publish(stored.unwrap_or(UNIX_EPOCH));
+        cutoff.publish(stored.unwrap_or(UNIX_EPOCH), None);
         if cutoff.is_shared {
             let cutoff = Arc::clone(&cutoff);
             let stop = tasks.stop();
@@ -87,19 +88,19 @@ impl Cutoff {
     }
 
     /// Stores `time`, unless the stored cutoff is later: distrusting some results must not bring others back.
-    pub(super) async fn raise(&self, time: SystemTime) -> anyhow::Result<()> {
+    pub(super) async fn raise(&self, time: SystemTime, client: &Client) -> anyhow::Result<()> {
         let store = self.store.lock().await;
         let time = store.read().await?.map_or(time, |stored| stored.max(time));
         store.write(time).await?;
-        self.publish(time);
+        self.publish(time, Some(client));
         Ok(())
     }
 
     /// Withdraws the stored cutoff. The flag stays in force.
-    pub(super) async fn clear(&self) -> anyhow::Result<()> {
+    pub(super) async fn clear(&self, client: &Client) -> anyhow::Result<()> {
         let store = self.store.lock().await;
         store.write(UNIX_EPOCH).await?;
-        self.publish(UNIX_EPOCH);
+        self.publish(UNIX_EPOCH, Some(client));
         Ok(())
     }
 
@@ -127,7 +128,7 @@ impl Cutoff {
             let store = self.store.lock().await;
             let read = store.read().await;
             match &read {
-                Ok(Some(stored)) => self.publish(*stored),
+                Ok(Some(stored)) => self.publish(*stored, None),
                 Err(error) if !was_failing => {
                     let error = format!("{error:#}");
                     tracing::warn!(
@@ -143,11 +144,19 @@ impl Cutoff {
         }
     }
 
-    fn publish(&self, stored: SystemTime) {
+    /// `client` has asked this node for the change. Such a request is logged even if it changes nothing.
+    fn publish(&self, stored: SystemTime, client: Option<&Client>) {
         let cutoff = stored.max(self.flag);
-        if self.in_force.send_replace(cutoff) != cutoff {
+        if self.in_force.send_replace(cutoff) == cutoff && client.is_none() {
+            return;
+        }
+        let client = client.map(tracing::field::display);
+        if cutoff == UNIX_EPOCH {
+            tracing::info!(client, "Distrust cutoff withdrawn; all results are trusted");
+        } else {
             let cutoff = time::format(cutoff);
             tracing::info!(
+                client,
                 cutoff,
                 "Distrust cutoff set; results written before it are cache misses"
             );

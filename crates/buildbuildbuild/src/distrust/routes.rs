@@ -5,9 +5,10 @@ use std::{sync::Arc, time::SystemTime};
 use axum::{
     Router,
     extract::{DefaultBodyLimit, State},
-    http::StatusCode,
+    http::{Extensions, HeaderMap, StatusCode},
     routing::get,
 };
+use bbb_grpc::client;
 
 use super::{
     cutoff::{Cutoff, MAX_AGE},
@@ -31,16 +32,25 @@ async fn show(State(cutoff): State<Arc<Cutoff>>) -> String {
     cutoff.describe() + "\n"
 }
 
-async fn raise(State(cutoff): State<Arc<Cutoff>>, body: String) -> Answer {
+async fn raise(
+    State(cutoff): State<Arc<Cutoff>>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    body: String,
+) -> Answer {
     let now = SystemTime::now();
     let time =
         if body.trim().eq_ignore_ascii_case("now") { Ok(now) } else { parse_past(&body, now) };
     let time = time.map_err(|what| (StatusCode::BAD_REQUEST, format!("{body:?}: {what}\n")))?;
-    answer(&cutoff, cutoff.raise(time).await)
+    answer(&cutoff, cutoff.raise(time, &client::of(&headers, &extensions)).await)
 }
 
-async fn clear(State(cutoff): State<Arc<Cutoff>>) -> Answer {
-    answer(&cutoff, cutoff.clear().await)
+async fn clear(
+    State(cutoff): State<Arc<Cutoff>>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Answer {
+    answer(&cutoff, cutoff.clear(&client::of(&headers, &extensions)).await)
 }
 
 async fn forbidden() -> (StatusCode, &'static str) {

@@ -77,6 +77,8 @@ impl Display for Findings {
             // Findings quote files and servers, which must not control the terminal.
             writeln!(f, "{level:8}{check:9}{}", what.replace(char::is_control, " "))?;
             if let Some((consequence, fix)) = consequence.as_ref().zip(fix.as_ref()) {
+                let [consequence, fix] =
+                    [consequence, fix].map(|text| text.replace(char::is_control, " "));
                 writeln!(f, "{:17}{consequence}\n{:17}Fix: {fix}", "", "")?;
             }
         }

@@ -31,6 +31,9 @@ const MAX_PEERS: usize = 20;
 pub(super) struct ClusterPage {
     node: PageNode,
     members: Vec<PageMember>,
+    /// Earlier releases have none.
+    #[serde(default)]
+    findings: Vec<PageFinding>,
     /// By how many seconds this machine's clock is ahead of the node's.
     #[serde(skip)]
     clock_ahead_s: Option<f64>,
@@ -41,6 +44,14 @@ struct PageNode {
     name: String,
     health: Option<String>,
     problem: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct PageFinding {
+    severity: String,
+    title: String,
+    cause: Option<String>,
+    remedy: String,
 }
 
 #[derive(Deserialize)]
@@ -61,7 +72,7 @@ pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Op
     let bound = TcpListener::bind(address).map(drop);
     if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
         if let Some(page) = cluster_page(settings, &address.to_string()).await {
-            judge_health(check, address, &page.node);
+            judge_health(check, address, &page);
             return Some(page);
         }
         // The doctor has no client certificate with which to tell a node from another program.
@@ -100,9 +111,10 @@ fn judge_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr,
     );
 }
 
-fn judge_health(mut check: Check<'_>, address: SocketAddr, node: &PageNode) {
+fn judge_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) {
+    let node = &page.node;
     let running = format!("the node {} runs at {address}", node.name);
-    match node.health.as_deref().filter(|health| *health != "ok") {
+    match node.health.as_deref().filter(|health| *health != "ok" && page.findings.is_empty()) {
         None => check.ok(running),
         Some(health) => check.warning(
             format!(
@@ -112,6 +124,19 @@ fn judge_health(mut check: Check<'_>, address: SocketAddr, node: &PageNode) {
             "Builds that use it may fail or be slow.",
             "See this state in docs/runbook.md.",
         ),
+    }
+}
+
+/// Repeats the findings of the running node and its cluster.
+pub(super) fn check_health(mut check: Check<'_>, page: &ClusterPage) {
+    for PageFinding { severity, title, cause, remedy } in &page.findings {
+        let cause =
+            cause.as_deref().unwrap_or("`status` on a node that reports it has the details.");
+        if severity == "critical" {
+            check.error(title, cause, remedy);
+        } else {
+            check.warning(title, cause, remedy);
+        }
     }
 }
 

@@ -25,6 +25,8 @@ pub struct Machine {
     pub interfaces: Interfaces,
     /// The host name.
     pub host_name: String,
+    /// The content of `/etc/machine-id`, which differs between clones of one image. Empty if there is none.
+    pub id: String,
     /// A random suffix for the default node name.
     pub unique: String,
     /// Memory in bytes that this process may use.
@@ -35,6 +37,8 @@ pub struct Machine {
     pub cache_dir: Option<PathBuf>,
     /// The region from the AWS configuration.
     pub aws_region: Option<String>,
+    /// The S3 server from the AWS configuration.
+    pub aws_endpoint: Option<String>,
 }
 
 impl Machine {
@@ -48,11 +52,13 @@ impl Machine {
         Ok(Self {
             interfaces: Interfaces::of_host()?,
             host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            id: fs::read_to_string("/etc/machine-id").unwrap_or_default(),
             unique: unique[..6].to_owned(),
             memory_bytes: memory_bytes(Path::new("/")),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cache_dir: cache_dir(variable("XDG_CACHE_HOME"), variable("HOME")),
             aws_region: bbb_storage::aws_region(),
+            aws_endpoint: bbb_storage::aws_endpoint(),
         })
     }
 

@@ -1,49 +1,110 @@
 //! `--print_config`: the settings in the format of `--config`, with their origins and without secrets.
 
+use bbb_storage::BucketLocation;
 use clap::CommandFactory as _;
 
-use super::{Flags, Settings, format_bytes, known, sources::Given};
+use super::{Flags, Machine, Settings, format_bytes, format_duration, known, sources::Given};
 
 const HIDDEN: &str = "<hidden>";
 
 /// The text that `--print_config` prints.
-pub fn describe(flags: &Flags, settings: &Settings) -> String {
+pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String {
     let sources = &flags.sources;
+    let in_force =
+        |name: &str| in_force(name, settings, machine).map(|it| without_secret(name, &it));
     let mut lines = Vec::new();
     for Given { name, value, origin } in &sources.given {
         // A file cannot contain these two.
         let comment = if ["config", "print_config"].contains(&&**name) { "# " } else { "" };
         lines.push(format!("# From {origin}:\n{comment}{name}={}", without_secret(name, value)));
+        let is_relative = name == "cache_dir" && !value.starts_with('/');
+        if is_relative || value.contains("{{") || value.ends_with('%') {
+            lines.extend(in_force(name).map(|value| format!("# In force: {value}")));
+        }
     }
-    lines.push("\n# Defaults:".to_owned());
+    for Given { name, value, origin } in &sources.for_libraries {
+        lines.push(format!("# From {origin}:\n{name}={}", without_secret(name, value)));
+    }
+    let mut defaults = vec!["\n# Defaults:".to_owned()];
     for flag in known::flags_of(&Flags::command()) {
-        let value = match &*flag.name {
-            name if sources.find(name).is_some() => continue,
-            "listen" => settings.listen.ip().to_string(),
-            "cache_dir" => settings.cache_dir.display().to_string(),
-            "cache_size" => format_bytes(settings.cache_size_bytes),
-            "memory" => format_bytes(settings.memory_bytes),
-            _ => flag.default,
-        };
-        lines.push(format!("# {}: {value}", flag.name));
+        let name = &*flag.name;
+        if sources.find(name).is_some() {
+            continue;
+        }
+        let is_from_aws = name == "endpoint" || name == "region" && machine.aws_region.is_some();
+        match in_force(name) {
+            Some(value) if is_from_aws => {
+                lines.push(format!("# From the AWS variables or profile:\n{name}={value}"));
+            }
+            value => defaults.push(format!("# {name}: {}", value.unwrap_or(flag.default))),
+        }
     }
+    lines.extend(defaults);
     lines.extend(settings.notes().iter().map(|note| format!("\n# Note: {note}")));
     lines.join("\n") + "\n"
+}
+
+/// The value of a flag that depends on the machine or on other flags. `None` if `--help` has it.
+fn in_force(flag: &str, settings: &Settings, machine: &Machine) -> Option<String> {
+    let cluster = settings.cluster.as_ref();
+    let s3 = settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }));
+    let list =
+        |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
+    Some(match flag {
+        "listen" => settings.listen.ip().to_string(),
+        "cache_dir" => settings.cache_dir.display().to_string(),
+        "cache_size" => format_bytes(settings.cache_size_bytes),
+        "memory" => format_bytes(settings.memory_bytes),
+        "region" => s3?.region.clone(),
+        "endpoint" => s3?.endpoint.clone().or_else(|| machine.aws_endpoint.clone())?,
+        "node_name" => settings.default_name.as_ref().filter(|it| it.is_remembered)?.name.clone(),
+        "bind_host" | "advertise_host" | "advertise_port" | "autojoin_udp" if cluster.is_none() => {
+            "not used, because the node is in no cluster".to_owned()
+        }
+        "bind_host" => cluster?.bind.ip().to_string(),
+        "advertise_host" => cluster?.advertise_host.to_string(),
+        "advertise_port" => cluster?.advertised_gossip(cluster?.bind).port().to_string(),
+        "autojoin_udp" => list(cluster?.autojoin_udp.iter().map(ToString::to_string).collect()),
+        "platform" => {
+            let redacted = |(name, value): &(String, String)| {
+                format!("{name}={}", bbb_platform::redacted(name, value))
+            };
+            list(settings.platform.iter().map(redacted).collect())
+        }
+        "action_timeout" => {
+            format_duration(settings.action_timeout.min(settings.max_action_timeout))
+        }
+        "max_action_timeout" => format_duration(settings.max_action_timeout),
+        _ => return None,
+    })
+}
+
+/// Of the `AWS_` variables, only those are shown that are known to hold no secret.
+fn is_secret_variable(name: &str) -> bool {
+    let endings = ["_REGION", "_PROFILE", "_FILE", "_BUNDLE", "_ARN", "_DISABLED"];
+    name.starts_with("AWS_")
+        && !name.contains("ENDPOINT")
+        && !endings.iter().any(|ending| name.ends_with(ending))
 }
 
 fn without_secret(flag: &str, value: &str) -> String {
     match (flag, value.split_once('=')) {
         // A pattern to redact may be the secret itself.
         ("secret_key" | "redact", _) => HIDDEN.to_owned(),
+        _ if is_secret_variable(flag) => HIDDEN.to_owned(),
         ("required_header" | "read_only_header" | "otlp_header", Some((name, _))) => {
             format!("{name}={HIDDEN}")
         }
         ("platform", Some((name, value))) => {
             format!("{name}={}", bbb_platform::redacted(name, value))
         }
-        _ => match value.split_once("://").zip(value.rsplit_once('@')) {
-            Some(((scheme, _), (_, host))) => format!("{scheme}://{HIDDEN}@{host}"),
-            None => value.to_owned(),
+        _ => match (value.split_once("://"), value.rsplit_once('@')) {
+            (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{HIDDEN}@{host}"),
+            // A proxy's address needs no scheme.
+            (None, Some((_, host))) if flag.to_lowercase().ends_with("_proxy") => {
+                format!("{HIDDEN}@{host}")
+            }
+            _ => value.to_owned(),
         },
     }
 }

@@ -90,7 +90,7 @@ pub struct Flags {
     /// Region of the bucket, also read from AWS_REGION or the AWS profile [default: us-east-1]
     #[arg(long, help_heading = BUCKET)]
     pub region: Option<String>,
-    /// URL of an S3 server other than Amazon's [default: none]
+    /// URL of an S3 server other than Amazon's, also read from AWS_ENDPOINT_URL or the AWS profile [default: none]
     #[arg(long, value_name = "URL", help_heading = BUCKET)]
     pub endpoint: Option<String>,
     /// Put the bucket's name in the host name instead of the path [default: false]
@@ -129,7 +129,7 @@ pub struct Flags {
     /// Only nodes with the same cluster name join each other [default: default_cluster]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub cluster_name: Option<String>,
-    /// Name of the node in results, logs and pages [default: made from the host name, unique]
+    /// Name of the node in results, logs and pages [default: the host name and a random suffix, which --cache_dir remembers]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub node_name: Option<String>,
     /// Address for gossip, the UDP traffic by which nodes track each other [default: {{
@@ -295,18 +295,13 @@ pub enum Tool {
         template: String,
     },
     /// Print a log while it grows, until its end
-    Log {
-        /// A node, grpc://HOST:PORT
-        server: String,
-        /// The log's name, as in an operation's metadata
-        name: String,
-    },
+    Log(crate::follow::Args),
     /// Explain why actions were not served from the cache
     Why(Box<crate::inspect::why::Args>),
     /// Run an action on this machine, with its inputs and no sandbox
     Replay(Box<crate::inspect::replay::Args>),
     /// Load any server of the Remote Execution API and measure it
-    Bench(Box<bbb_bench::Args>),
+    Bench(Box<crate::bench::Args>),
     /// Make a running cluster treat action results written before a time as cache misses
     Distrust(crate::distrust::Args),
     /// Remove a build or a user's name from all recorded data

@@ -17,6 +17,7 @@ use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
+use super::node_name::DefaultName;
 use super::oversize;
 use super::pages::PagesFlags;
 use super::raw::Flags;
@@ -104,6 +105,8 @@ pub struct Settings {
     pub cores: usize,
     /// Memory in bytes that this process may use.
     pub machine_memory_bytes: u64,
+    /// `None` with `--node_name`.
+    pub(super) default_name: Option<DefaultName>,
     notes: Vec<String>,
 }
 
@@ -165,11 +168,13 @@ impl Settings {
             parse_flag("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
+        let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
         let mut settings = Self {
             listen: SocketAddr::new(host, port),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
             access: AccessFlags::parse(flags)?,
-            node_name: node_name(flags, machine)?,
+            node_name,
+            default_name,
             cache_size_bytes: cache_size(flags, &cache_dir)?,
             cache_dir,
             memory_bytes: memory(flags, machine)?,
@@ -255,6 +260,13 @@ impl Settings {
         }
     }
 
+    /// Keeps a default name for later starts. The store must be open.
+    pub(crate) fn remember_node_name(&self) {
+        if let Some(name) = &self.default_name {
+            name.remember();
+        }
+    }
+
     /// One-line notes about fallbacks and oversized limits, to log at startup.
     pub fn notes(&self) -> &[String] {
         &self.notes
@@ -337,11 +349,16 @@ fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
     parse_size("cache_size", text, half.saturating_mul(2), MIN_CACHE_SIZE)
 }
 
-fn node_name(flags: &Flags, machine: &Machine) -> Result<String, Refusal> {
-    match &flags.node_name {
-        Some(name) => parse_name("node_name", name),
-        None => Ok(machine.node_name()),
+fn node_name(
+    flags: &Flags,
+    cache_dir: &Path,
+    machine: &Machine,
+) -> Result<(String, Option<DefaultName>), Refusal> {
+    if let Some(name) = &flags.node_name {
+        return Ok((parse_name("node_name", name)?, None));
     }
+    let default = DefaultName::of(cache_dir, machine);
+    Ok((default.name.clone(), Some(default)))
 }
 
 fn memory(flags: &Flags, machine: &Machine) -> Result<u64, Refusal> {

@@ -8,6 +8,7 @@ use bbb_textfile::Assignment;
 
 use super::{
     known::{self, Known},
+    literal,
     refusal::Refusal,
 };
 
@@ -25,7 +26,9 @@ pub struct Sources {
     pub(crate) given: Vec<Given>,
     /// The variables for libraries that `--config` sets and the environment lacks, such as `AWS_PROFILE`.
     pub variables: Environment,
-    /// Remarks on variables that look like misspelled flags.
+    /// The variables for libraries that are in force, from the environment or from `--config`.
+    pub(crate) for_libraries: Vec<Given>,
+    /// Remarks on variables that look like misspelled flags, and on values that look as if a shell should read them.
     pub(crate) notes: Vec<String>,
 }
 
@@ -66,11 +69,20 @@ impl Sources {
         sources.add(command_line, known)?;
         let variables = sources.read_environment(environment, known);
         sources.add(variables, known)?;
+        let inherited = environment.iter().filter(|(name, _)| is_known_to_libraries(name));
+        sources.for_libraries.extend(inherited.map(|(name, value)| Given {
+            name: name.clone(),
+            value: value.clone(),
+            origin: Origin::Variable(name.clone()),
+        }));
         if let Some(path) = sources.find("config").map(|given| given.value.clone()) {
             let lines = sources.read_file(&path, known)?;
             sources.add(lines, known)?;
             sources.variables.retain(|name, _| !environment.contains_key(name));
         }
+        sources.for_libraries.retain(|given| !given.value.trim().is_empty());
+        let values = sources.given.iter().chain(&sources.for_libraries);
+        sources.notes.extend(values.filter_map(literal::note));
         Ok(sources)
     }
 
@@ -113,19 +125,38 @@ impl Sources {
     fn read_environment(&mut self, environment: &Environment, known: &[Known]) -> Vec<Given> {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
-            let Some(name) = variable.strip_prefix(PREFIX) else { continue };
+            let Some(name) = variable.strip_prefix(PREFIX) else {
+                // A line in the style of `--config`, which systemd has passed on. Names of one word are too common.
+                if variable.contains('_') && known.iter().any(|flag| flag.name == *variable) {
+                    self.note_ignored(variable, variable);
+                }
+                continue;
+            };
             if let Some(flag) = flag_named(name, known) {
                 let origin = Origin::Variable(variable.clone());
                 found.push(Given { name: flag.name.clone(), value: value.trim().into(), origin });
             } else if let Some(near) =
                 known::nearest(name, known).filter(|_| name.len() >= MIN_COMPARED_BYTES)
             {
-                let near = variable_of(near);
-                self.notes
-                    .push(format!("the variable {variable} is ignored; did you mean {near}?"));
+                self.note_ignored(variable, near);
             }
         }
         found
+    }
+
+    fn note_ignored(&mut self, variable: &str, meant_flag: &str) {
+        let meant = variable_of(meant_flag);
+        self.notes.push(format!("the variable {variable} is ignored; did you mean {meant}?"));
+    }
+
+    /// The environment has precedence. If it has the same value, the program has restarted itself with the file's.
+    fn add_for_libraries(&mut self, new: Given) {
+        self.variables.insert(new.name.clone(), new.value.clone());
+        match self.for_libraries.iter_mut().find(|given| given.name == new.name) {
+            Some(old) if matches!(old.origin, Origin::Variable(_)) && old.value != new.value => {}
+            Some(old) => *old = new,
+            None => self.for_libraries.push(new),
+        }
     }
 
     fn read_file(&mut self, path: &str, known: &[Known]) -> Result<Vec<Given>, Refusal> {
@@ -135,7 +166,12 @@ impl Sources {
             let origin = Origin::File { path: path.to_owned(), line };
             let refuse = |what: String| Err(Refusal::Other(format!("{origin}: {what}")));
             if let Some(value) = value.filter(|_| is_for_libraries(name)) {
-                self.variables.insert(name.to_owned(), value.to_owned());
+                let origin = origin.clone();
+                self.add_for_libraries(Given {
+                    name: name.to_owned(),
+                    value: value.to_owned(),
+                    origin,
+                });
                 continue;
             }
             let unprefixed = name.strip_prefix(PREFIX);
@@ -175,7 +211,16 @@ fn flag_named<'a>(name: &str, known: &'a [Known]) -> Option<&'a Known> {
     })
 }
 
-fn is_for_libraries(name: &str) -> bool {
+/// Whether a variable in the environment can change what a node does. Other programs have more names that end in `_PROXY`.
+fn is_known_to_libraries(name: &str) -> bool {
+    let proxy = name.to_ascii_uppercase();
+    let scheme = proxy.strip_suffix("_PROXY");
+    is_for_libraries(name)
+        && scheme.is_none_or(|scheme| ["HTTP", "HTTPS", "ALL", "NO"].contains(&scheme))
+}
+
+/// Whether `--config` may set a variable.
+pub(crate) fn is_for_libraries(name: &str) -> bool {
     name.starts_with("AWS_")
         || name.starts_with("SSL_CERT_")
         || name.to_ascii_uppercase().ends_with("_PROXY")
@@ -184,13 +229,18 @@ fn is_for_libraries(name: &str) -> bool {
 
 /// Reads a text file that a person has written.
 pub(crate) fn read_text(path: impl AsRef<std::path::Path>) -> Result<String, String> {
+    read_bytes(path).map(|bytes| bbb_textfile::decode(&bytes))
+}
+
+/// Like [`read_text`], without decoding.
+pub(crate) fn read_bytes(path: impl AsRef<std::path::Path>) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     match read {
         Err(error) => Err(format!("cannot be read: {error}")),
         Ok(len) if len as u64 > MAX_FILE_BYTES => Err("is larger than the limit of 1 MiB".into()),
-        Ok(_) => Ok(bbb_textfile::decode(&bytes)),
+        Ok(_) => Ok(bytes),
     }
 }
 

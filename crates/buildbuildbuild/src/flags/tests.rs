@@ -27,7 +27,7 @@ fn machine() -> Machine {
         memory_bytes: 16 << 30,
         cores: 4,
         cache_dir: Some("/home/someone/.cache/buildbuildbuild".into()),
-        aws_region: None,
+        ..Machine::default()
     }
 }
 

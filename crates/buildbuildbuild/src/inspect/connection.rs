@@ -20,21 +20,32 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
+const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
 const DEFAULT_PORT: u16 = 1234;
 const CONNECT_WITHIN: Duration = Duration::from_secs(20);
 /// How long a response may take to begin. It is longer than a node retries a failing bucket.
 const ANSWER_WITHIN: Duration = Duration::from_secs(180);
 const MAX_TEXT_BYTES: usize = 128 << 20;
 
-/// How to reach a node.
+/// How to reach a node. Every subcommand that is a client has these flags.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub(crate) struct ServerArgs {
-    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS
-    #[arg(long, value_name = "URL", default_value = "grpc://127.0.0.1:1234")]
-    server: String,
+    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: grpc://127.0.0.1:1234]
+    #[arg(long, value_name = "URL")]
+    server: Option<String>,
     /// The node's --required_header
     #[arg(long, value_name = "NAME=VALUE")]
     header: Vec<String>,
+    #[command(flatten)]
+    tls: TlsArgs,
+    /// Whether the server was given as the first argument, where an address without a port means HTTP's.
+    #[arg(skip)]
+    is_positional: bool,
+}
+
+/// The certificates of a client.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub(crate) struct TlsArgs {
     /// PEM certificates that the node's certificate is checked against [default: those of the system]
     #[arg(long = "tls_certificate", value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
@@ -49,53 +60,95 @@ pub(crate) struct ServerArgs {
 /// An HTTP/2 connection, and the headers of each request.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
-    pub(super) channel: Channel,
-    pub(super) headers: HeaderMap,
+    pub(crate) channel: Channel,
+    pub(crate) headers: HeaderMap,
+}
+
+/// Where to connect, and with which TLS settings if any.
+struct Target {
+    endpoint: Endpoint,
+    address: String,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
 }
 
 impl ServerArgs {
+    /// Takes the server from a subcommand's first argument, which is the older form of `--server`.
+    pub(crate) fn or_positional(self, server: Option<String>) -> anyhow::Result<Self> {
+        let Some(server) = server else { return Ok(self) };
+        anyhow::ensure!(
+            self.server.is_none(),
+            "{server:?} and --server both name a node: give one"
+        );
+        Ok(Self { server: Some(server), is_positional: true, ..self })
+    }
+
+    /// Whether `--server` is given.
+    pub(crate) const fn is_given(&self) -> bool {
+        self.server.is_some()
+    }
+
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let headers = self.headers()?;
-        let server = self.server.trim().to_ascii_lowercase();
-        let usage = || format!("--server={server}: use grpc://HOST:PORT or grpcs://HOST:PORT");
-        let uri: Uri = server.parse().with_context(usage)?;
-        let is_tls = match uri.scheme_str() {
-            Some("grpc" | "http") => false,
-            Some("grpcs" | "https") => true,
-            None => self.has_tls_options(),
-            Some(_) => anyhow::bail!(usage()),
-        };
-        anyhow::ensure!(
-            is_tls || !self.has_tls_options(),
-            "the --tls options need --server=grpcs://HOST:PORT"
-        );
-        let host = uri.host().with_context(usage)?;
-        let address =
-            format!("{host}:{}", uri.port_u16().unwrap_or(if is_tls { 443 } else { DEFAULT_PORT }));
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(CONNECT_WITHIN)
-            .timeout(ANSWER_WITHIN)
-            .http2_keep_alive_interval(ANSWER_WITHIN);
-        let channel = if is_tls {
-            let tls = TlsConnector::from(Arc::new(self.tls()?));
-            let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-            let endpoint = endpoint.origin(format!("https://{address}").parse()?);
-            let connect = move |_| connect_tls(tls.clone(), name.clone(), address.clone());
-            endpoint.connect_with_connector(tower::service_fn(connect)).await
-        } else {
-            endpoint.connect().await
+        let Target { endpoint, address, tls } = self.target()?;
+        let endpoint = endpoint.timeout(ANSWER_WITHIN);
+        let channel = match tls {
+            Some((tls, name)) => {
+                let connect = move |_| connect_tls(tls.clone(), name.clone(), address.clone());
+                endpoint.connect_with_connector(tower::service_fn(connect)).await
+            }
+            None => endpoint.connect().await,
         };
         let channel = channel.map_err(|error| {
             anyhow::anyhow!(
-                "cannot connect to {server} (--server): {}",
+                "cannot connect to {} (--server): {}",
+                self.url(),
                 anyhow::Error::new(error).root_cause()
             )
         })?;
         Ok(Connection { channel, headers })
     }
 
-    fn has_tls_options(&self) -> bool {
-        self.tls_certificate.is_some() || self.tls_client_key.is_some()
+    /// For a client that retries, and whose responses may begin at any time: connects when a call needs it.
+    pub(crate) fn connect_lazily(&self) -> anyhow::Result<Connection> {
+        let Target { endpoint, address, tls } = self.target()?;
+        let channel = match tls {
+            Some((tls, name)) => {
+                let connect = move |_| connect_tls(tls.clone(), name.clone(), address.clone());
+                endpoint.connect_with_connector_lazy(tower::service_fn(connect))
+            }
+            None => endpoint.connect_lazy(),
+        };
+        Ok(Connection { channel, headers: self.headers()? })
+    }
+
+    fn url(&self) -> String {
+        self.server.as_deref().unwrap_or(DEFAULT_SERVER).trim().to_ascii_lowercase()
+    }
+
+    fn target(&self) -> anyhow::Result<Target> {
+        let server = self.url();
+        let usage = || format!("--server={server}: use grpc://HOST:PORT or grpcs://HOST:PORT");
+        let uri: Uri = server.parse().with_context(usage)?;
+        let is_tls = match uri.scheme_str() {
+            Some("grpc" | "http") => false,
+            Some("grpcs" | "https") => true,
+            None => self.tls.is_given(),
+            Some(_) => anyhow::bail!(usage()),
+        };
+        self.tls.refuse_unless(is_tls)?;
+        let host = uri.host().with_context(usage)?;
+        let plain_port = if self.is_positional { 80 } else { DEFAULT_PORT };
+        let address =
+            format!("{host}:{}", uri.port_u16().unwrap_or(if is_tls { 443 } else { plain_port }));
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+            .connect_timeout(CONNECT_WITHIN)
+            .http2_keep_alive_interval(ANSWER_WITHIN);
+        if !is_tls {
+            return Ok(Target { endpoint, address, tls: None });
+        }
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        let endpoint = endpoint.origin(format!("https://{address}").parse()?);
+        Ok(Target { endpoint, address, tls: Some((self.tls.connector()?, name)) })
     }
 
     fn headers(&self) -> anyhow::Result<HeaderMap> {
@@ -109,8 +162,23 @@ impl ServerArgs {
             .collect::<Option<HeaderMap>>()
             .context("--header: use NAME=VALUE")
     }
+}
 
-    fn tls(&self) -> anyhow::Result<ClientConfig> {
+impl TlsArgs {
+    fn is_given(&self) -> bool {
+        self.tls_certificate.is_some() || self.tls_client_key.is_some()
+    }
+
+    /// Refuses certificates that would not be used.
+    pub(crate) fn refuse_unless(&self, is_tls: bool) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            is_tls || !self.is_given(),
+            "the --tls options need --server=grpcs://HOST:PORT"
+        );
+        Ok(())
+    }
+
+    pub(crate) fn connector(&self) -> anyhow::Result<TlsConnector> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -132,7 +200,7 @@ impl ServerArgs {
                 None => builder.with_no_client_auth(),
             };
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(config)
+        Ok(TlsConnector::from(Arc::new(config)))
     }
 }
 
@@ -144,8 +212,18 @@ impl Connection {
 
     /// Like [`Connection::get_text`], with any method.
     pub(crate) async fn text(&self, method: Method, path: &str) -> anyhow::Result<String> {
+        self.send(method, path, String::new()).await
+    }
+
+    /// Like [`Connection::text`], with a body.
+    pub(crate) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> anyhow::Result<String> {
         let mut request =
-            Request::builder().method(method).uri(path).body(tonic::body::Body::empty())?;
+            Request::builder().method(method).uri(path).body(tonic::body::Body::new(body))?;
         request.headers_mut().clone_from(&self.headers);
         let response = self.channel.clone().oneshot(request).await;
         let response = response.context(

@@ -32,7 +32,7 @@ pub(super) struct Parts {
     pub(super) instances: Arc<Instances>,
     pub(super) offer: WorkerOffer,
     pub(super) logs: NodeLogs,
-    telemetry: Arc<Telemetry>,
+    pub(super) telemetry: Arc<Telemetry>,
     tracker: Tracker,
     build_events: BuildEvents,
     assets: Assets,

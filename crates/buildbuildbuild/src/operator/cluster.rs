@@ -9,11 +9,14 @@ use bbb_cluster::{Departure, Member};
 use bbb_facts::Timestamp;
 use bbb_peer::PeerStats;
 use bbb_scheduler::{PoolState, Snapshot, WorkerState};
-use bbb_storage::{BucketStats, DiskHealth};
+use bbb_storage::BucketStats;
 use serde_json::{Value, json};
 
 use super::{NodeState, metrics::requirements};
-use crate::work::OwnWork;
+use crate::{
+    health::{Finding, kinds},
+    work::OwnWork,
+};
 
 /// How many pools, those with the longest queues, and how many workers are shown.
 const MAX_SHOWN: usize = 1000;
@@ -29,11 +32,12 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoRespons
 impl NodeState {
     async fn as_json(&self) -> Value {
         let stored = self.disk.stats();
-        let health = self.disk.health();
+        let findings = self.health.findings();
         let (state, problem) = self.health.ask();
         let actions = &self.telemetry.metrics;
         let mut page = json!({
             "node": { "name": self.offer.name, "health": state.name(), "problem": problem },
+            "findings": Vec::from_iter(findings.iter().map(Finding::as_json)),
             "members": [],
             "departures": [],
             "action_cache": { "hits": actions.hits(), "misses": actions.misses() },
@@ -49,11 +53,14 @@ impl NodeState {
                 "evictions": stored.evictions,
                 "damaged": stored.damaged,
                 "write_out_failures": stored.write_out_failures,
-                "health": health.name(),
+                "health": "ok",
             },
         });
-        if let DiskHealth::Full(problem) | DiskHealth::Failing(problem) = health {
-            page["store"]["problem"] = problem.into();
+        for (kind, name) in [(&kinds::DISK_FULL, "full"), (&kinds::DISK_FAILING, "failing")] {
+            if let Some(cause) = self.health.cause(kind) {
+                page["store"]["health"] = name.into();
+                page["store"]["problem"] = cause.into();
+            }
         }
         if let Some(bucket) = &self.bucket {
             page["bucket"] = requests(&bucket.stats());

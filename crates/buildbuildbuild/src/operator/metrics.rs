@@ -15,7 +15,7 @@ use bbb_metrics::Scrape;
 pub(super) use work::requirements;
 
 use super::NodeState;
-use crate::{open_files, process};
+use crate::{health::kinds, open_files, process};
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     let own = node.work.own().await;
@@ -36,11 +36,22 @@ fn health(scrape: &mut Scrape, node: &NodeState) {
     let labels = [env!("CARGO_PKG_VERSION"), &node.offer.name];
     scrape.gauges("bbb_node_info", "Always 1.", ["version", "node"], [(labels, 1.0)]);
     let (current, _) = node.health.ask();
+    let degraded = kinds::ALL.iter().map(|kind| kind.state);
+    let degraded = degraded.filter(|state| !HealthState::ALL.contains(state));
+    let states = HealthState::ALL.into_iter().chain(degraded);
     scrape.gauges(
         "bbb_health",
         "1 for the state that /healthz reports, 0 for the others.",
         ["state"],
-        HealthState::ALL.map(|state| ([state.name()], f64::from(state == current))),
+        states.map(|state| ([state.name()], f64::from(state == current))),
+    );
+    scrape.gauges(
+        "bbb_finding",
+        "1 for each finding that this node has, 0 for the others.",
+        ["kind", "severity"],
+        kinds::ALL
+            .iter()
+            .map(|kind| ([kind.id, kind.severity.name()], f64::from(node.health.has(kind)))),
     );
     let members = node.view().map_or(1, |view| view.members().len());
     scrape.gauge(

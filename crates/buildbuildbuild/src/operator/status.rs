@@ -1,16 +1,20 @@
-//! The route `/status`: plain-text answers to an operator's five questions, for `buildbuildbuild status`.
+//! The route `/status`: answers to an operator's five questions, as text and as `/status.json`.
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
-use axum::extract::State;
+use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_cluster::{ClusterView, Member};
 use bbb_facts::Timestamp;
+use bbb_grpc::HealthState;
 use bbb_html::format::{self, count, micros, percent, plural};
 use bbb_index::{ActionTotals, Build, BuildFilter};
 use bbb_record::LiveAction;
+use bbb_scheduler::Snapshot;
+use serde_json::json;
 use tokio::time::timeout;
 
 use super::NodeState;
+use crate::health::Finding;
 
 /// How long the scheduler and the index may take to answer.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -21,15 +25,72 @@ const MAX_BUILDS: usize = 1000;
 const MAX_LISTED: usize = 5;
 const MAX_NAME_CHARS: usize = 60;
 
+/// What the answers are made from.
+struct Facts {
+    state: HealthState,
+    findings: Vec<Finding>,
+    /// The builds of the last hour; `None` while the index does not answer.
+    builds: Option<Vec<Build>>,
+    live: Vec<LiveAction>,
+    scheduled: Result<Snapshot, String>,
+}
+
+impl Facts {
+    async fn of(node: &NodeState) -> Self {
+        let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
+        let filter = BuildFilter { since, ..BuildFilter::default() };
+        let (builds, live, scheduled, ()) = tokio::join!(
+            timeout(PATIENCE, node.insight.index.builds(&filter, None, MAX_BUILDS)),
+            timeout(PATIENCE, node.tracker.live(None, None, MAX_LISTED)),
+            node.scheduled(PATIENCE),
+            node.health.refresh(),
+        );
+        Self {
+            state: node.health.ask().0,
+            findings: node.health.findings(),
+            builds: builds.ok().and_then(Result::ok).map(|page| page.builds),
+            live: live.unwrap_or_default(),
+            scheduled,
+        }
+    }
+}
+
+/// The same answers for programs. A part that is not known is null.
+pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
+    let Facts { state, findings, builds, scheduled, .. } = Facts::of(&node).await;
+    let work = scheduled.ok().map(|snapshot| {
+        json!({ "executing": snapshot.executing, "queued": snapshot.queued, "slots": slots(&snapshot) })
+    });
+    let last_hour = builds.as_deref().map(|builds| {
+        let users = ranked_users(builds).map(|(name, (exec_us, builds))| {
+            json!({ "name": name, "builds": builds, "exec_us": exec_us })
+        });
+        json!({
+            "builds": builds.len(),
+            "cache_hits": sum(builds, |totals| totals.hits),
+            "cache_misses": sum(builds, ActionTotals::misses),
+            "saved_us": sum(builds, |totals| totals.saved_us),
+            "executed": sum(builds, |totals| totals.executed),
+            "queue_us": sum(builds, |totals| totals.queue_us),
+            "fetch_us": sum(builds, |totals| totals.fetch_us),
+            "exec_us": sum(builds, |totals| totals.exec_us),
+            "upload_us": sum(builds, |totals| totals.upload_us),
+            "users": Vec::from_iter(users),
+        })
+    });
+    let page = json!({
+        "ok": state == HealthState::Ok && findings.is_empty(),
+        "node": { "name": node.offer.name, "health": state.name() },
+        "findings": Vec::from_iter(findings.iter().map(Finding::as_json)),
+        "members": node.view().map_or(1, |view| view.members().len()),
+        "work": work,
+        "last_hour": last_hour,
+    });
+    ([(header::CONTENT_TYPE, "application/json")], format!("{page:#}\n"))
+}
+
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
-    let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
-    let filter = BuildFilter { since, ..BuildFilter::default() };
-    let (builds, live, scheduled) = tokio::join!(
-        timeout(PATIENCE, node.insight.index.builds(&filter, None, MAX_BUILDS)),
-        timeout(PATIENCE, node.tracker.live(None, None, MAX_LISTED)),
-        node.scheduled(PATIENCE),
-    );
-    let builds = builds.ok().and_then(Result::ok).map(|page| page.builds);
+    let Facts { state, findings, builds, live, scheduled } = Facts::of(&node).await;
     let history = |answer: fn(&[Build]) -> Vec<String>| match builds.as_deref() {
         None => vec!["not known: the index of builds does not answer".to_owned()],
         Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
@@ -38,24 +99,23 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
     let mut work = vec![scheduled.map_or_else(
         |error| error,
         |snapshot| {
-            let slots = snapshot.workers.iter().map(|worker| u64::from(worker.offer.slots)).sum();
             format!(
                 "{} on workers with {}, {} queued",
                 plural(snapshot.executing as u64, "action"),
-                plural(slots, "slot"),
+                plural(slots(&snapshot), "slot"),
                 snapshot.queued
             )
         },
     )];
     let known = builds.as_deref().unwrap_or_default();
-    work.extend(live.unwrap_or_default().iter().map(|action| live_action(action, known)));
+    work.extend(live.iter().map(|action| live_action(action, known)));
     let mut speed = history(phases);
     let latency = node.bucket.as_ref().and_then(|bucket| bucket.recent_attempts().latency);
     speed.extend(latency.map(|time| {
         format!("this node's latest bucket requests took {} each", format::duration(time))
     }));
     let sections = [
-        ("Health", health(&node)),
+        ("Health", health(&node, state, &findings)),
         ("Work", work),
         ("Speed", speed),
         ("Users", history(users)),
@@ -71,10 +131,19 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
     text
 }
 
-fn health(node: &NodeState) -> Vec<String> {
-    let (state, problem) = node.health.ask();
+fn slots(snapshot: &Snapshot) -> u64 {
+    snapshot.workers.iter().map(|worker| u64::from(worker.offer.slots)).sum()
+}
+
+fn health(node: &NodeState, state: HealthState, findings: &[Finding]) -> Vec<String> {
+    let is_elsewhere = state == HealthState::Ok && !findings.is_empty();
+    let state = if is_elsewhere { "ready, but other nodes have findings" } else { state.name() };
     let mut lines = vec![format!("{}: {state}", node.offer.name)];
-    lines.extend(problem);
+    for finding in findings {
+        lines.push(format!("{}: {}", finding.kind.severity.name().to_uppercase(), finding.title()));
+        lines.extend(finding.sentence().map(|cause| format!("  {cause}")));
+        lines.push(format!("  Fix: {}", finding.kind.remedy));
+    }
     lines.extend(node.view().iter().flat_map(|view| members(view)));
     lines
 }
@@ -83,8 +152,6 @@ fn members(view: &ClusterView) -> Vec<String> {
     let problem = |Member { id, properties }: &Member| {
         let load = properties.load;
         let problems = [
-            (load.disk_full, "disk full".to_owned()),
-            (load.disk_failing, "disk failing".to_owned()),
             (
                 load.bucket_faults > 0,
                 format!(
@@ -158,7 +225,8 @@ fn phases(builds: &[Build]) -> Vec<String> {
     lines
 }
 
-fn users(builds: &[Build]) -> Vec<String> {
+/// The users whose commands ran longest, each with that time and the number of builds.
+fn ranked_users(builds: &[Build]) -> impl Iterator<Item = (String, (u64, u64))> {
     let mut by_user: HashMap<String, (u64, u64)> = HashMap::new();
     for build in builds {
         let (exec_us, builds) = by_user.entry(user(build)).or_default();
@@ -167,7 +235,11 @@ fn users(builds: &[Build]) -> Vec<String> {
     }
     let mut ranked: Vec<_> = by_user.into_iter().collect();
     ranked.sort_by_key(|(name, usage)| (Reverse(*usage), name.clone()));
-    let lines = ranked.into_iter().take(MAX_LISTED).map(|(name, (exec_us, builds))| {
+    ranked.into_iter().take(MAX_LISTED)
+}
+
+fn users(builds: &[Build]) -> Vec<String> {
+    let lines = ranked_users(builds).map(|(name, (exec_us, builds))| {
         format!("{name}: {}, commands ran for {}", plural(builds, "build"), micros(exec_us))
     });
     lines.collect()

@@ -97,7 +97,10 @@ fn names_wrong_settings_of_the_machine() {
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let taken_tcp = format!("--port={}", tcp.local_addr().unwrap().port());
     let taken_udp = format!("--bucket=DIR/b --bind_port={}", udp.local_addr().unwrap().port());
+    machine.write("env", "export BBB_REQUIRED_HEADER=a=b");
     for (flags, kind, text) in [
+        ("--config=env", "warning settings", "systemd ignores line 1"),
+        ("--cache_size=128MiB", "warning disk", "--cache_size is only"),
         ("--memory=lots", "error settings", "--memory=lots"),
         ("--memory=900TiB", "warning settings", "lower --memory"),
         ("--cache_size=900TiB", "warning settings", "lower --cache_size"),

@@ -55,6 +55,8 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
     forget(&node, &[KEY, "--build=a"]).unwrap();
     forget(&node, &[KEY, "--user=Dev 1&"]).unwrap();
 
+    assert!(node.log().contains("Removed recorded data on request client=127.0.0.1"));
+
     let mut rows = Vec::new();
     for segment in Segment::list(&store, None).await.unwrap() {
         let content = segment.fetch(&store).await.unwrap();

@@ -72,3 +72,93 @@ fn variables_for_libraries_in_the_file_reach_the_process() {
         "{text}"
     );
 }
+
+fn run_with(folder: &Path, variables: &[(&str, &str)], arguments: &[&str]) -> String {
+    let mut command = Command::new(BINARY);
+    command.current_dir(folder).env_clear().env("HOME", folder).envs(variables.iter().copied());
+    let output = command.args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The settings of the service: systemd makes the file its whole environment, and starts it in `/`.
+fn service_settings(file: &Path) -> String {
+    let variables = bbb_textfile::systemd_variables(&fs::read_to_string(file).unwrap());
+    let variables: Vec<_> = variables.iter().map(|(name, it)| (&**name, &*it.value)).collect();
+    run_with(Path::new("/"), &variables, &["--print_config"])
+}
+
+#[test]
+fn the_service_gets_the_settings_with_which_init_ran() {
+    let folder = tempfile::tempdir().unwrap();
+    let here = folder.path().canonicalize().unwrap();
+    fs::create_dir(here.join(".aws")).unwrap();
+    fs::write(here.join(".aws/config"), "[default]\nregion = eu-central-1\n").unwrap();
+    fs::write(here.join("key"), "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei").unwrap();
+    let variables = [
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:9"),
+        ("AWS_ACCESS_KEY_ID", "hunter1"),
+        ("AWS_SECRET_ACCESS_KEY", "hunter2"),
+        ("https_proxy", "u:hunter3@127.0.0.1:8"),
+    ];
+    let flags = [
+        "--bucket=s3://builds",
+        "--listen=127.0.0.1",
+        "--cache_dir=50% c",
+        "--secret_key_file=key",
+    ];
+    let own = run_with(&here, &variables, &[&flags[..], &["--print_config"]].concat());
+    let steps = run_with(
+        &here,
+        &variables,
+        &[&["init", "--dir=i", "--drain_timeout=10m"], &flags[..]].concat(),
+    );
+    let service = service_settings(&here.join("i/other-machines.env"));
+    for text in [&own, &service] {
+        for line in [
+            "\nendpoint=http://127.0.0.1:9\n",
+            "\nregion=eu-central-1\n",
+            "\nAWS_SECRET_ACCESS_KEY=<hidden>\n",
+            "\nhttps_proxy=<hidden>@127.0.0.1:8\n",
+            &format!("{}/50% c\n", here.display()),
+            "\n# max_action_timeout: 1d\n",
+        ] {
+            assert!(text.contains(line), "{line} in {text}");
+        }
+    }
+    assert!(service.contains("\nsandbox=namespaces\n"), "{service}");
+    assert!(![&own, &service, &steps].iter().any(|text| text.contains("hunter")));
+    let unit = fs::read_to_string(here.join("i/buildbuildbuild.service")).unwrap();
+    assert!(unit.contains("\nTimeoutStopSec=630s\n"), "{unit}");
+    assert!(unit.contains(&format!("\nReadWritePaths=\"{}/50%% c\"\n", here.display())), "{unit}");
+    for command in [
+        format!("chown -R buildbuildbuild: '{}/50% c'\n", here.display()),
+        format!("{}/key /etc/buildbuildbuild/secret_key_file\n", here.display()),
+    ] {
+        assert!(steps.contains(&command), "{command} in {steps}");
+    }
+}
+
+#[test]
+fn temporary_credentials_and_foreign_files_are_left_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("photo"), "").unwrap();
+    let variables = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
+        .map(|name| (name, "hunter"));
+    let line = ["init", "--dir=i", "--bucket=s3://builds", "--listen=127.0.0.1", "--cache_dir=."];
+    let steps = run_with(folder.path(), &variables, &line);
+    assert!(
+        steps.contains("the files lack AWS_ACCESS_KEY_ID") && !steps.contains("chown"),
+        "{steps}"
+    );
+    assert!(
+        !fs::read_to_string(folder.path().join("i/this-machine.env")).unwrap().contains("hunter")
+    );
+}
+
+#[tokio::test]
+async fn a_node_keeps_its_default_name_across_restarts() {
+    let node = Node::start(&[]).await;
+    let first = node.summary[0].clone();
+    assert_eq!(node.restart(&[]).await.summary[0], first);
+}

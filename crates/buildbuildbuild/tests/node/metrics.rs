@@ -25,7 +25,7 @@ async fn scrape_after_use() -> String {
     node.run(&Files::new(), "exit 3").await;
     node.await_text(
         "/metrics",
-        r#"bbb_rpc_seconds_count{code="OK",method="Execute",service="Execution"} 3"#,
+        r#"bbb_rpc_seconds_count{code="OK",method="Execute",rpc_service="Execution",service="Execution"} 3"#,
     )
     .await
 }
@@ -41,11 +41,21 @@ async fn counts_results_apart_from_blobs_and_actions_by_outcome() {
         r#"bbb_actions_total{outcome="failed",pool=""} 1"#,
         r#"bbb_actions_total{outcome="hit",pool=""} 1"#,
         r#"bbb_action_phase_seconds_count{phase="run",pool=""} 2"#,
-        r#"bbb_rpc_seconds_count{code="NOT_FOUND",method="GetActionResult",service="ActionCache"} 1"#,
+        r#"bbb_rpc_seconds_count{code="NOT_FOUND",method="GetActionResult",rpc_service="ActionCache",service="ActionCache"} 1"#,
         r#"bbb_health{state="ok"} 1"#,
         r#"bbb_health{state="disk full"} 0"#,
+        r#"bbb_finding{kind="no_worker",severity="critical"} 0"#,
     ] {
         assert!(page.lines().any(|found| found == line), "{line} in {page}");
+    }
+    // Prometheus and its operator set these labels for each target, and rename those of a metric.
+    for line in page.lines().filter(|line| !line.contains("rpc_service=")) {
+        for label in ["job", "instance", "namespace", "service", "pod", "container", "endpoint"] {
+            assert!(
+                !line.contains(&format!("{{{label}=")) && !line.contains(&format!(",{label}=")),
+                "{line}"
+            );
+        }
     }
 }
 

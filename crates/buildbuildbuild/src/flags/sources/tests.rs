@@ -93,15 +93,43 @@ fn the_printed_settings_show_origins_and_hide_secrets() {
     let file = "required_header=a=hunter2\nread_only_header=a=hunter22\notlp_header=b=hunter2\n\
                 platform=token=hunter2\nredact=hunter2\nAWS_SECRET_ACCESS_KEY=hunter2";
     let flags = parse(&line, &key, file.as_bytes()).unwrap();
-    let text = flags::describe(&flags, &resolve(&flags).unwrap());
+    let text = flags::describe(&flags, &resolve(&flags).unwrap(), &Machine::default());
     assert!(!text.contains("hunter"), "{text}");
     for expected in [
         "# From the command line:\nbucket=/b\n",
         "# From the variable BBB_SECRET_KEY:\nsecret_key=<hidden>\n",
         "line 1:\nrequired_header=a=<hidden>\n",
+        "line 6:\nAWS_SECRET_ACCESS_KEY=<hidden>\n",
         "# memory: 1 GiB\n",
         "# drain_timeout: 25s\n",
     ] {
         assert!(text.contains(expected), "{expected} in {text}");
     }
+}
+
+#[test]
+fn values_that_a_shell_would_expand_get_a_note_without_the_value() {
+    for (line, expected) in [
+        ("BBB_BUCKET=s3://builds/hunter  # prod", Some("has a comment")),
+        ("BBB_CACHE_DIR=~/hunter", Some("begins with ~")),
+        ("BBB_REQUIRED_HEADER=hunter=${TOKEN}", Some("$ expression")),
+        ("BBB_CACHE_DIR=$HOME/hunter", Some("$ expression")),
+        ("AWS_SECRET_ACCESS_KEY=$(cat hunter)", Some("$ expression")),
+        ("BBB_REQUIRED_HEADER=a=x$Y#z~", None),
+        ("BBB_REDACT=a #${1}", None),
+        ("AWS_CONFIG_FILE=~/config", None),
+    ] {
+        // systemd passes the line on as a variable.
+        let as_variable = parse(&[], &[line.split_once('=').unwrap()], b"");
+        for flags in [parse(&[], &[], line.as_bytes()), as_variable] {
+            let notes = flags.unwrap().sources.notes.join("\n");
+            assert!(expected.map_or(notes.is_empty(), |it| notes.contains(it)), "{line}: {notes}");
+            assert!(!notes.contains("hunter"), "{notes}");
+        }
+    }
+    let flags = parse(&["--cache_dir=~/c"], &[("required_header", "a=b")], b"").unwrap();
+    let [ignored, home] = &flags.sources.notes[..] else { panic!("{:?}", flags.sources.notes) };
+    assert!(
+        ignored.ends_with("mean BBB_REQUIRED_HEADER?") && home.starts_with("--cache_dir, set by")
+    );
 }

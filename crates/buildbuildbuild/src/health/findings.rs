@@ -1,0 +1,96 @@
+//! The list of findings that operators see: this node's own, and those that other members advertise.
+
+use bbb_cluster::{ClusterView, Load};
+
+use super::kinds::{self, Kind};
+
+/// How many nodes a title names.
+const MAX_NAMED: usize = 3;
+
+/// A problem of one or more nodes.
+#[derive(Debug)]
+pub(crate) struct Finding {
+    pub(crate) kind: &'static Kind,
+    /// The names of the nodes that report it.
+    pub(crate) nodes: Vec<String>,
+    /// What this node has observed. Other nodes advertise only the kind.
+    pub(crate) cause: Option<String>,
+}
+
+impl Finding {
+    /// What is wrong, and where.
+    pub(crate) fn title(&self) -> String {
+        let (named, more) = self.nodes.split_at(self.nodes.len().min(MAX_NAMED));
+        let mut names = named.join(", ");
+        if !more.is_empty() {
+            names += &format!(" and {} more", more.len());
+        }
+        self.kind.title.replace("{nodes}", &names)
+    }
+
+    /// The cause as a sentence, if this node knows it.
+    pub(crate) fn sentence(&self) -> Option<String> {
+        let mut characters = self.cause.as_ref()?.chars();
+        Some(format!("{}{}.", characters.next()?.to_uppercase(), characters.as_str()))
+    }
+
+    /// The form in `/cluster` and `/status.json`.
+    pub(crate) fn as_json(&self) -> serde_json::Value {
+        serde_json::json!({
+            "kind": self.kind.id,
+            "severity": self.kind.severity.name(),
+            "title": self.title(),
+            "nodes": self.nodes,
+            "cause": self.sentence(),
+            "remedy": self.kind.remedy,
+        })
+    }
+}
+
+/// Whether a member advertises a kind. Earlier releases advertise only the state of their disk.
+pub(super) fn advertises(load: &Load, kind: &Kind) -> bool {
+    load.findings & kind.bit != 0
+        || load.disk_full && *kind == kinds::DISK_FULL
+        || load.disk_failing && *kind == kinds::DISK_FAILING
+}
+
+/// Merges the findings of the node `name`, whose causes `own` gives, with those of the other members.
+pub(super) fn merge(
+    name: &str,
+    own: impl Fn(&Kind) -> Option<String>,
+    view: Option<&ClusterView>,
+) -> Vec<Finding> {
+    let findings = kinds::ALL.iter().map(|&kind| {
+        let cause = own(kind);
+        let mut nodes = Vec::from_iter(cause.as_ref().map(|_| name.to_owned()));
+        let others = view.into_iter().flat_map(ClusterView::others);
+        let others = others.filter(|member| advertises(&member.properties.load, kind));
+        nodes.extend(others.map(|member| member.id.name.to_string()));
+        Finding { kind, nodes, cause }
+    });
+    let mut findings: Vec<_> = findings.filter(|finding| !finding.nodes.is_empty()).collect();
+    // Without any worker, the properties of the refused actions do not matter.
+    if findings.iter().any(|finding| *finding.kind == kinds::NO_WORKER) {
+        findings.retain(|finding| *finding.kind != kinds::REFUSED_ACTIONS);
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_full_disks_make_one_title() {
+        let nodes = (1..6).map(|number| format!("n{number}")).collect();
+        let finding = Finding { kind: &kinds::DISK_FULL, nodes, cause: None };
+        assert_eq!(finding.title(), "The disk is full on n1, n2, n3 and 2 more");
+    }
+
+    #[test]
+    fn the_full_disk_of_an_earlier_release_is_a_finding() {
+        let load = Load { disk_full: true, ..Load::default() };
+        let found: Vec<_> = kinds::ALL.iter().filter(|kind| advertises(&load, kind)).collect();
+        assert_eq!(found, [&&kinds::DISK_FULL]);
+    }
+}

@@ -1,0 +1,141 @@
+//! The kinds of findings.
+//!
+//! To add one, add a constant and its place in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add
+//! a row to `docs/runbook.md`. The log, `status`, `/healthz`, the pages, the metrics, the alerts and `doctor` then show it.
+
+use bbb_grpc::HealthState;
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// Builds fail or data is at risk.
+    Critical,
+    /// It can wait for working hours.
+    Warning,
+}
+
+impl Severity {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+/// A kind of problem.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Kind {
+    /// Its bit in [`Load::findings`](bbb_cluster::Load::findings). Other releases read it, so it is never reused.
+    pub(super) bit: u64,
+    /// Its name in JSON and in metrics.
+    pub(crate) id: &'static str,
+    /// What `/healthz` says. Only the states of a node's own disk take the node out of service.
+    pub(crate) state: HealthState,
+    pub(crate) severity: Severity,
+    /// `{nodes}` stands for the names of the nodes that report it.
+    pub(super) title: &'static str,
+    pub(crate) remedy: &'static str,
+}
+
+/// All kinds. `/healthz` names the first that a node has. The first four stay first, because alerts read their states.
+pub(crate) const ALL: &[&Kind] = &[
+    &DISK_FAILING,
+    &DISK_FULL,
+    &BUCKET_FAILING,
+    &NO_PEERS,
+    &NO_WORKER,
+    &CACHE_TOO_SMALL,
+    &DISK_NEARLY_FULL,
+    &REFUSED_ACTIONS,
+];
+
+pub(crate) const DISK_FAILING: Kind = Kind {
+    bit: 1 << 0,
+    id: "disk_failing",
+    state: HealthState::DiskFailing,
+    severity: Severity::Critical,
+    title: "The disk is failing on {nodes}",
+    remedy: "Check the device of --cache_dir. The node's log has the errors.",
+};
+
+pub(crate) const DISK_FULL: Kind = Kind {
+    bit: 1 << 1,
+    id: "disk_full",
+    state: HealthState::DiskFull,
+    severity: Severity::Critical,
+    title: "The disk is full on {nodes}",
+    remedy: "Free some space on the file system of --cache_dir, or lower --cache_size.",
+};
+
+pub(crate) const BUCKET_FAILING: Kind = Kind {
+    bit: 1 << 2,
+    id: "bucket_failing",
+    state: HealthState::BucketFailing,
+    severity: Severity::Critical,
+    title: "The bucket fails for {nodes}",
+    remedy: "Check the bucket's server or mount, and the credentials. Nodes recover without a restart.",
+};
+
+pub(crate) const NO_PEERS: Kind = Kind {
+    bit: 1 << 3,
+    id: "no_peers",
+    state: HealthState::NoPeers,
+    severity: Severity::Warning,
+    title: "No other node has joined {nodes}",
+    remedy: "Compare --secret_key, --cluster_name and --join with the other nodes, and allow UDP between them.",
+};
+
+pub(crate) const NO_WORKER: Kind = Kind {
+    bit: 1 << 4,
+    id: "no_worker",
+    state: HealthState::Degraded("no worker"),
+    severity: Severity::Critical,
+    title: "The cluster has no worker, so remote execution fails",
+    remedy: "Start a node with --worker_slots above 0. If workers start on demand, raise --worker_wait on all nodes.",
+};
+
+pub(crate) const CACHE_TOO_SMALL: Kind = Kind {
+    bit: 1 << 5,
+    id: "cache_too_small",
+    state: HealthState::Degraded("cache too small"),
+    severity: Severity::Critical,
+    title: "The cache is too small on {nodes}, so builds can lose their outputs and fail",
+    remedy: "Raise --cache_size and give it that much disk, or add a --bucket.",
+};
+
+pub(crate) const DISK_NEARLY_FULL: Kind = Kind {
+    bit: 1 << 6,
+    id: "disk_nearly_full",
+    state: HealthState::Degraded("disk nearly full"),
+    severity: Severity::Warning,
+    title: "The disk is nearly full on {nodes}",
+    remedy: "Free some space on the file system of --cache_dir, or lower --cache_size.",
+};
+
+pub(crate) const REFUSED_ACTIONS: Kind = Kind {
+    bit: 1 << 7,
+    id: "refused_actions",
+    state: HealthState::Degraded("refused actions"),
+    severity: Severity::Warning,
+    title: "Actions failed because no worker matches them",
+    remedy: "Start a node whose --platform has their properties, or change the build's exec_properties.",
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_has_its_own_bit_and_a_row_in_the_runbook() {
+        let runbook = include_str!("../../../../docs/runbook.md");
+        let bits = ALL.iter().fold(0, |bits, kind| bits | kind.bit);
+        assert_eq!(bits.count_ones() as usize, ALL.len());
+        for Kind { id, state, severity, .. } in ALL {
+            assert_eq!(id.replace('_', " "), state.name());
+            let code = if state.is_ready() { 200 } else { 503 };
+            let row = format!("| `{state}` | {code} | {} |", severity.name());
+            assert!(runbook.contains(&row), "docs/runbook.md lacks {row}");
+        }
+    }
+}

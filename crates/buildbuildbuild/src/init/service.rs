@@ -1,0 +1,188 @@
+//! The unit that `init` writes, and the commands that give the service's user what the settings name.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bbb_storage::BucketLocation;
+
+use super::{
+    FILE_FLAGS,
+    inherited::{Inherited, names_a_file},
+    quoted,
+};
+use crate::flags::{Flags, Settings, variable_of};
+
+const UNIT: &str = include_str!("../../../../packaging/systemd/buildbuildbuild.service");
+const SETTINGS_FILE: &str = "/etc/default/buildbuildbuild";
+/// Where files go that the service cannot read in their place.
+const COPIES: &str = "/etc/buildbuildbuild";
+/// The unit shows the service empty folders in place of these.
+const HIDDEN: [&str; 3] = ["/tmp", "/var/tmp", "/etc/default"];
+
+/// The unit's own `TimeoutStopSec=`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// How much longer than `--drain_timeout` a stop may take.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
+
+/// What a service with some settings needs.
+pub(super) struct Service {
+    program: PathBuf,
+    /// The folders outside its state directory that it writes to.
+    writable: Vec<PathBuf>,
+    /// The files that it cannot read in their place, each with its variable.
+    unreadable: Vec<(String, PathBuf)>,
+    stop_timeout: Duration,
+    lowest_port: Option<u16>,
+}
+
+impl Service {
+    pub(super) fn new(
+        program: PathBuf,
+        flags: &Flags,
+        settings: &Settings,
+        inherited: &Inherited,
+    ) -> Self {
+        let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
+            BucketLocation::Folder(folder) => Some(folder.clone()),
+            BucketLocation::S3 { .. } => None,
+        });
+        let cache_dir = flags.cache_dir.as_ref().map(|_| settings.cache_dir.clone());
+        let of_flags = FILE_FLAGS.iter().filter_map(|flag| flags.sources.find(flag));
+        let of_flags = of_flags.map(|given| (variable_of(&given.name), given.value.clone()));
+        let of_libraries =
+            inherited.variables.iter().filter(|(name, _)| names_a_file(name)).cloned();
+        let files = of_flags.chain(of_libraries).map(|(name, path)| (name, PathBuf::from(path)));
+        let gossip = settings.cluster.as_ref().map(|cluster| cluster.bind);
+        let addresses =
+            [Some(settings.listen), settings.pages.listen, gossip].into_iter().flatten();
+        Self {
+            program,
+            writable: bucket.into_iter().chain(cache_dir).collect(),
+            unreadable: files
+                .filter(|(_, path)| obstacle(path).is_some() || !allows_others(path, 0o004))
+                .collect(),
+            stop_timeout: STOP_TIMEOUT.max(settings.drain_timeout.saturating_add(STOP_MARGIN)),
+            lowest_port: addresses.map(|address| address.port()).filter(|port| *port > 0).min(),
+        }
+    }
+
+    /// The unit of the package, with this program, these folders and this timeout.
+    pub(super) fn unit(&self) -> String {
+        let for_each_folder = |option: &str| -> String {
+            self.writable.iter().map(|folder| format!("\n{option}={}", in_unit(folder))).collect()
+        };
+        let stop_timeout = |timeout: Duration| format!("TimeoutStopSec={}s", timeout.as_secs());
+        UNIT.replace("/usr/bin/buildbuildbuild", &in_unit(&self.program))
+            .replace(
+                "remote-fs.target",
+                &format!("remote-fs.target{}", for_each_folder("RequiresMountsFor")),
+            )
+            .replace(
+                "ProtectSystem=strict",
+                &format!("ProtectSystem=strict{}", for_each_folder("ReadWritePaths")),
+            )
+            .replace(&stop_timeout(STOP_TIMEOUT), &stop_timeout(self.stop_timeout))
+    }
+
+    /// The shell commands that install the files in `quoted_dir` and start the service.
+    pub(super) fn commands(&self, quoted_dir: &str) -> Vec<String> {
+        let mut lines =
+            vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
+        for folder in &self.writable {
+            lines.push(format!("install -d -o buildbuildbuild {}", quoted(folder)));
+            // The trial has made files in it.
+            if !has_foreign_files(folder) {
+                lines.push(format!("chown -R buildbuildbuild: {}", quoted(folder)));
+            }
+        }
+        lines.push(format!(
+            "install -m 644 {quoted_dir}/buildbuildbuild.service /etc/systemd/system/"
+        ));
+        lines.push(format!(
+            "install -m 640 -g buildbuildbuild {quoted_dir}/this-machine.env {SETTINGS_FILE}"
+        ));
+        for (variable, path) in &self.unreadable {
+            let copy = format!("{COPIES}/{}", variable.trim_start_matches("BBB_").to_lowercase());
+            lines.push(format!("install -D -m 640 -g buildbuildbuild {} {copy}", quoted(path)));
+            lines.push(format!("sed -i 's|^{variable}=.*|{variable}={copy}|' {SETTINGS_FILE}"));
+        }
+        lines.push(
+            "systemctl enable buildbuildbuild && systemctl restart buildbuildbuild".to_owned(),
+        );
+        lines
+    }
+
+    /// What the commands cannot put right.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        let program = (&self.program, "Move the program to /usr/local/bin, and run init again");
+        let folders = self
+            .writable
+            .iter()
+            .map(|folder| (folder, "For a service, choose a folder such as /srv/buildbuildbuild"));
+        for (path, fix) in folders.chain([program]) {
+            notes.extend(obstacle(path).map(|parent| {
+                format!(
+                    "the service cannot reach {} below {}. {fix}",
+                    path.display(),
+                    parent.display()
+                )
+            }));
+        }
+        for folder in self.writable.iter().filter(|folder| has_foreign_files(folder)) {
+            notes.push(format!(
+                "{} holds other files, so the commands do not give its content to the service's user. Choose an empty folder",
+                folder.display()
+            ));
+        }
+        if !self.unreadable.is_empty() {
+            let names: Vec<_> = self.unreadable.iter().map(|(variable, _)| &**variable).collect();
+            notes.push(format!(
+                "the service cannot read the files of {} where they are, so the commands copy them. Renew them in {COPIES}",
+                names.join(", ")
+            ));
+        }
+        notes.extend(self.lowest_port.filter(|port| *port < 1024).map(|port| {
+            format!("the service has no privileges, and may not listen on port {port}. Choose one above 1023")
+        }));
+        notes
+    }
+}
+
+/// The folder above `path` that the unit hides, or that the service's user may not enter.
+fn obstacle(path: &Path) -> Option<PathBuf> {
+    let is_obstacle = |folder: &&Path| {
+        HIDDEN.iter().any(|hidden| *folder == Path::new(hidden))
+            || folder.exists()
+                && !allows_others(folder, 0o001)
+                && *folder != Path::new("/var/lib/buildbuildbuild")
+    };
+    let find =
+        |path: &Path| path.ancestors().skip(1).filter(is_obstacle).last().map(Path::to_owned);
+    find(path).or_else(|| find(&path.canonicalize().ok()?))
+}
+
+fn allows_others(path: &Path, mode: u32) -> bool {
+    path.metadata().is_ok_and(|found| found.permissions().mode() & mode != 0)
+}
+
+/// Whether a folder has content, but is neither a bucket nor a store.
+fn has_foreign_files(folder: &Path) -> bool {
+    let mut entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name() != "lost+found")
+        && !["v1/meta", "VERSION"].iter().any(|name| folder.join(name).exists())
+}
+
+/// A path as a word of a unit (`systemd.syntax(7)`), in which `%` starts a specifier.
+fn in_unit(path: &Path) -> String {
+    let text = path.to_string_lossy().replace('%', "%%");
+    if text.contains([' ', '\t', '"', '\'', '\\']) {
+        format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+    } else {
+        text
+    }
+}

@@ -1,0 +1,134 @@
+//! A finding reaches `/healthz`, `status`, the first page, the metrics and `doctor`, and only a node's own disk takes it
+//! out of service.
+
+use std::{fs, process::Command};
+
+use bbb_reapi::proto::reapi;
+use serde_json::Value;
+
+use crate::rig::{Files, Node};
+
+const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
+
+/// The exit code and the output of `status --check`.
+fn check(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
+    let line = ["status", "--check", "--server", node.address()];
+    let output = Command::new(BINARY).args(line).args(flags).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+fn doctor(node: &Node) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    let port = format!("--port={}", node.address().rsplit(':').next().unwrap());
+    let line = ["doctor", "--listen=127.0.0.1", &port];
+    let output = Command::new(BINARY).args(line).env_clear().env("HOME", folder.path()).output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
+/// Waits for a critical finding, and checks that every view has it with its remedy.
+async fn expect_everywhere(node: &Node, kind: &str, healthz_code: u16, remedy: &str) {
+    let state = kind.replace('_', " ");
+    node.await_text("/healthz", &state).await;
+    assert_eq!(node.get("/healthz").await.0, healthz_code);
+    assert_eq!(node.get("/healthz?strict").await.0, 503);
+    let (code, text) = check(node, &[]);
+    assert!(code == Some(1) && text.contains("CRITICAL: ") && text.contains(remedy), "{text}");
+    let (code, json) = check(node, &["--json"]);
+    let json: Value = serde_json::from_str(&json).unwrap();
+    assert!(
+        code == Some(1) && json["ok"] == false && json["findings"][0]["kind"] == kind,
+        "{json}"
+    );
+    let page: Value = serde_json::from_str(&node.get("/index.json").await.1).unwrap();
+    assert_eq!(page["attention"][0]["kind"], kind);
+    assert!(node.get("/").await.1.contains(remedy));
+    let metrics = node.get("/metrics").await.1;
+    for line in [
+        format!("bbb_finding{{kind=\"{kind}\",severity=\"critical\"}} 1"),
+        format!("bbb_health{{state=\"{state}\"}} 1"),
+    ] {
+        assert!(metrics.contains(&line), "{line} in {metrics}");
+    }
+    let report = doctor(node);
+    assert!(report.contains("ERROR   health ") && report.contains(remedy), "{report}");
+    assert!(node.log().lines().any(|line| line.contains("WARN") && line.contains(kind)));
+}
+
+/// Starts a member without slots. The rig's `--worker_slots` is dropped from its command line.
+async fn start_cache(bucket: &std::path::Path, flags: &[&str]) -> Node {
+    let script = r#"for word; do shift; [ "$word" = --worker_slots=1 ] || set -- "$@" "$word"; done; exec "$0" "$@""#;
+    let bucket = format!("--bucket={}", bucket.display());
+    let common = [&bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    let line = ["sh", "-c", script, BINARY];
+    Node::start_by(&line, tempfile::tempdir().unwrap(), &[&common, flags].concat()).await
+}
+
+#[tokio::test]
+async fn a_cluster_without_workers_is_ok_until_an_action_fails_and_all_nodes_stay_in_service() {
+    let bucket = tempfile::tempdir().unwrap();
+    let asked = start_cache(bucket.path(), &[]).await;
+    let other = start_cache(bucket.path(), &[&asked.join_flag()]).await;
+    asked.await_text("/metrics", "bbb_members 2").await;
+    assert_eq!(check(&asked, &[]).0, Some(0));
+    assert_eq!(check(&asked, &["--json"]).0, Some(0));
+
+    let request = asked.upload(&Files::new(), "true", reapi::Action::default()).await;
+    assert_eq!(asked.response(request).await.unwrap().status.unwrap().code, 9);
+    expect_everywhere(&other, "no_worker", 200, "--worker_slots above 0").await;
+    assert_eq!(asked.get("/healthz").await, (200, "no worker\n".into()));
+
+    let _worker = Node::start_member(bucket.path(), &[&asked.join_flag()]).await;
+    for node in [&asked, &other] {
+        node.await_text("/healthz", "ok").await;
+    }
+}
+
+#[tokio::test]
+async fn an_idle_node_notices_that_its_disk_is_full_and_free_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().to_str().unwrap().to_owned();
+    // The file system exists only in the node's own mount namespace, which the test reaches through /proc.
+    let script = r#"echo $$ >"$0/pid"; mkdir "$0/store"; mount -t tmpfs -o size=64m tmpfs "$0/store"; exec "$@""#;
+    let line = ["unshare", "--map-root-user", "--mount", "sh", "-ec", script, &path, BINARY];
+    let node = Node::start_by(&line, folder, &["--sandbox=none", "--insight_keep=0"]).await;
+    assert_eq!(check(&node, &[]).0, Some(0));
+    let pid = fs::read_to_string(format!("{path}/pid")).unwrap();
+    let filler = format!("/proc/{}/root{path}/store/filler", pid.trim());
+    fs::write(&filler, vec![1; 64 << 20]).unwrap_err();
+    expect_everywhere(&node, "disk_full", 503, "Free some space").await;
+    fs::remove_file(filler).unwrap();
+    node.await_text("/healthz", "ok").await;
+}
+
+#[tokio::test]
+async fn a_cache_that_evicts_new_blobs_is_too_small_unless_a_bucket_keeps_them() {
+    let bucket = tempfile::tempdir().unwrap();
+    let member = Node::start_member(bucket.path(), &["--cache_size=4MiB"]).await;
+    let alone = Node::start(&["--cache_size=4MiB"]).await;
+    // The node compares samples of its size, so the load goes on until it has some.
+    for byte in 0_u8.. {
+        let files = Files::from([("big".to_owned(), (vec![byte; 500_000], false))]);
+        for node in [&member, &alone] {
+            node.upload(&files, "true", reapi::Action::default()).await;
+        }
+        if alone.get("/healthz").await.1 != "ok\n" {
+            break;
+        }
+        assert!(byte < u8::MAX, "{}", alone.log());
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    expect_everywhere(&alone, "cache_too_small", 200, "Raise --cache_size").await;
+    assert_eq!(check(&member, &[]).0, Some(0));
+}
+
+#[tokio::test]
+async fn the_first_status_of_an_idle_node_knows_that_its_bucket_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [bucket, elsewhere] = ["bucket", "elsewhere"].map(|name| folder.path().join(name));
+    let node = Node::start_member(&bucket, &[]).await;
+    fs::rename(&bucket, elsewhere).unwrap();
+    // The requests of the start vouch for the bucket for 4 s, and any question would start the checks early.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let (code, text) = check(&node, &[]);
+    assert!(code == Some(1) && text.contains("The bucket fails"), "{text}");
+}

@@ -1,0 +1,55 @@
+//! Every subcommand that is a client takes its server, header and certificates by the same flags.
+
+use std::{fs, process::Command};
+
+use crate::rig::Node;
+
+#[tokio::test]
+async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
+    let folder = tempfile::tempdir().unwrap();
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let write = |name: &str, label, der: &[u8]| {
+        let text = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, der);
+        let path = folder.path().join(name);
+        fs::write(&path, format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n"))
+            .unwrap();
+        path.display().to_string()
+    };
+    let cert = write("cert", "CERTIFICATE", made.cert.der());
+    let key = write("key", "PRIVATE KEY", &made.signing_key.serialize_der());
+    let flags =
+        [&format!("--tls_cert={cert}"), &format!("--tls_key={key}"), "--required_header=a=b"];
+    let node = Node::start(&flags).await;
+    let url = format!("grpcs://{}", node.address());
+    let run = |line: &str| {
+        let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+            .args(line.replace("URL", &url).split(' '))
+            .args(["--header=a=b", "--tls_certificate", &cert])
+            .output()
+            .unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let absent = format!("{}/1", "ab".repeat(32));
+    let bench = "--only=write-1KiB --runs=1 --count=1 --concurrency=1";
+    for (line, expected) in [
+        ("status --server=URL", "Health "),
+        ("distrust --server=URL now", "Results written before"),
+        ("distrust URL", "Results written before"),
+        ("distrust URL none", "All results are trusted"),
+        ("distrust --server=URL URL now", "give one"),
+        ("forget --server=URL --build=x", "no build \"x\" is recorded"),
+        (&format!("log --server=URL blobs/{absent}"), "not found"),
+        (&format!("log URL blobs/{absent}"), "not found"),
+        (&format!("bench --server=URL {bench}"), "write-1KiB"),
+        (&format!("bench URL {bench}"), "write-1KiB"),
+    ] {
+        let text = run(line);
+        assert!(text.contains(expected) && !text.contains("calls failed"), "{line}: {text}");
+    }
+    let log = node.log();
+    let changes: Vec<_> = log.lines().filter(|line| line.contains("Distrust cutoff")).collect();
+    assert!(
+        changes.len() == 2 && changes.iter().all(|line| line.contains("client=127.0.0.1")),
+        "{log}"
+    );
+}
