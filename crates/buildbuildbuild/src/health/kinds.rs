@@ -46,8 +46,10 @@ pub(crate) const ALL: &[&Kind] = &[
     &NO_PEERS,
     &NO_WORKER,
     &CACHE_TOO_SMALL,
+    &BUCKET_LIFECYCLE_RULE,
     &DISK_NEARLY_FULL,
     &REFUSED_ACTIONS,
+    &BUCKET_VERSIONING,
 ];
 
 pub(crate) const DISK_FAILING: Kind = Kind {
@@ -120,6 +122,24 @@ pub(crate) const REFUSED_ACTIONS: Kind = Kind {
     severity: Severity::Warning,
     title: "Actions failed because no worker matches them",
     remedy: "Start a node whose --platform has their properties, or change the build's exec_properties.",
+};
+
+pub(crate) const BUCKET_LIFECYCLE_RULE: Kind = Kind {
+    bit: 1 << 8,
+    id: "bucket_lifecycle_rule",
+    state: HealthState::Degraded("bucket lifecycle rule"),
+    severity: Severity::Critical,
+    title: "A lifecycle rule of the bucket deletes or archives objects that the nodes rely on",
+    remedy: "Change the rule; docs/bucket.md says which rules are safe.",
+};
+
+pub(crate) const BUCKET_VERSIONING: Kind = Kind {
+    bit: 1 << 9,
+    id: "bucket_versioning",
+    state: HealthState::Degraded("bucket versioning"),
+    severity: Severity::Warning,
+    title: "The bucket's versioning keeps all that expires, so the bucket grows for ever",
+    remedy: "Add a lifecycle rule that deletes noncurrent versions.",
 };
 
 #[cfg(test)]

@@ -38,8 +38,8 @@ async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
         ("distrust URL none", "All results are trusted"),
         ("distrust --server=URL URL now", "give one"),
         ("forget --server=URL --build=x", "no build \"x\" is recorded"),
-        (&format!("log --server=URL blobs/{absent}"), "not found"),
-        (&format!("log URL blobs/{absent}"), "not found"),
+        (&format!("log --server=URL blobs/{absent}"), "is not stored here"),
+        (&format!("log URL blobs/{absent}"), "is not stored here"),
         (&format!("bench --server=URL {bench}"), "write-1KiB"),
         (&format!("bench URL {bench}"), "write-1KiB"),
     ] {
