@@ -7,7 +7,7 @@ mod tiered;
 
 pub use bbb_bucket::{
     Bucket, BucketError, BucketLocation, BucketSettings, BucketStats, LocationError,
-    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_region,
+    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_endpoint, aws_region,
     inspection,
 };
 pub use bbb_cas::{
