@@ -1,17 +1,13 @@
 //! The interface that gRPC services and workers use to reach a local or remote scheduler.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError, Weak},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
-use tokio::sync::watch;
 
 use crate::{
-    Demand, Holding, OperationId, OperationState, Platform, Submission, WorkerLink, WorkerOffer,
+    Demand, Holding, OperationId, OperationState, Platform, Submission, Watch, WorkerLink,
+    WorkerOffer,
 };
 
 /// Dispatches actions to workers and reports their progress.
@@ -121,7 +117,7 @@ pub struct Listing {
 /// A scheduler at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The number of queued operations.
+    /// The number of queued operations, without those whose clients have left.
     pub queued: usize,
     /// The number of operations assigned to workers.
     pub executing: usize,
@@ -174,52 +170,4 @@ pub struct WorkerState {
     pub busy: u32,
     /// Whether it takes no further tasks.
     pub draining: bool,
-}
-
-/// A subscription to an operation's state. The operation is cancelled some time after its last
-/// watch is dropped.
-#[derive(Debug)]
-pub struct Watch {
-    states: watch::Receiver<Arc<OperationState>>,
-    id: OperationId,
-    watched: Weak<Watched>,
-}
-
-/// Collects the operation ids of dropped watches, one entry per watch.
-#[derive(Debug, Default)]
-pub struct Watched(Mutex<Vec<OperationId>>);
-
-impl Watch {
-    /// Creates a watch that records its operation id in `watched` when it is dropped.
-    pub fn new(states: watch::Receiver<Arc<OperationState>>, watched: &Arc<Watched>) -> Self {
-        let id = states.borrow().id;
-        Self { states, id, watched: Arc::downgrade(watched) }
-    }
-
-    /// Returns the current state and marks it as seen.
-    pub fn current(&mut self) -> Arc<OperationState> {
-        Arc::clone(&self.states.borrow_and_update())
-    }
-
-    /// Waits for a change and returns the latest state, skipping intermediate ones. Returns `None`
-    /// if the operation was forgotten or the scheduler is gone.
-    pub async fn changed(&mut self) -> Option<Arc<OperationState>> {
-        self.states.changed().await.ok()?;
-        Some(self.current())
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        if let Some(watched) = self.watched.upgrade() {
-            watched.0.lock().unwrap_or_else(PoisonError::into_inner).push(self.id);
-        }
-    }
-}
-
-impl Watched {
-    /// Takes the ids collected since the last call.
-    pub fn take_dropped(&self) -> Vec<OperationId> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
 }

@@ -166,6 +166,7 @@ impl Driver {
                 Some((id, report)) = self.reports.next(), if !self.reports.is_empty() => {
                     self.on_report(id, report);
                 }
+                () = self.watched.client_left() => self.note_dropped_watches(),
                 request = requests.recv() => match request {
                     Some(request) => self.serve(request),
                     None => return,
@@ -200,16 +201,20 @@ impl Driver {
 
     fn tick(&mut self) {
         self.ticked = Instant::now();
-        let now = self.now();
-        for id in self.watched.take_dropped() {
-            if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
-                self.core.watched(now, id, false);
-            }
-        }
-        self.core.tick(now);
+        self.note_dropped_watches();
+        self.core.tick(self.now());
         if self.last_heartbeat + HEARTBEAT_EVERY <= self.ticked {
             self.last_heartbeat = self.ticked;
             self.send_heartbeats();
+        }
+    }
+
+    fn note_dropped_watches(&mut self) {
+        let now = self.now();
+        for (id, absence) in self.watched.take_dropped() {
+            if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
+                self.core.unwatched(now, id, absence);
+            }
         }
     }
 
@@ -245,7 +250,8 @@ impl Driver {
         match request {
             Request::Submit(submission, reply) => drop(reply.send(self.submit(now, submission))),
             Request::Find(id, reply) => {
-                self.core.watched(now, id, true);
+                self.core.watched(now, id);
+                self.apply();
                 drop(reply.send(self.watch(id)));
             }
             Request::List(filter, page, reply) => drop(reply.send(self.list(&filter, page))),

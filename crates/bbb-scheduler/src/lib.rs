@@ -13,11 +13,12 @@ mod inline;
 mod link;
 mod operation;
 mod types;
+mod watch;
 
 pub use bbb_platform::names as steering;
 pub use dispatch::{
-    Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind, Watch,
-    Watched, WorkerState,
+    Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind,
+    WorkerState,
 };
 pub use driver::Scheduler;
 pub use ids::{Ids, OwnIds};
@@ -29,3 +30,4 @@ pub use types::{
     Lease, MAX_INPUT_PARTS, MAX_SLOTS, OperationId, Outcome, PRIORITIES, Platform, Progress,
     Staged, Submission, Task, ToWorker, WorkerOffer,
 };
+pub use watch::{Absence, Watch, Watched};

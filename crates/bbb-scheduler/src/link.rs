@@ -113,6 +113,17 @@ impl WorkerLink {
         }
     }
 
+    /// Ends the reports, and waits until the scheduler has read them all and closed its side, or for as long as a
+    /// scheduler may be silent. Merely dropping the link can lose the last reports.
+    pub async fn close(self) {
+        let Self { mut orders, reports, .. } = self;
+        drop(reports);
+        let closed = async { while orders.recv().await.is_some() {} };
+        if time::timeout(HEARTBEAT_EVERY * LOST_AFTER_BEATS, closed).await.is_err() {
+            tracing::debug!("The scheduler did not confirm the worker's last reports");
+        }
+    }
+
     /// Returns the raw channels, for a transport that forwards them to a remote worker.
     pub fn into_channels(self) -> (mpsc::Sender<FromWorker>, mpsc::Receiver<ToWorker>) {
         (self.reports, self.orders)

@@ -21,6 +21,8 @@ pub struct OperationState {
     pub priority: i32,
     /// When it was queued first.
     pub queued_at: SystemTime,
+    /// How often a draining worker stopped the command. A drain is not an attempt.
+    pub drains: u32,
     /// The current stage.
     pub stage: Stage,
 }

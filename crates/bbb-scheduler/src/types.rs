@@ -161,6 +161,12 @@ pub struct Submission {
     pub inputs: Arc<[InputPart]>,
     /// The encoded action and command, if they are small.
     pub blobs: InlineBlobs,
+    /// Whether any result in the action cache will do. False if a client asked to skip the cache.
+    pub accepts_cached: bool,
+    /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
+    pub is_retry: bool,
+    /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
+    pub retry_memory_bytes: u64,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
     /// again after a lost response or a scheduler failover.
     pub known: Option<Box<Known>>,
@@ -180,6 +186,9 @@ impl Submission {
             demand: Demand::default(),
             inputs: Arc::default(),
             blobs: InlineBlobs::default(),
+            accepts_cached: false,
+            is_retry: false,
+            retry_memory_bytes: 0,
             known: None,
         }
     }
@@ -260,6 +269,10 @@ pub struct WorkerOffer {
     pub prefetch: u32,
     /// The processors and the memory that its tasks may ask for.
     pub capacity: Demand,
+    /// How long the worker had been running when it attached. `None` for a worker of an earlier version.
+    pub uptime: Option<Duration>,
+    /// Whether it was already draining when it attached.
+    pub is_draining: bool,
 }
 
 impl WorkerOffer {
@@ -271,6 +284,8 @@ impl WorkerOffer {
             platform: Platform::default(),
             prefetch: 0,
             capacity: Demand::default(),
+            uptime: None,
+            is_draining: false,
         }
     }
 }

@@ -15,7 +15,8 @@ use super::{
     timers::Due,
 };
 use crate::{
-    ActionKey, End, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES, Progress, Submission,
+    Absence, ActionKey, End, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES, Progress,
+    Submission,
 };
 
 impl Core {
@@ -40,23 +41,23 @@ impl Core {
         let known = submission.known.as_mut();
         let id = known.as_ref().map_or(fresh, |known| known.id);
         let held_by = known.and_then(|known| known.held_by.take());
-        let priority = clamped(submission.priority);
+        submission.is_retry |= held_by.is_some();
         if let Some(&seq) = self.by_id.get(&id) {
-            self.join(now, seq, id, priority);
+            self.join(now, seq, id, &submission);
             return Ok(id);
         }
         if submission.mergeable {
             let ended =
                 held_by.as_deref().and_then(|worker| self.ended_by(worker, &submission.key));
             if let Some(id) = ended {
-                self.watched(now, id, true);
+                self.watched(now, id);
                 return Ok(id);
             }
             if let Some(&seq) = self.mergeable.get(&submission.key) {
                 // A submission without an id gets that of the existing operation.
                 let own = submission.known.is_some().then_some(id);
                 let id = self.named(seq, own, true).unwrap_or(id);
-                self.join(now, seq, id, priority);
+                self.join(now, seq, id, &submission);
                 return Ok(id);
             }
         }
@@ -69,6 +70,7 @@ impl Core {
                     worker,
                     until: now.since_start + RESUBMIT_GRACE,
                     was_leased: false,
+                    was_draining: false,
                     progress: Progress::Fetching,
                     since: now.wall,
                     attempt_id: None,
@@ -99,13 +101,16 @@ impl Core {
         }
     }
 
-    /// Records whether the operation has watchers under this id.
-    pub fn watched(&mut self, now: Now, id: OperationId, watched: bool) {
+    /// Records that the operation has a watcher under this id.
+    pub fn watched(&mut self, now: Now, id: OperationId) {
         self.begin_event(now);
-        let Some(&seq) = self.by_id.get(&id) else { return };
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.names.set_watched(id, watched);
-        self.note_watched(now, seq);
+        self.set_absence(now, id, None);
+    }
+
+    /// Records that the operation has no watcher left under this id.
+    pub fn unwatched(&mut self, now: Now, id: OperationId, absence: Absence) {
+        self.begin_event(now);
+        self.set_absence(now, id, Some(absence));
     }
 
     /// Creates an operation. The caller must then enqueue it or make it await a worker.
@@ -123,7 +128,8 @@ impl Core {
                 self.limits.unfinished
             )));
         }
-        let pool_id = self.pool(submission.requirement, submission.demand)?;
+        let pool_id =
+            self.pool(submission.requirement, submission.demand, submission.retry_memory_bytes)?;
         self.last_seq += 1;
         let seq = Seq(self.last_seq);
         let key = Arc::new(submission.key);
@@ -156,9 +162,14 @@ impl Core {
             queued_wall,
             phase: Phase::Queued { since: now.since_start, position_at: Duration::ZERO },
             failed_attempts,
+            accepts_cached: submission.accepts_cached,
+            is_retry: submission.is_retry,
+            failed_on: None,
+            drains: 0,
             recalls: 0,
             displacements: 0,
             unwatched_since: (!watched).then_some(now.since_start),
+            yields_at: None,
             due: Due::default(),
         };
         self.operations.insert(seq, Box::new(operation));
@@ -182,8 +193,10 @@ impl Core {
     }
 
     /// Adds a submitter to an operation, which takes the more urgent of the two priorities.
-    fn join(&mut self, now: Now, seq: Seq, id: OperationId, priority: i32) {
+    fn join(&mut self, now: Now, seq: Seq, id: OperationId, submission: &Submission) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let priority = clamped(submission.priority);
+        operation.accepts_cached &= submission.accepts_cached;
         operation.names.set_forget(id, false);
         let before = operation.priority;
         if priority < before
@@ -202,19 +215,10 @@ impl Core {
             }
             let pool = operation.pool;
             self.publish(seq);
+            self.review_reservations(now, pool);
             self.displace_for(pool, most_urgent);
         }
-        self.watched(now, id, true);
-    }
-
-    fn note_watched(&mut self, now: Now, seq: Seq) {
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        let since = operation.unwatched_since.unwrap_or(now.since_start);
-        let since = (!operation.names.are_watched()).then_some(since);
-        if operation.unwatched_since != since {
-            operation.unwatched_since = since;
-            self.set_due(seq);
-        }
+        self.watched(now, id);
     }
 }
 

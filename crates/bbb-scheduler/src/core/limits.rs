@@ -102,6 +102,15 @@ pub(crate) const MAX_QUEUED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long an operation without watchers continues before it is cancelled.
 pub(crate) const UNWATCHED_GRACE: Duration = Duration::from_secs(60);
 
+/// How long a task keeps its slot after its client has left, although other work waits. Covers a client that reconnects.
+pub(crate) const LEFT_GRACE: Duration = Duration::from_secs(3);
+
+/// How often such a task then checks whether other work waits for its slot.
+pub(crate) const YIELD_CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// How many builds without operations a pool remembers, to know when they were last served.
+pub(crate) const MAX_IDLE_FLOWS: usize = 256;
+
 /// How long a finished operation is retained.
 pub(crate) const FINISHED_KEPT_FOR: Duration = Duration::from_secs(300);
 

@@ -21,6 +21,7 @@
 //!
 //! Ids and leases in events, the pool of a revoked grant and the receiver of a recall may be gone.
 
+mod abandoned;
 mod disk_full;
 mod explain;
 mod hints;
@@ -30,11 +31,14 @@ mod locality;
 mod names;
 mod operation;
 mod operations;
+mod out_of_memory;
 mod placement;
 mod pool;
 mod prefetched;
 mod queue;
+mod reservation;
 mod restarts;
+mod retry;
 mod takeover;
 mod timers;
 mod urgency;
@@ -114,8 +118,9 @@ pub struct Core {
     finished: BTreeSet<(Duration, Seq)>,
     finished_bytes: usize,
     executing: usize,
+    parked: usize,
     pools: BTreeMap<PoolId, Pool>,
-    pool_names: HashMap<(Platform, Demand), PoolId>,
+    pool_names: HashMap<(Platform, Demand, u64), PoolId>,
     idle_pools: BTreeSet<PoolId>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,
@@ -130,6 +135,8 @@ pub struct Core {
     last_seq: u64,
     last_pool: u64,
     last_lease: u64,
+    /// Orders the times at which builds were served, across pools.
+    last_served: u64,
     last_event: Duration,
     /// When this process last resumed from a pause. Worker silence before that does not count.
     resumed_at: Duration,
@@ -148,6 +155,7 @@ impl Core {
             finished: BTreeSet::new(),
             finished_bytes: 0,
             executing: 0,
+            parked: 0,
             pools: BTreeMap::new(),
             pool_names: HashMap::new(),
             idle_pools: BTreeSet::new(),
@@ -164,6 +172,7 @@ impl Core {
             last_seq: 0,
             last_pool: 0,
             last_lease: 0,
+            last_served: 0,
             last_event: Duration::ZERO,
             resumed_at: Duration::ZERO,
         }

@@ -1,14 +1,21 @@
 //! The ids of one operation. Each submitter of a merged operation may use its own id for it.
 
-use crate::OperationId;
+use crate::{Absence, OperationId};
 
 /// One id of an operation, with the state of its submitter.
 #[derive(Clone, Copy, Debug)]
 struct Name {
     id: OperationId,
-    watched: bool,
+    /// `None` while it has a watcher.
+    absence: Option<Absence>,
     /// Whether to forget this id as soon as the operation has ended.
     forget: bool,
+}
+
+impl Name {
+    fn new(id: OperationId, watched: bool) -> Self {
+        Self { id, absence: (!watched).then_some(Absence::MayReturn), forget: false }
+    }
 }
 
 /// The ids of one operation. Never empty.
@@ -20,7 +27,7 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn new(id: OperationId, watched: bool) -> Self {
-        Self { first: Name { id, watched, forget: false }, further: Vec::new() }
+        Self { first: Name::new(id, watched), further: Vec::new() }
     }
 
     /// The id that is sent to workers.
@@ -38,17 +45,22 @@ impl Names {
 
     /// Adds an id, which must not be present yet.
     pub(super) fn add(&mut self, id: OperationId, watched: bool) {
-        self.further.push(Name { id, watched, forget: false });
+        self.further.push(Name::new(id, watched));
     }
 
     /// Whether the operation is watched under any of its ids.
     pub(super) fn are_watched(&self) -> bool {
-        self.each().any(|name| name.watched)
+        self.each().any(|name| name.absence.is_none())
     }
 
-    pub(super) fn set_watched(&mut self, id: OperationId, watched: bool) {
+    /// Whether the clients of all ids have left.
+    pub(super) fn have_left(&self) -> bool {
+        self.each().all(|name| name.absence == Some(Absence::Left))
+    }
+
+    pub(super) fn set_absence(&mut self, id: OperationId, absence: Option<Absence>) {
         if let Some(name) = self.named(id) {
-            name.watched = watched;
+            name.absence = absence;
         }
     }
 

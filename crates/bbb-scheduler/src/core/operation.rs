@@ -38,11 +38,21 @@ pub(super) struct Operation {
     pub(super) phase: Phase,
     /// Why each earlier attempt failed.
     pub(super) failed_attempts: Vec<String>,
+    /// Whether any result in the action cache will do for all its clients.
+    pub(super) accepts_cached: bool,
+    /// Whether a worker may have run the command already.
+    pub(super) is_retry: bool,
+    /// The worker of the last failed attempt.
+    pub(super) failed_on: Option<Arc<str>>,
+    /// How often a draining worker stopped the command.
+    pub(super) drains: u32,
     /// How often it was recalled for a free slot at another worker.
     pub(super) recalls: u8,
     /// How often it was recalled to make way for more urgent work.
     pub(super) displacements: u8,
     pub(super) unwatched_since: Option<Duration>,
+    /// Set while all its clients have left: when to check next whether other work needs its slot.
+    pub(super) yields_at: Option<Duration>,
     pub(super) due: Due,
 }
 
@@ -50,6 +60,8 @@ pub(super) struct Operation {
 pub(super) enum Phase {
     /// Waiting for a slot.
     Queued { since: Duration, position_at: Duration },
+    /// Out of the queue until a client returns; see `abandoned.rs`.
+    Parked,
     /// Leased to an attached worker.
     Leased(Leased),
     /// Probably held by a worker that is expected to attach soon.
@@ -76,6 +88,8 @@ pub(super) struct Awaiting {
     pub(super) until: Duration,
     /// Whether this scheduler granted the task. Only then does its loss count as a failed attempt.
     pub(super) was_leased: bool,
+    /// Whether the worker was draining. The loss is then a drain, not a failed attempt.
+    pub(super) was_draining: bool,
     pub(super) progress: Progress,
     pub(super) since: SystemTime,
     /// `None` if only the worker knows the id.
@@ -106,7 +120,8 @@ impl Operation {
     pub(super) fn due_at(&self) -> Duration {
         let at = match &self.phase {
             Phase::Queued { position_at, .. } => (*position_at).min(self.starves_at()),
-            Phase::Leased(leased) => leased.deadline,
+            Phase::Parked => Duration::MAX,
+            Phase::Leased(leased) => leased.deadline.min(self.yields_at.unwrap_or(Duration::MAX)),
             Phase::Awaiting(awaiting) => awaiting.until,
             Phase::Ended { at, .. } => return *at + FINISHED_KEPT_FOR,
         };
@@ -128,6 +143,9 @@ impl Operation {
                 demand: pool.demand,
                 inputs: Arc::clone(&self.inputs),
                 blobs: self.blobs.clone(),
+                accepts_cached: self.accepts_cached,
+                is_retry: self.is_retry,
+                retry_memory_bytes: pool.retry_memory_bytes,
                 known: None,
             },
             queued_at: self.queued_wall,
@@ -145,6 +163,7 @@ impl Operation {
             description: Arc::clone(&self.description),
             priority: self.priority,
             queued_at: self.queued_wall,
+            drains: self.drains,
             stage,
         }
     }
@@ -153,7 +172,7 @@ impl Operation {
     pub(super) fn place(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
         pool.map_or_else(QueuePosition::default, |pool| QueuePosition {
             ahead: pool.queue.ahead(self.priority, &self.flow, seq),
-            waiting: pool.queue.len() as u64,
+            waiting: pool.queue.len() as u64 + u64::from(matches!(self.phase, Phase::Parked)),
             slots: pool.slots,
         })
     }

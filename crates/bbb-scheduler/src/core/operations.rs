@@ -1,4 +1,4 @@
-//! The life cycle of operations: enqueue, grant, retry, end and forget.
+//! The life cycle of operations: enqueue, grant, end and forget.
 //!
 //! The core's event handlers call these transitions, which keep queues, counters, timers and
 //! published states consistent.
@@ -10,8 +10,8 @@ use bbb_sync::OrBug as _;
 use super::{
     Core, Effect, Now, WorkerId,
     limits::{
-        MAX_ATTEMPTS, MAX_QUEUED_FOR, MAX_REASON_LEN, MIN_RECONNECT_GRACE, POSITION_EVERY,
-        POSITIONS_PER_SECOND, UNWATCHED_GRACE, phase_limit,
+        MAX_QUEUED_FOR, MIN_RECONNECT_GRACE, POSITION_EVERY, POSITIONS_PER_SECOND, UNWATCHED_GRACE,
+        phase_limit,
     },
     operation::{Leased, Phase},
     pool::Pool,
@@ -19,14 +19,16 @@ use super::{
     timers::Subject,
 };
 use crate::{
-    AttemptHistory, AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Outcome, Progress,
-    Stage, Task, ToWorker,
+    AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Stage, Task, ToWorker,
 };
 
 impl Core {
-    /// Queues an operation and dispatches it at once if a worker has capacity.
+    /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its clients have left.
     pub(super) fn enqueue(&mut self, now: Now, seq: Seq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        if operation.yields_at.is_some() {
+            return self.enter_parked(seq);
+        }
         let id = operation.pool;
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let most_urgent = pool.most_urgent();
@@ -43,6 +45,7 @@ impl Core {
         {
             self.fill(now, worker);
         }
+        self.review_reservations(now, id);
         self.displace_for(id, most_urgent);
     }
 
@@ -79,38 +82,10 @@ impl Core {
         self.publish(seq);
     }
 
-    /// Ends or retries an operation according to its outcome. The slot is already released.
-    pub(super) fn decided(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
-        match outcome {
-            Outcome::Decided(bytes) => {
-                self.end(now, seq, End::Decided(bytes));
-                self.note_decided(seq, worker);
-            }
-            Outcome::Failed(mut reason) => {
-                reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
-                self.retries.worker_failed += 1;
-                self.attempt_failed(now, seq, format!("worker {worker}: {reason}"));
-            }
-        }
-    }
-
-    /// Records an attempt whose worker will report no outcome.
-    pub(super) fn attempt_lost(&mut self, now: Now, seq: Seq, what: String) {
-        self.retries.worker_lost += 1;
-        self.attempt_failed(now, seq, what);
-    }
-
-    /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`].
-    fn attempt_failed(&mut self, now: Now, seq: Seq, what: String) {
-        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.failed_attempts.push(what);
-        if operation.failed_attempts.len() >= MAX_ATTEMPTS {
-            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
-            self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
-        } else {
-            self.detach(now, seq);
-            self.enqueue(now, seq);
-        }
+    /// Moves an operation from its current phase to the queue. It keeps its age.
+    pub(super) fn requeue(&mut self, now: Now, seq: Seq) {
+        self.detach(now, seq);
+        self.enqueue(now, seq);
     }
 
     /// Removes an operation from the bookkeeping of its current phase and returns its lease, if
@@ -121,10 +96,15 @@ impl Core {
         let leased = match &operation.phase {
             Phase::Queued { .. } => {
                 pool.queue.remove(operation.priority, &operation.flow, seq);
-                if pool.reserved.is_some_and(|(reserved, _)| reserved == seq) {
+                if pool.reserved.is_some_and(|reservation| reservation.seq == seq) {
                     let pool = operation.pool;
                     self.end_reservation(now, pool);
                 }
+                return None;
+            }
+            Phase::Parked => {
+                pool.parked -= 1;
+                self.parked -= 1;
                 return None;
             }
             Phase::Ended { .. } => return None,
@@ -144,7 +124,8 @@ impl Core {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         self.executing += 1;
         if let Some(pool) = self.pools.get_mut(&operation.pool) {
-            pool.queue.started(&operation.flow);
+            self.last_served += 1;
+            pool.queue.started(&operation.flow, self.last_served);
         }
         self.set_due(seq);
     }
@@ -262,9 +243,13 @@ impl Core {
                 let worker = self.worker_name(leased.worker);
                 self.revoke(now, leased);
                 let what = format!("worker {worker} timed out in the stage {:?}", leased.progress);
-                self.attempt_lost(now, seq, what);
+                self.attempt_lost(now, seq, &worker, what);
             }
-            Phase::Leased(_) => self.set_due(seq),
+            Phase::Leased(leased) if operation.yields_at.is_some_and(passed) => {
+                let leased = *leased;
+                self.yield_slot_if_needed(now, seq, leased);
+            }
+            Phase::Leased(_) | Phase::Parked => self.set_due(seq),
             Phase::Awaiting(awaiting) => {
                 // The worker could not attach while this process was paused.
                 awaiting.until = awaiting.until.max(self.resumed_at + MIN_RECONNECT_GRACE);
@@ -278,7 +263,7 @@ impl Core {
     }
 
     /// Orders a worker to stop a task, if it still holds the lease.
-    fn revoke(&mut self, now: Now, leased: Leased) {
+    pub(super) fn revoke(&mut self, now: Now, leased: Leased) {
         if self.revoked(now, leased) {
             self.effects.push(Effect::Send(leased.worker, ToWorker::Revoke(leased.lease)));
         }
@@ -318,7 +303,7 @@ impl Core {
             attempt_id,
         };
         Some(match &operation.phase {
-            Phase::Queued { .. } => {
+            Phase::Queued { .. } | Phase::Parked => {
                 Stage::Queued(operation.place(seq, self.pools.get(&operation.pool)))
             }
             Phase::Leased(leased) => {

@@ -15,6 +15,7 @@ use super::{
     },
     operation::Phase,
     queue::{Head, Seq},
+    reservation::Reservation,
     worker::{Grant, GrantState, Vacancy},
 };
 use crate::{Lease, Progress, Staged, ToWorker};
@@ -22,7 +23,7 @@ use crate::{Lease, Progress, Staged, ToWorker};
 impl Core {
     /// Chooses a worker for a queued operation: one with a free slot, or else one that can
     /// prefetch. Prefers the worker with the most cached input bytes, unless it is much busier or
-    /// has failed more often than the best candidate.
+    /// has failed more often than the best candidate. Retries have their own rule.
     pub(super) fn place(&self, seq: Seq) -> Option<WorkerId> {
         let operation = self.operations.get(&seq)?;
         if !matches!(operation.phase, Phase::Queued { .. }) {
@@ -31,6 +32,10 @@ impl Core {
         let pool = self.pools.get(&operation.pool)?;
         let among = if pool.free.is_empty() { &pool.spare } else { &pool.free };
         let best = among.first()?;
+        if operation.is_retry {
+            let healthiest = among.iter().take_while(|load| load.failures <= best.failures);
+            return self.place_retry(operation, healthiest);
+        }
         let inputs = &operation.inputs;
         let nearest = self.locality.workers_with(inputs).filter_map(|id| {
             let load = self.workers.get(&id)?.indexed?;
@@ -58,6 +63,7 @@ impl Core {
 
     /// Grants tasks to a worker until it is full or no suitable operation is queued.
     pub(super) fn fill(&mut self, now: Now, id: WorkerId) {
+        self.end_outranked_reservation(id);
         while let Some(seq) = self.pick(now, id)
             && let Some((lease, task)) = self.grant(now, seq, id)
         {
@@ -86,7 +92,7 @@ impl Core {
         let grant = Grant {
             state: GrantState::For(seq),
             pool: operation.pool,
-            demand: pool.demand,
+            need: pool.need(),
             expected_cached_bytes: self.locality.bytes(id, &operation.inputs),
             out_of_turn: false,
             recalled_for: None,
@@ -149,30 +155,7 @@ impl Core {
                 pool.spare.remove(&before);
             }
             if let Some(load) = load {
-                pool.insert(load, worker.vacancy(*pool_id, pool.demand));
-            }
-        }
-    }
-
-    /// Cancels a pool's reservation, so that the reserved worker takes other operations again.
-    pub(super) fn end_reservation(&mut self, now: Now, pool: PoolId) {
-        let Some(pool) = self.pools.get_mut(&pool).or_bug() else { return };
-        let Some((_, id)) = pool.reserved.take() else { return };
-        let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        worker.reserved = None;
-        // An already expired backoff triggers an immediate tick, which fills the worker.
-        worker.backoff_until = worker.backoff_until.max(Some(now.since_start));
-        self.set_worker_due(id);
-    }
-
-    /// Clears a reservation when the reserved worker gets the operation that it was reserved for.
-    pub(super) fn claim_reservation(&mut self, seq: Seq, id: WorkerId) {
-        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
-        if pool.reserved == Some((seq, id)) {
-            pool.reserved = None;
-            if let Some(worker) = self.workers.get_mut(&id) {
-                worker.reserved = None;
+                pool.insert(load, worker.vacancy(*pool_id, pool.need()));
             }
         }
     }
@@ -191,26 +174,28 @@ impl Core {
         self.set_due(seq);
     }
 
-    /// Picks a worker's next operation: the most urgent that fits, or periodically the oldest (see
-    /// [`AGED_EVERY`]). Reserves the worker if the oldest does not fit yet.
+    /// Picks a worker's next operation: the most urgent, or periodically the oldest (see [`AGED_EVERY`]). If that one does
+    /// not fit yet, reserves the worker for it unless another is reserved, and picks the next that fits.
     fn pick(&mut self, now: Now, id: WorkerId) -> Option<Seq> {
         let worker = self.workers.get(&id).filter(|worker| worker.has_vacancy())?;
-        if let Some(pool_id) = worker.reserved {
-            let pool = self.pools.get(&pool_id)?;
-            let fits = worker.vacancy(pool_id, pool.demand) == Some(Vacancy::Slot);
-            return pool.reserved.filter(|_| fits).map(|(seq, _)| seq);
+        if let Some(seq) = self.pick_reserved(worker) {
+            return Some(seq);
         }
         let in_turn = worker.taken % AGED_EVERY == AGED_EVERY - 1;
         let mut head: Option<Head> = None;
+        let mut too_large: Option<(Head, PoolId)> = None;
         let mut oldest: Option<(Seq, PoolId, bool)> = None;
         for pool_id in &worker.pools {
             let Some(pool) = self.pools.get(pool_id).or_bug() else { continue };
             let Some(first) = pool.queue.head() else { continue };
-            let fits = worker.vacancy(*pool_id, pool.demand).is_some();
+            let fits = worker.vacancy(*pool_id, pool.need()).is_some();
+            let may_reserve = worker.reserved.is_none() && pool.reserved.is_none();
             if fits {
                 head = Some(head.map_or(first, |head| head.min(first)));
+            } else if may_reserve && pool.free.is_empty() {
+                too_large = too_large.into_iter().chain([(first, *pool_id)]).min();
             }
-            if in_turn && (fits || pool.reserved.is_none()) {
+            if in_turn && (fits || may_reserve) {
                 let aged = pool.queue.oldest().map(|seq| (seq, *pool_id, fits));
                 oldest = oldest.into_iter().chain(aged).min();
             }
@@ -220,31 +205,27 @@ impl Core {
         {
             return None;
         }
-        let aged = oldest.filter(|(seq, ..)| self.has_waited_too_long(now, *seq));
-        match aged {
-            Some((seq, _, true)) => Some(seq),
-            Some((seq, pool, false)) => {
-                self.reserve(id, pool, seq);
-                None
+        if let Some((seq, pool, fits)) =
+            oldest.filter(|(seq, ..)| self.has_waited_too_long(now, *seq))
+        {
+            if fits {
+                return Some(seq);
             }
-            None => head.map(|head| head.seq),
+            self.reserve(pool, Reservation { seq, worker: id, is_for_age: true });
+            return self.pick(now, id);
         }
+        // A reservation is needed only if another operation would take the capacity.
+        let head = head?;
+        if let Some((first, pool)) = too_large.filter(|(first, _)| *first < head) {
+            self.reserve(pool, Reservation { seq: first.seq, worker: id, is_for_age: false });
+            return self.pick(now, id);
+        }
+        Some(head.seq)
     }
 
     fn has_waited_too_long(&self, now: Now, seq: Seq) -> bool {
         let operation = self.operations.get(&seq);
         operation.is_some_and(|operation| operation.age(now.since_start) >= AGED_AFTER)
-    }
-
-    /// Withholds other tasks from a worker until a large operation fits, which smaller ones would
-    /// otherwise starve.
-    fn reserve(&mut self, id: WorkerId, pool_id: PoolId, seq: Seq) {
-        if let (Some(worker), Some(pool)) =
-            (self.workers.get_mut(&id), self.pools.get_mut(&pool_id))
-        {
-            worker.reserved = Some(pool_id);
-            pool.reserved = Some((seq, id));
-        }
     }
 
     /// Recalls prefetched tasks from busy workers to fill this worker's idle slots.
@@ -255,7 +236,7 @@ impl Core {
             let suitable = worker.pools.iter().filter_map(|pool_id| {
                 let pool = self.pools.get(pool_id)?;
                 let oldest = pool.recallable.first_key_value()?;
-                let fits = worker.vacancy(*pool_id, pool.demand) == Some(Vacancy::Slot);
+                let fits = worker.vacancy(*pool_id, pool.need()) == Some(Vacancy::Slot);
                 fits.then_some((*oldest.0, *oldest.1))
             });
             let Some((lease, holder)) = suitable.min() else { return };

@@ -20,16 +20,19 @@ use super::{
     },
     prefetched::Prefetched,
     queue::{Flow, Queue, Seq},
+    reservation::Reservation,
     timers::{Due, Subject},
-    worker::{Load, Vacancy},
+    worker::{Load, Need, Vacancy},
 };
 use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
 
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) requirement: Platform,
-    /// The resources that each operation needs in addition to a slot.
+    /// The resources that each operation declares in addition to a slot.
     pub(crate) demand: Demand,
+    /// The memory reserved for each operation because it ran out of memory before; otherwise 0.
+    pub(crate) retry_memory_bytes: u64,
     pub(crate) queue: Queue,
     /// Members with a free slot for an operation of this pool.
     pub(crate) free: BTreeSet<Load>,
@@ -39,24 +42,27 @@ pub(crate) struct Pool {
     pub(crate) prefetched: Prefetched,
     /// The prefetched leases that may be recalled for a free slot elsewhere.
     pub(crate) recallable: BTreeMap<Lease, WorkerId>,
-    /// An operation that has waited too long, and the worker reserved for it.
-    pub(crate) reserved: Option<(Seq, WorkerId)>,
+    /// The worker that is reserved for one of its operations.
+    pub(crate) reserved: Option<Reservation>,
     /// The number of suitable workers that are not draining.
     pub(crate) members: usize,
     /// The slots of the members.
     pub(crate) slots: u64,
     /// The number of unfinished operations.
     pub(crate) operations: usize,
+    /// How many of those are parked.
+    pub(crate) parked: usize,
     /// When the queued operations fail for lack of a suitable worker.
     pub(crate) refuses_at: Option<Duration>,
     pub(crate) due: Due,
 }
 
 impl Pool {
-    pub(crate) fn new(requirement: Platform, demand: Demand) -> Self {
+    pub(crate) fn new(requirement: Platform, demand: Demand, retry_memory_bytes: u64) -> Self {
         Self {
             requirement,
             demand,
+            retry_memory_bytes,
             queue: Queue::default(),
             free: BTreeSet::new(),
             spare: BTreeSet::new(),
@@ -66,8 +72,18 @@ impl Pool {
             members: 0,
             slots: 0,
             operations: 0,
+            parked: 0,
             refuses_at: None,
             due: Due::default(),
+        }
+    }
+
+    /// What each operation takes from its worker.
+    pub(super) fn need(&self) -> Need {
+        let memory_bytes = self.demand.memory_bytes.max(self.retry_memory_bytes);
+        Need {
+            demand: Demand { memory_bytes, ..self.demand },
+            ran_out_of_memory: self.retry_memory_bytes > 0,
         }
     }
 
@@ -92,17 +108,22 @@ impl Pool {
 
     /// Whether this worker, when idle, can run the pool's operations.
     pub(super) fn suits(&self, offer: &WorkerOffer) -> bool {
-        can_run(offer, &self.requirement, self.demand)
+        can_run(offer, &self.requirement, self.need().demand)
     }
 }
 
 impl Core {
     /// Finds or creates the pool for operations with these properties and this demand.
-    pub(super) fn pool(&mut self, requirement: Platform, demand: Demand) -> Result<PoolId, Full> {
+    pub(super) fn pool(
+        &mut self,
+        requirement: Platform,
+        demand: Demand,
+        retry_memory_bytes: u64,
+    ) -> Result<PoolId, Full> {
         let requirement = self.hints.requirement(requirement, |id, requirement| {
             self.workers.get(&id).is_some_and(|worker| can_run(&worker.offer, requirement, demand))
         });
-        let name = (requirement, demand);
+        let name = (requirement, demand, retry_memory_bytes);
         if let Some(&id) = self.pool_names.get(&name) {
             return Ok(id);
         }
@@ -117,14 +138,14 @@ impl Core {
         }
         self.last_pool += 1;
         let id = PoolId(self.last_pool);
-        let mut pool = Pool::new(name.0.clone(), demand);
+        let mut pool = Pool::new(name.0.clone(), demand, retry_memory_bytes);
         for worker in self.workers.values_mut() {
             if !worker.draining && pool.suits(&worker.offer) {
                 worker.pools.push(id);
                 pool.members += 1;
                 pool.slots += u64::from(worker.offer.slots);
                 if let Some(load) = worker.indexed {
-                    pool.insert(load, worker.vacancy(id, demand));
+                    pool.insert(load, worker.vacancy(id, pool.need()));
                 }
             }
         }
@@ -137,7 +158,7 @@ impl Core {
     fn drop_pool(&mut self, id: PoolId) {
         let Some(mut pool) = self.pools.remove(&id).or_bug() else { return };
         self.timers.set(Subject::Pool(id), &mut pool.due, None);
-        self.pool_names.remove(&(pool.requirement, pool.demand));
+        self.pool_names.remove(&(pool.requirement, pool.demand, pool.retry_memory_bytes));
         for worker in self.workers.values_mut() {
             worker.pools.retain(|other| *other != id);
         }
@@ -189,6 +210,9 @@ impl Core {
         if pool.refuses_at.is_some() {
             return self.timers.set(Subject::Pool(id), &mut pool.due, pool.refuses_at);
         }
+        self.lower_retry_memory(now, id);
+        // A pool that was emptied may have made room for another.
+        let Some(pool) = self.pools.get(&id) else { return };
         let offers = self.workers.values().map(|worker| &worker.offer);
         let why: Arc<str> = explain(&pool.requirement, pool.demand, offers).into();
         let waiting: Vec<Seq> = pool.queue.iter().collect();
@@ -198,7 +222,7 @@ impl Core {
     }
 }
 
-fn can_run(offer: &WorkerOffer, requirement: &Platform, demand: Demand) -> bool {
+pub(super) fn can_run(offer: &WorkerOffer, requirement: &Platform, demand: Demand) -> bool {
     matches(requirement, &offer.platform) && offer.capacity.covers(demand)
 }
 

@@ -2,7 +2,8 @@
 //! the set of operations of one build.
 //!
 //! The flow with the fewest tasks on workers goes first. This is fair for short and long tasks
-//! alike and needs no duration estimates. Updates take time logarithmic in the queue's length.
+//! alike and needs no duration estimates. Ties go to the flow that was served longest ago, so flows
+//! take turns when they outnumber the slots. Updates take time logarithmic in the queue's length.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -11,7 +12,7 @@ use std::{
 
 use bbb_digest::InstanceName;
 
-use super::limits::MAX_EXACT_POSITION;
+use super::limits::{MAX_EXACT_POSITION, MAX_IDLE_FLOWS};
 
 /// An operation's sequence number, in order of admission. Requeueing does not change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,20 +31,25 @@ pub(crate) struct Queue {
     levels: BTreeMap<i32, Level>,
     flows: HashMap<Arc<Flow>, FlowState>,
     by_age: BTreeSet<Seq>,
+    /// Flows without operations, by when they were served. If they were forgotten at once, a build that sends one action
+    /// after another would always count as never served.
+    idle: BTreeMap<u64, Arc<Flow>>,
 }
 
 /// The flows that wait at one priority.
 #[derive(Debug, Default)]
 struct Level {
-    /// Keyed by the flow's number of tasks on workers, then by its oldest operation at this
-    /// priority.
-    order: BTreeMap<(u32, Seq), Arc<Flow>>,
+    /// Keyed by the flow's number of tasks on workers, then by when it was served, then by its oldest
+    /// operation at this priority.
+    order: BTreeMap<(u32, u64, Seq), Arc<Flow>>,
     operations: usize,
 }
 
 #[derive(Debug, Default)]
 struct FlowState {
     running: u32,
+    /// When a task last went to a worker, as a number that grows; 0 if none has.
+    served: u64,
     waiting: BTreeSet<(i32, Seq)>,
 }
 
@@ -52,6 +58,7 @@ struct FlowState {
 pub(crate) struct Head {
     pub(crate) priority: i32,
     pub(crate) running: u32,
+    pub(crate) served: u64,
     pub(crate) seq: Seq,
 }
 
@@ -102,9 +109,12 @@ impl Queue {
         }
     }
 
-    /// A task of the flow went to a worker.
-    pub(crate) fn started(&mut self, flow: &Arc<Flow>) {
-        self.change(flow, |state| state.running += 1);
+    /// A task of the flow went to a worker. `served` must be greater at each call.
+    pub(crate) fn started(&mut self, flow: &Arc<Flow>, served: u64) {
+        self.change(flow, |state| {
+            state.running += 1;
+            state.served = served;
+        });
     }
 
     /// A task of the flow came back from a worker.
@@ -115,8 +125,8 @@ impl Queue {
     /// The next operation in dispatch order.
     pub(crate) fn head(&self) -> Option<Head> {
         let (&priority, level) = self.levels.first_key_value()?;
-        let (&(running, seq), _) = level.order.first_key_value()?;
-        Some(Head { priority, running, seq })
+        let (&(running, served, seq), _) = level.order.first_key_value()?;
+        Some(Head { priority, running, served, seq })
     }
 
     pub(crate) fn oldest(&self) -> Option<Seq> {
@@ -141,6 +151,9 @@ impl Queue {
     /// Applies `change` to a flow and re-sorts the flow at each of its priorities.
     fn change(&mut self, flow: &Arc<Flow>, change: impl FnOnce(&mut FlowState)) {
         let state = self.flows.entry(Arc::clone(flow)).or_default();
+        if state.is_idle() {
+            self.idle.remove(&state.served);
+        }
         for (priority, key) in state.places() {
             if let Some(level) = self.levels.get_mut(&priority) {
                 level.order.remove(&key);
@@ -150,13 +163,27 @@ impl Queue {
         for (priority, key) in state.places() {
             self.levels.entry(priority).or_default().order.insert(key, Arc::clone(flow));
         }
-        if state.running == 0 && state.waiting.is_empty() {
+        if !state.is_idle() {
+            return;
+        }
+        if state.served == 0 {
             self.flows.remove(flow);
+            return;
+        }
+        self.idle.insert(state.served, Arc::clone(flow));
+        if self.idle.len() > MAX_IDLE_FLOWS
+            && let Some((_, oldest)) = self.idle.pop_first()
+        {
+            self.flows.remove(&oldest);
         }
     }
 }
 
 impl FlowState {
+    fn is_idle(&self) -> bool {
+        self.running == 0 && self.waiting.is_empty()
+    }
+
     /// How many of the flow's operations precede `seq` at this priority. Exact below
     /// [`MAX_EXACT_POSITION`], otherwise interpolated from the sequence numbers.
     fn before(&self, priority: i32, seq: Seq) -> usize {
@@ -177,12 +204,13 @@ impl FlowState {
     }
 
     /// The flow's key at each priority where it waits.
-    fn places(&self) -> impl Iterator<Item = (i32, (u32, Seq))> {
+    fn places(&self) -> impl Iterator<Item = (i32, (u32, u64, Seq))> {
         let first = self.waiting.first().copied();
         let next = |&(priority, _): &(i32, Seq)| {
             self.waiting.range((priority + 1, Seq(0))..).next().copied()
         };
-        std::iter::successors(first, next).map(|(priority, seq)| (priority, (self.running, seq)))
+        std::iter::successors(first, next)
+            .map(|(priority, seq)| (priority, (self.running, self.served, seq)))
     }
 }
 
@@ -194,11 +222,11 @@ mod tests {
         Arc::new(Flow { instance: InstanceName::default(), invocation: name.into() })
     }
 
-    fn take(queue: &mut Queue, flows: &[(Seq, Arc<Flow>)]) -> Option<u64> {
+    fn take(queue: &mut Queue, flows: &[(Seq, Arc<Flow>)], served: u64) -> Option<u64> {
         let head = queue.head()?;
         let flow = &flows.iter().find(|(seq, _)| *seq == head.seq).unwrap().1;
         queue.remove(head.priority, flow, head.seq);
-        queue.started(flow);
+        queue.started(flow, served);
         Some(head.seq.0)
     }
 
@@ -222,12 +250,24 @@ mod tests {
         }
         assert_eq!(queue.ahead(0, &big, Seq(2)), 1 + 2);
         assert_eq!(queue.oldest(), Some(Seq(1)));
-        let order: Vec<_> = std::iter::from_fn(|| take(&mut queue, &flows)).collect();
+        let order: Vec<_> = (1..).map_while(|served| take(&mut queue, &flows, served)).collect();
         assert_eq!(order, [5, 4, 1, 2, 3, 6]);
         assert_eq!(queue.len(), 0);
         for (_, flow) in &flows {
             queue.ended(flow);
         }
-        assert!(queue.flows.is_empty() && queue.levels.is_empty());
+        assert!(queue.levels.is_empty());
+        assert_eq!((queue.flows.len(), queue.idle.len()), (2, 2));
+    }
+
+    #[test]
+    fn remembers_a_bounded_number_of_idle_flows() {
+        let mut queue = Queue::default();
+        for served in 1..=2 * MAX_IDLE_FLOWS as u64 {
+            let flow = flow(&served.to_string());
+            queue.started(&flow, served);
+            queue.ended(&flow);
+        }
+        assert_eq!(queue.flows.len(), MAX_IDLE_FLOWS);
     }
 }

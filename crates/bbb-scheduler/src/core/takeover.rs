@@ -12,6 +12,7 @@ use super::{
     limits::phase_limit,
     operation::{Awaiting, Leased, Phase},
     queue::Seq,
+    worker::Worker,
 };
 use crate::{
     AttemptId, End, Holding, HoldingState, Known, OperationId, Outcome, Progress, Task, ToWorker,
@@ -58,15 +59,16 @@ impl Core {
         &mut self,
         now: Now,
         seq: Seq,
-        worker: &Arc<str>,
+        worker: &Worker,
         until: Duration,
     ) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Leased(leased) = operation.phase else { return };
         let awaiting = Awaiting {
-            worker: Arc::clone(worker),
+            worker: Arc::clone(&worker.name),
             until,
             was_leased: true,
+            was_draining: worker.draining,
             progress: leased.progress,
             since: leased.since,
             attempt_id: Some(leased.attempt_id),
@@ -87,12 +89,13 @@ impl Core {
     pub(super) fn gave_up_waiting(&mut self, now: Now, seq: Seq, why: &str) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Awaiting(awaiting) = &operation.phase else { return };
-        if awaiting.was_leased {
-            let what = format!("worker {} was lost: {why}", awaiting.worker);
-            self.attempt_lost(now, seq, what);
+        let worker = Arc::clone(&awaiting.worker);
+        if awaiting.was_draining || self.is_draining(&worker) {
+            self.drained(now, seq);
+        } else if awaiting.was_leased {
+            self.attempt_lost(now, seq, &worker, format!("worker {worker} was lost: {why}"));
         } else {
-            self.detach(now, seq);
-            self.enqueue(now, seq);
+            self.requeue(now, seq);
         }
     }
 
@@ -122,6 +125,7 @@ impl Core {
             worker: Arc::clone(worker),
             until: now.since_start,
             was_leased: false,
+            was_draining: false,
             progress: Progress::Fetching,
             since: now.wall,
             attempt_id: Some(task.attempt_id),
@@ -143,7 +147,7 @@ impl Core {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
         let since = match &operation.phase {
             Phase::Ended { .. } | Phase::Leased(_) => return false,
-            Phase::Queued { .. } => now.wall,
+            Phase::Queued { .. } | Phase::Parked => now.wall,
             Phase::Awaiting(awaiting) => awaiting.since,
         };
         self.detach(now, seq);

@@ -1,8 +1,12 @@
 //! Checks the core's guarantees with scripted and random event sequences.
 
+mod abandoned;
 mod capacity;
+mod drains;
 mod hints;
+mod out_of_memory;
 mod takeover;
+mod turns;
 mod urgency;
 mod world;
 
@@ -19,7 +23,8 @@ use super::{
     *,
 };
 use crate::{
-    Demand, End, Failure, FromWorker, InputPart, Outcome, Progress, Staged, Submission, WorkerOffer,
+    Absence, Demand, End, Failure, FromWorker, InputPart, Outcome, Progress, Staged, Submission,
+    WorkerOffer,
 };
 
 const LIMITS: Limits = Limits {
@@ -38,7 +43,8 @@ enum Step {
     FailOver,
     Cancel(u8),
     Forget(u8),
-    Watched(u8, bool),
+    Watched(u8),
+    Unwatched(u8, Absence),
     Join { slots: u32, offers: u8, cpus: u8, prefetch: u32 },
     AnswerRecall(u8),
     Leave(u8),
@@ -50,12 +56,14 @@ enum Step {
     Drain(u8),
     Progress(u8, Progress),
     Done(u8, bool),
+    OutOfMemory(u8, u16),
     Wait(u16),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let progress =
         prop_oneof![Just(Progress::Fetching), Just(Progress::Running), Just(Progress::Uploading)];
+    let absence = prop_oneof![1 => Just(Absence::MayReturn), 3 => Just(Absence::Left)];
     prop_oneof![
         8 => (0..30u8, -2..3i32, 0..4u8, 0..4u8, 0..4u8, any::<bool>(), any::<bool>()).prop_map(
             |(key, priority, build, asks, cpus, mergeable, named)|
@@ -65,7 +73,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::FailOver),
         1 => any::<u8>().prop_map(Step::Cancel),
         1 => any::<u8>().prop_map(Step::Forget),
-        1 => (any::<u8>(), any::<bool>()).prop_map(|(which, watched)| Step::Watched(which, watched)),
+        2 => any::<u8>().prop_map(Step::Watched),
+        3 => (any::<u8>(), absence).prop_map(|(which, absence)| Step::Unwatched(which, absence)),
         3 => (0..4u32, 0..4u8, 0..5u8, 0..3u32).prop_map(
             |(slots, offers, cpus, prefetch)| Step::Join { slots, offers, cpus, prefetch }
         ),
@@ -79,6 +88,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(Step::Drain),
         2 => (any::<u8>(), progress).prop_map(|(which, progress)| Step::Progress(which, progress)),
         8 => (any::<u8>(), prop::bool::weighted(0.8)).prop_map(|(which, good)| Step::Done(which, good)),
+        2 => (any::<u8>(), 0..3000u16).prop_map(|(which, peak)| Step::OutOfMemory(which, peak)),
         4 => (0..3000u16).prop_map(Step::Wait),
     ]
 }
@@ -117,15 +127,24 @@ fn play(world: &mut World, step: Step) {
                 world.core.forget(world.now(), id);
             }
         }
-        Step::Watched(which, watched) => {
+        Step::Watched(which) => {
             if let Some(id) = world.nth_operation(which) {
-                world.core.watched(world.now(), id, watched);
+                world.core.watched(world.now(), id);
+            }
+        }
+        Step::Unwatched(which, absence) => {
+            if let Some(id) = world.nth_operation(which) {
+                world.core.unwatched(world.now(), id, absence);
             }
         }
         Step::Join { slots, offers, cpus, prefetch } => {
             let offer = WorkerOffer {
                 platform: platform(offers),
-                capacity: self::cpus(cpus),
+                capacity: Demand {
+                    memory_bytes: u64::from(slots + prefetch) << 30,
+                    ..self::cpus(cpus)
+                },
+                uptime: Some(Duration::from_secs(cpus.into())),
                 prefetch,
                 ..world.worker(slots)
             };
@@ -171,23 +190,29 @@ fn play_worker(world: &mut World, step: Step) {
                 world.done(worker, lease, outcome(good));
             }
         }
+        Step::OutOfMemory(which, peak_mib) => {
+            if let Some((worker, lease)) = world.nth_held(which) {
+                world.done(worker, lease, Outcome::out_of_memory("bad", u64::from(peak_mib) << 20));
+            }
+        }
         Step::GiveBack(which) => {
             if let Some((worker, lease)) = world.nth_held(which) {
                 world.give_back(worker, lease);
             }
         }
-        Step::AnswerRecall(which) => {
-            let recalled: Vec<_> = (world.peers.iter())
-                .flat_map(|(id, peer)| peer.tasks.iter().map(|carried| (*id, carried)))
-                .filter(|(_, carried)| carried.recalled && carried.progress == Progress::Fetching)
-                .map(|(id, carried)| (id, carried.lease))
-                .collect();
-            if let Some((worker, lease)) = recalled.get(usize::from(which) % recalled.len().max(1))
-            {
-                world.give_back(*worker, *lease);
-            }
-        }
+        Step::AnswerRecall(which) => answer_recall(world, which),
         other => unreachable!("{other:?} is no worker's"),
+    }
+}
+
+fn answer_recall(world: &mut World, which: u8) {
+    let recalled: Vec<_> = (world.peers.iter())
+        .flat_map(|(id, peer)| peer.tasks.iter().map(|carried| (*id, carried)))
+        .filter(|(_, carried)| carried.recalled && carried.progress == Progress::Fetching)
+        .map(|(id, carried)| (id, carried.lease))
+        .collect();
+    if let Some((worker, lease)) = recalled.get(usize::from(which) % recalled.len().max(1)) {
+        world.give_back(*worker, *lease);
     }
 }
 
@@ -235,13 +260,13 @@ proptest! {
         }
         let worker = world.join(slots, 0);
         let mut running: BTreeMap<OperationId, u8> = BTreeMap::new();
-        let mut order = Vec::new();
+        let mut served = BTreeMap::new();
         let mut taken = 0;
         for which in ends {
             for (_, id) in std::mem::take(&mut world.granted) {
                 let count = |build: u8| running.values().filter(|other| **other == build).count();
                 let urgent = waiting.iter().min_by_key(|(id, (priority, build, _))| {
-                    (*priority, count(*build), **id)
+                    (*priority, count(*build), served.get(build).copied(), **id)
                 });
                 let oldest = waiting.first_key_value().unwrap();
                 let aged = taken % AGED_EVERY == AGED_EVERY - 1
@@ -249,7 +274,7 @@ proptest! {
                 let expected = if aged { *oldest.0 } else { *urgent.unwrap().0 };
                 prop_assert_eq!(id, expected);
                 running.insert(id, waiting.remove(&id).unwrap().1);
-                order.push(id);
+                served.insert(running[&id], taken);
                 taken += 1;
             }
             let Some(key) = world.nth_held(which) else { break };
@@ -418,13 +443,13 @@ fn unwatched_work_ends_unless_its_watcher_comes_back() {
     let back = world.submit(submission(2, 0, 0)).unwrap();
     let worker = world.join(2, 0);
     for id in [gone, back] {
-        world.core.watched(world.now(), id, false);
+        world.core.unwatched(world.now(), id, Absence::MayReturn);
     }
     for second in 0..UNWATCHED_GRACE.as_secs() + 1 {
         world.wait(Duration::from_secs(1));
         world.on_report(worker, FromWorker::Alive);
         if second == 30 {
-            world.core.watched(world.now(), back, true);
+            world.core.watched(world.now(), back);
         }
     }
     assert!(matches!(world.end(gone), Some(End::Failed(Failure::Cancelled(_)))));

@@ -90,7 +90,7 @@ impl Core {
         }
     }
 
-    fn pools_of(&self, worker: &Worker) -> impl Iterator<Item = &Pool> {
+    pub(super) fn pools_of(&self, worker: &Worker) -> impl Iterator<Item = &Pool> {
         worker.pools.iter().filter_map(|id| self.pools.get(id))
     }
 }

@@ -5,10 +5,10 @@ use crate::{PoolState, Snapshot, WorkerState};
 
 impl Core {
     /// The numbers of queued, executing and finished operations. Executing includes those that
-    /// await their worker.
+    /// await their worker. Parked operations are not counted.
     pub fn counts(&self) -> (usize, usize, usize) {
         let finished = self.finished.len();
-        (self.operations.len() - finished - self.executing, self.executing, finished)
+        (self.operations.len() - finished - self.executing - self.parked, self.executing, finished)
     }
 
     /// Summarizes operations, workers and pools.
@@ -24,12 +24,12 @@ impl Core {
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));
-        let pools = self.pools.values().filter(|pool| pool.operations > 0);
+        let pools = self.pools.values().filter(|pool| pool.operations > pool.parked);
         let pools = pools.map(|pool| PoolState {
             requirement: pool.requirement.clone(),
             demand: pool.demand,
             queued: pool.queue.len(),
-            executing: pool.operations - pool.queue.len(),
+            executing: pool.operations - pool.parked - pool.queue.len(),
             oldest_wait: (pool.queue.oldest())
                 .and_then(|seq| self.operations.get(&seq))
                 .map_or_else(Default::default, |oldest| oldest.age(now.since_start)),

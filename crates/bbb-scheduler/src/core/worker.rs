@@ -3,6 +3,9 @@
 //! Tasks get slots in lease order. Tasks beyond the slot count are prefetched: the worker fetches
 //! their inputs while they wait for its next free slot. A task's demand counts only while it has a
 //! slot.
+//!
+//! While the retry of an action that ran out of memory has a slot, each task that declares no memory counts as needing as
+//! much as that retry, and nothing is prefetched.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +27,10 @@ pub(super) struct Worker {
     waiting: BTreeSet<Lease>,
     /// The total demand of the tasks that have a slot.
     used: Demand,
+    /// How many grants are retries of actions that ran out of memory.
+    memory_retries: u32,
+    /// When it started, in milliseconds since the start of the scheduler. A worker that does not say counts as oldest.
+    pub(super) started_ms: Option<i128>,
     pub(super) last_seen: Duration,
     /// The number of consecutive failed attempts.
     pub(super) failures: u32,
@@ -33,8 +40,8 @@ pub(super) struct Worker {
     pub(super) draining: bool,
     /// How many tasks it was granted.
     pub(super) taken: u64,
-    /// If set, the worker takes only this pool's reserved operation.
-    pub(super) reserved: Option<PoolId>,
+    /// If set, the worker takes no task that would keep this pool's next operation from fitting.
+    pub(super) reserved: Option<ReservedFor>,
     /// The number of pending recalls on its behalf.
     pub(super) recalls: u32,
     /// The worker's current key in the `free` and `spare` sets of its pools.
@@ -42,12 +49,29 @@ pub(super) struct Worker {
     pub(super) due: Due,
 }
 
+/// The worker's side of a reservation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReservedFor {
+    pub(super) pool: PoolId,
+    pub(super) need: Need,
+    /// The first lease that was granted during the reservation.
+    pub(super) since: Lease,
+}
+
+/// What a task takes from its worker beside a slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    pub(super) demand: Demand,
+    /// Whether an earlier attempt ran out of memory.
+    pub(super) ran_out_of_memory: bool,
+}
+
 /// The worker's side of a lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grant {
     pub(super) state: GrantState,
     pub(super) pool: PoolId,
-    pub(super) demand: Demand,
+    pub(super) need: Need,
     /// How many bytes of its inputs the worker was believed to have.
     pub(super) expected_cached_bytes: u64,
     /// It was prefetched for its age although more urgent work was waiting.
@@ -88,12 +112,15 @@ impl Worker {
         Self {
             name: offer.name.as_str().into(),
             // Like a draining worker, a worker without slots belongs to no pool.
-            draining: offer.slots == 0,
+            draining: offer.slots == 0 || offer.is_draining,
+            started_ms: (offer.uptime)
+                .map(|uptime| last_seen.as_millis() as i128 - uptime.as_millis() as i128),
             offer,
             pools,
             grants: BTreeMap::new(),
             waiting: BTreeSet::new(),
             used: Demand::default(),
+            memory_retries: 0,
             last_seen,
             failures: 0,
             disk_full_until: None,
@@ -107,17 +134,22 @@ impl Worker {
     }
 
     /// Whether and how the worker can take a task of this pool.
-    pub(super) fn vacancy(&self, pool: PoolId, demand: Demand) -> Option<Vacancy> {
-        let elsewhere = self.reserved.is_some_and(|reserved| reserved != pool);
-        if !self.takes_tasks() || elsewhere {
+    pub(super) fn vacancy(&self, pool: PoolId, need: Need) -> Option<Vacancy> {
+        let elsewhere = self.reserved.filter(|reserved| reserved.pool != pool);
+        if !self.takes_tasks()
+            || elsewhere.is_some_and(|reserved| !self.fits_beside(reserved, need))
+        {
             return None;
         }
+        let guards_memory = need.ran_out_of_memory || self.memory_retries > 0;
         if self.free_slots() > 0 {
-            return self.has_left(demand).then_some(Vacancy::Slot);
+            let fits =
+                self.has_left(need.demand) && (!guards_memory || self.has_memory_for_all(need));
+            return fits.then_some(Vacancy::Slot);
         }
         let most = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
-        let may_wait = self.reserved.is_none() && self.grants.len() < most;
-        (may_wait && self.can_follow(demand)).then_some(Vacancy::Prefetch)
+        let may_wait = self.reserved.is_none() && !guards_memory && self.grants.len() < most;
+        (may_wait && self.can_follow(need.demand)).then_some(Vacancy::Prefetch)
     }
 
     /// Whether the worker can take another task, ignoring demands and reservations.
@@ -156,10 +188,11 @@ impl Worker {
     /// Adds a grant. A started task counts as having a slot even if none appears to be free.
     pub(super) fn add_grant(&mut self, lease: Lease, grant: Grant, has_begun: bool) {
         if has_begun || self.free_slots() > 0 {
-            self.used = self.used.plus(grant.demand);
+            self.used = self.used.plus(grant.need.demand);
         } else {
             self.waiting.insert(lease);
         }
+        self.memory_retries += u32::from(grant.need.ran_out_of_memory);
         self.grants.insert(lease, grant);
         self.taken += 1;
     }
@@ -167,13 +200,14 @@ impl Worker {
     /// Removes a grant. Returns it with the prefetched lease that gets its slot, if any.
     pub(super) fn release(&mut self, lease: Lease) -> Option<(Grant, Option<Lease>)> {
         let grant = self.grants.remove(&lease)?;
+        self.memory_retries -= u32::from(grant.need.ran_out_of_memory);
         if self.waiting.remove(&lease) {
             return Some((grant, None));
         }
-        self.used = self.used.minus(grant.demand);
+        self.used = self.used.minus(grant.need.demand);
         let next = if self.free_slots() > 0 { self.waiting.pop_first() } else { None };
         if let Some(next) = next.and_then(|next| self.grants.get(&next)) {
-            self.used = self.used.plus(next.demand);
+            self.used = self.used.plus(next.need.demand);
         }
         Some((grant, next))
     }
@@ -183,7 +217,7 @@ impl Worker {
         if let Some(grant) = self.grants.get(&lease)
             && self.waiting.remove(&lease)
         {
-            self.used = self.used.plus(grant.demand);
+            self.used = self.used.plus(grant.need.demand);
         }
     }
 
@@ -207,9 +241,34 @@ impl Worker {
             && (demand.memory_bytes == 0 || with.memory_bytes <= self.offer.capacity.memory_bytes)
     }
 
+    /// Whether a task leaves room for the reserved operation once all tasks from before the reservation have ended.
+    fn fits_beside(&self, reserved: ReservedFor, need: Need) -> bool {
+        let later = self.grants.range(reserved.since..).map(|(_, grant)| grant.need.demand);
+        !reserved.need.ran_out_of_memory
+            && !need.ran_out_of_memory
+            && self
+                .offer
+                .capacity
+                .covers(later.fold(reserved.need.demand.plus(need.demand), Demand::plus))
+    }
+
+    /// Whether the memory suffices for all tasks and one more, if each whose need is unknown needs as much as the largest
+    /// retry among them. The reservation of a retry is only a guess, so its need counts as unknown too.
+    fn has_memory_for_all(&self, need: Need) -> bool {
+        let all = || self.grants.values().map(|grant| grant.need).chain([need]);
+        let retries = all().filter(|need| need.ran_out_of_memory);
+        let assumed = retries.map(|need| need.demand.memory_bytes).max().unwrap_or(0);
+        let bytes = all().map(|need| match need.demand.memory_bytes {
+            declared if declared > 0 && !need.ran_out_of_memory => declared,
+            _ => assumed,
+        });
+        bytes.fold(0, u64::saturating_add) <= self.offer.capacity.memory_bytes
+    }
+
     /// Whether `demand` is no larger than that of every granted task, so that it fits whichever
     /// ends first.
     fn can_follow(&self, demand: Demand) -> bool {
-        demand == Demand::default() || self.grants.values().all(|grant| grant.demand.covers(demand))
+        demand == Demand::default()
+            || self.grants.values().all(|grant| grant.need.demand.covers(demand))
     }
 }

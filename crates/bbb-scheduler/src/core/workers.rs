@@ -53,9 +53,10 @@ impl Core {
         offer.slots = offer.slots.min(MAX_SLOTS);
         offer.prefetch = offer.prefetch.min(MAX_PREFETCH);
         let slots = u64::from(offer.slots);
+        let takes_tasks = slots > 0 && !offer.is_draining;
         let mut pools = Vec::new();
         for (pool_id, pool) in &mut self.pools {
-            if slots > 0 && pool.suits(&offer) {
+            if takes_tasks && pool.suits(&offer) {
                 pool.members += 1;
                 pool.slots += slots;
                 pool.refuses_at = None;
@@ -63,7 +64,7 @@ impl Core {
                 pools.push(*pool_id);
             }
         }
-        if slots > 0 {
+        if takes_tasks {
             self.hints.add(id, &offer.platform);
         }
         let worker = Worker::new(offer, pools, now.since_start);
@@ -188,15 +189,18 @@ impl Core {
         let recalled_for = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        let asked_for = recalled_for.is_some() || worker.draining;
+        let is_draining = worker.draining;
         if let GrantState::For(seq) = grant.state {
-            if !asked_for {
+            if recalled_for.is_none() && !is_draining {
                 // Without a backoff the worker would get the same task again at once.
                 worker.backoff_until = Some(now.since_start + BACKOFF.first);
             }
             self.index(id);
-            self.detach(now, seq);
-            self.enqueue(now, seq);
+            if is_draining {
+                self.drained(now, seq);
+            } else {
+                self.requeue(now, seq);
+            }
         }
         self.set_worker_due(id);
         self.fill(now, id);
@@ -228,15 +232,16 @@ impl Core {
                 receiver.recalls -= 1;
             }
         }
-        for grant in worker.grants.into_values() {
+        for grant in worker.grants.values() {
             match (grant.state, loss) {
                 (GrantState::Revoked { .. }, _) => {}
                 (GrantState::For(seq), Loss::MayReturn) => {
-                    self.wait_for_reconnect(now, seq, &worker.name, returns_by);
+                    self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
+                (GrantState::For(seq), Loss::Gone(_)) if worker.draining => self.drained(now, seq),
                 (GrantState::For(seq), Loss::Gone(why)) => {
                     let what = format!("worker {} was lost: {why}", worker.name);
-                    self.attempt_lost(now, seq, what);
+                    self.attempt_lost(now, seq, &worker.name, what);
                 }
             }
         }
@@ -253,7 +258,7 @@ impl Core {
                 pool.free.remove(&load);
                 pool.spare.remove(&load);
             }
-            if reserved == Some(pool_id) {
+            if reserved.is_some_and(|reserved| reserved.pool == pool_id) {
                 pool.reserved = None;
             }
             pool.members -= 1;

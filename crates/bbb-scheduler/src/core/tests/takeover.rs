@@ -99,7 +99,7 @@ fn identical_actions_share_one_operation_under_several_ids() {
     assert_eq!(world.core.counts(), (1, 0, 0));
     assert_eq!(world.known.len(), MAX_NAMES, "later ones are told another name");
     // One submitter leaving does not cancel the operation.
-    world.core.watched(world.now(), ids[0], false);
+    world.core.unwatched(world.now(), ids[0], crate::Absence::Left);
     world.core.forget(world.now(), ids[1]);
     let worker = world.join(1, 0);
     for _ in 0..2 * UNWATCHED_GRACE.as_secs() {

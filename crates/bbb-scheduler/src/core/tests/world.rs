@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::super::{
     limits::{AGED_AFTER, LOST_AFTER, MIN_RECONNECT_GRACE, RECONNECT_GRACE},
+    operation::Phase,
     worker::Vacancy,
     *,
 };
@@ -344,6 +345,23 @@ impl World {
         }
     }
 
+    /// Waits while all connected workers send heartbeats.
+    pub(super) fn wait_alive(&mut self, span: Duration) {
+        let end = self.at + span;
+        while self.at < end {
+            self.wait((end - self.at).min(Duration::from_secs(1)));
+            for id in self.peers.keys().copied().collect::<Vec<_>>() {
+                self.on_report(id, FromWorker::Alive);
+            }
+        }
+    }
+
+    /// Reports that the command of a task runs.
+    pub(super) fn begin(&mut self, worker: WorkerId, lease: Lease) {
+        self.carried(worker, lease).progress = Progress::Running;
+        self.on_report(worker, FromWorker::Progress(lease, Progress::Running));
+    }
+
     pub(super) fn settle(&mut self) {
         for effect in self.core.take_effects() {
             self.check(effect);
@@ -384,6 +402,7 @@ impl World {
                 self.check_lease(lease);
                 self.check_single(task.operation);
                 self.check_order(task.operation);
+                self.check_wanted(task.operation);
                 self.granted.push((worker, task.operation));
                 let peer = self.peers.get_mut(&worker).expect("told, so linked");
                 peer.tasks.push(HeldTask {
@@ -453,12 +472,22 @@ impl World {
         assert!(!self.away.iter().filter(returning).any(has), "{id} was not waited for");
     }
 
+    /// Checks that an operation whose clients have left is not granted.
+    fn check_wanted(&self, id: OperationId) {
+        let operation = self.core.by_id.get(&id).map(|seq| &self.core.operations[seq]);
+        assert!(
+            operation.is_none_or(|operation| !operation.names.have_left()),
+            "nobody waits for {id}"
+        );
+    }
+
     /// Checks that a grant follows priority, fairness and age within its pool, unless the operation
     /// has waited too long. Uses the published states, which are in step with the grants.
     fn check_order(&self, granted: OperationId) {
         let pool = |state: &OperationState| {
             let seq = self.core.by_id.get(&state.id)?;
-            Some((*seq, self.core.operations.get(seq)?.pool))
+            let operation = self.core.operations.get(seq)?;
+            (!matches!(operation.phase, Phase::Parked)).then_some((*seq, operation.pool))
         };
         let Some(state) = self.known.get(&granted) else { panic!("granted, yet not shown") };
         let Some((seq, own)) = pool(state) else { return };
@@ -496,7 +525,10 @@ impl World {
         let core = &self.core;
         let limits = core.limits;
         let (queued, executing, finished) = core.counts();
-        assert!(queued + executing <= limits.unfinished && core.workers.len() <= limits.workers);
+        assert!(
+            queued + executing + core.parked <= limits.unfinished
+                && core.workers.len() <= limits.workers
+        );
         assert!(finished <= limits.finished);
         assert!(core.finished_bytes <= limits.finished_bytes || finished == 1);
         assert!(core.idle_pools.len() <= limits::MAX_IDLE_POOLS);
@@ -507,7 +539,15 @@ impl World {
         let waiting: usize = core.pools.values().map(|pool| pool.queue.len()).sum();
         assert_eq!(waiting, queued);
         let unfinished: usize = core.pools.values().map(|pool| pool.operations).sum();
-        assert_eq!(unfinished, queued + executing);
+        assert_eq!(unfinished, queued + executing + core.parked);
+        assert_eq!(core.pools.values().map(|pool| pool.parked).sum::<usize>(), core.parked);
+        for operation in core.operations.values() {
+            match operation.phase {
+                Phase::Parked => assert!(!operation.names.are_watched(), "{operation:?}"),
+                Phase::Queued { .. } => assert!(!operation.names.have_left(), "{operation:?}"),
+                _ => {}
+            }
+        }
         assert_eq!(core.workers.keys().collect::<Vec<_>>(), self.peers.keys().collect::<Vec<_>>());
         for (id, pool) in &core.pools {
             let idle = pool.queue.len() == 0
@@ -548,7 +588,7 @@ impl World {
             assert_eq!(worker.grants.len(), peer.tasks.len());
             for pool_id in &worker.pools {
                 let pool = &core.pools[pool_id];
-                let vacancy = worker.vacancy(*pool_id, pool.demand);
+                let vacancy = worker.vacancy(*pool_id, pool.need());
                 let load = worker.load(*id);
                 assert_eq!(pool.free.contains(&load), vacancy == Some(Vacancy::Slot), "{worker:?}");
                 assert_eq!(pool.spare.contains(&load), vacancy == Some(Vacancy::Prefetch));
@@ -559,22 +599,36 @@ impl World {
             let reserved = core
                 .pools
                 .iter()
-                .find(|(_, pool)| pool.reserved.is_some_and(|(_, reserved)| reserved == *id));
-            assert_eq!(worker.reserved, reserved.map(|(pool_id, _)| *pool_id));
+                .find(|(_, pool)| pool.reserved.is_some_and(|reserved| reserved.worker == *id));
+            assert_eq!(
+                worker.reserved.map(|reserved| reserved.pool),
+                reserved.map(|(pool_id, _)| *pool_id)
+            );
             if !peer.has_holdings {
                 let slots = peer.offer.slots as usize;
                 let running = peer.tasks.iter().take(slots);
                 let taken = running.map(|carried| carried.task.submission.demand);
                 let taken = taken.fold(Demand::default(), Demand::plus);
                 assert!(peer.offer.capacity.covers(taken), "more than it has: {peer:?}");
+                // No task of the scripts declares memory, so each counts like the largest retry.
+                let retries =
+                    peer.tasks.iter().map(|carried| carried.task.submission.retry_memory_bytes);
+                let assumed = retries.max().unwrap_or(0) * peer.tasks.len() as u64;
+                assert!(
+                    assumed <= peer.offer.capacity.memory_bytes,
+                    "a retry is crowded: {peer:?}"
+                );
             }
         }
         for pool in core.pools.values() {
             for (lease, holder) in &pool.recallable {
                 assert!(core.workers[holder].waits(*lease), "{lease:?} has a slot");
             }
-            if let Some((seq, _)) = pool.reserved {
-                assert!(pool.queue.iter().any(|other| other == seq), "reserved for nothing");
+            if let Some(reserved) = pool.reserved {
+                assert!(
+                    pool.queue.iter().any(|other| other == reserved.seq),
+                    "reserved for nothing"
+                );
             }
         }
     }

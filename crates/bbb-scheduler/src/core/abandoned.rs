@@ -1,0 +1,73 @@
+//! Operations whose clients have left, as after Ctrl-C.
+//!
+//! A client that only lost its connection looks the same, so the operation is not cancelled at once. It is *parked*: it
+//! stays out of the queue, and returns to its old position when a client watches it again. A task that has a slot
+//! keeps it until other work waits for its worker, and at least for [`LEFT_GRACE`]. Parking is not an attempt.
+
+use bbb_sync::OrBug as _;
+
+use super::{
+    Core, Now,
+    limits::{LEFT_GRACE, YIELD_CHECK_EVERY},
+    operation::{Leased, Phase},
+    queue::Seq,
+};
+use crate::{Absence, OperationId, Progress};
+
+impl Core {
+    /// Records why an id has no watcher, or that it has one, and parks or resumes the operation.
+    pub(super) fn set_absence(&mut self, now: Now, id: OperationId, absence: Option<Absence>) {
+        let Some(&seq) = self.by_id.get(&id) else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        operation.names.set_absence(id, absence);
+        let since = operation.unwatched_since.unwrap_or(now.since_start);
+        operation.unwatched_since = (!operation.names.are_watched()).then_some(since);
+        let have_left = operation.names.have_left();
+        let yields_at = operation.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
+        operation.yields_at = have_left.then_some(yields_at);
+        let is_prefetched = |leased: Leased| {
+            self.workers.get(&leased.worker).is_some_and(|worker| worker.waits(leased.lease))
+        };
+        match operation.phase {
+            Phase::Queued { .. } if have_left => self.park(now, seq),
+            Phase::Leased(leased) if have_left && is_prefetched(leased) => self.park(now, seq),
+            Phase::Parked if !have_left => self.requeue(now, seq),
+            _ => self.set_due(seq),
+        }
+    }
+
+    /// Parks a task whose clients have left if other work waits for its worker. A task that stores its outputs finishes.
+    pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: Seq, leased: Leased) {
+        let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
+        if leased.progress < Progress::Uploading
+            && self.pools_of(worker).any(|pool| pool.most_urgent().is_some())
+        {
+            return self.park(now, seq);
+        }
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        operation.yields_at = Some(now.since_start + YIELD_CHECK_EVERY);
+        self.set_due(seq);
+    }
+
+    /// Parks an operation that was detached from its previous phase.
+    pub(super) fn enter_parked(&mut self, seq: Seq) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Some(pool) = self.pools.get_mut(&operation.pool).or_bug() else { return };
+        operation.phase = Phase::Parked;
+        pool.parked += 1;
+        self.parked += 1;
+        self.set_due(seq);
+        self.publish(seq);
+    }
+
+    /// Takes an operation out of the queue, or from its worker.
+    fn park(&mut self, now: Now, seq: Seq) {
+        let leased = self.detach(now, seq);
+        self.enter_parked(seq);
+        let Some(leased) = leased else { return };
+        self.revoke(now, leased);
+        if let Some(operation) = self.operations.get_mut(&seq).or_bug() {
+            operation.is_retry |= leased.progress > Progress::Fetching;
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! What follows a task's outcome or loss: the operation ends, or runs again.
+//!
+//! A fault or the loss of a worker uses up one of [`MAX_ATTEMPTS`]. Whatever happens at a draining worker uses up none,
+//! because a rolling restart can interrupt one action once for each worker.
+
+use std::sync::Arc;
+
+use bbb_sync::OrBug as _;
+
+use super::{
+    Core, Now, WorkerId,
+    limits::{MAX_ATTEMPTS, MAX_REASON_LEN},
+    operation::{Operation, Phase},
+    out_of_memory::peak_bytes_in,
+    queue::Seq,
+    worker::Load,
+};
+use crate::{AttemptHistory, End, Failure, Outcome, Progress};
+
+impl Core {
+    /// Ends or retries an operation according to its outcome. The slot is already released.
+    pub(super) fn decided(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
+        match outcome {
+            Outcome::Decided(bytes) => {
+                self.end(now, seq, End::Decided(bytes));
+                self.note_decided(seq, worker);
+            }
+            Outcome::Failed(_) if self.is_draining(worker) => self.drained(now, seq),
+            Outcome::Failed(mut reason) => {
+                let peak_bytes = peak_bytes_in(&reason);
+                reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
+                self.retries.worker_failed += 1;
+                let what = format!("worker {worker}: {reason}");
+                self.attempt_failed(now, seq, worker, what, peak_bytes);
+            }
+        }
+    }
+
+    /// Records an attempt whose worker will report no outcome.
+    pub(super) fn attempt_lost(&mut self, now: Now, seq: Seq, worker: &Arc<str>, what: String) {
+        self.retries.worker_lost += 1;
+        self.attempt_failed(now, seq, worker, what, None);
+    }
+
+    /// Requeues a task that a draining worker did not finish.
+    pub(super) fn drained(&mut self, now: Now, seq: Seq) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let has_begun = match &operation.phase {
+            Phase::Leased(leased) => leased.progress > Progress::Fetching,
+            Phase::Awaiting(awaiting) => {
+                // The reports about its start may be lost.
+                operation.is_retry = true;
+                awaiting.progress > Progress::Fetching
+            }
+            Phase::Queued { .. } | Phase::Parked | Phase::Ended { .. } => false,
+        };
+        if has_begun {
+            operation.is_retry = true;
+            operation.drains = operation.drains.saturating_add(1);
+        }
+        self.requeue(now, seq);
+    }
+
+    /// Whether an attached worker of this name is draining.
+    pub(super) fn is_draining(&self, name: &str) -> bool {
+        let worker = self.worker_names.get(name).and_then(|id| self.workers.get(id));
+        worker.is_some_and(|worker| worker.draining)
+    }
+
+    /// Chooses the worker for a retry: the youngest, which a rolling restart has already passed. The worker that failed
+    /// the last attempt comes last, since one that keeps crashing is always the youngest.
+    pub(super) fn place_retry<'a>(
+        &self,
+        operation: &Operation,
+        candidates: impl Iterator<Item = &'a Load>,
+    ) -> Option<WorkerId> {
+        let ranked = candidates.filter_map(|load| {
+            let worker = self.workers.get(&load.worker)?;
+            let has_failed = operation.failed_on.as_ref() == Some(&worker.name);
+            Some((has_failed, std::cmp::Reverse(worker.started_ms), *load))
+        });
+        ranked.min().map(|(.., load)| load.worker)
+    }
+
+    /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`]. `peak_bytes` is set if the
+    /// machine ran out of memory.
+    fn attempt_failed(
+        &mut self,
+        now: Now,
+        seq: Seq,
+        worker: &Arc<str>,
+        what: String,
+        peak_bytes: Option<u64>,
+    ) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        operation.failed_attempts.push(what);
+        if operation.failed_attempts.len() >= MAX_ATTEMPTS {
+            let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
+            return self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));
+        }
+        operation.is_retry = true;
+        operation.failed_on = Some(Arc::clone(worker));
+        self.detach(now, seq);
+        self.reserve_memory_for_retry(seq, peak_bytes);
+        self.enqueue(now, seq);
+    }
+}

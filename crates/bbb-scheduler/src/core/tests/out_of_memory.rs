@@ -1,0 +1,72 @@
+//! Retries of actions that were killed because their machine ran out of memory.
+
+use proptest::prelude::*;
+
+use super::super::{limits::LOST_POOL_GRACE, *};
+use super::world::{World, decided, submission};
+use crate::{End, Outcome, WorkerOffer};
+
+const MIB: u64 = 1 << 20;
+
+fn with_memory(world: &mut World, slots: u32, mib: u64) -> WorkerId {
+    let capacity = Demand { millicpus: 0, memory_bytes: mib * MIB };
+    world.join_as(WorkerOffer { capacity, prefetch: slots / 2, ..world.worker(slots) })
+}
+
+fn kill_first(world: &mut World, peak_mib: u64) {
+    let (worker, lease) = world.nth_held(0).unwrap();
+    world.done(worker, lease, Outcome::out_of_memory("killed", peak_mib * MIB));
+    world.wait_alive(limits::BACKOFF.max);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+
+    /// The oldest task is the largest, so it is the one that is killed. Its peak says little about its need.
+    #[test]
+    fn actions_that_fit_alone_all_succeed(fit in 1..4usize, peak_mib in 0..300u64, slots in 2..9u32) {
+        let mut world = World::new(Limits::default());
+        let worker = with_memory(&mut world, slots, 300 * fit as u64 + 100);
+        let ids: Vec<_> = (0..24).map(|key| world.submit(submission(key, 0, 0)).unwrap()).collect();
+        while let Some((_, lease)) = world.nth_held(0) {
+            if world.held().len().min(slots as usize) > fit {
+                kill_first(&mut world, peak_mib);
+            } else {
+                world.done(worker, lease, decided());
+                world.wait(Duration::from_millis(1));
+            }
+        }
+        for id in ids {
+            prop_assert!(matches!(world.end(id), Some(End::Decided(_))), "{:?}", world.end(id));
+        }
+    }
+}
+
+#[test]
+fn a_retry_shares_its_worker_with_as_many_as_fit() {
+    let mut world = World::new(Limits::default());
+    let worker = with_memory(&mut world, 8, 1000);
+    world.submit(submission(0, 0, 0));
+    kill_first(&mut world, 200);
+    for key in 1..9 {
+        world.submit(submission(key, 0, 0));
+    }
+    assert_eq!(world.peers[&worker].tasks[0].task.submission.retry_memory_bytes, 320 * MIB);
+    assert_eq!(world.held().len(), 3);
+    world.done(worker, world.held()[0].1, decided());
+    assert_eq!(world.held().len(), 8, "the others are not held back after it");
+}
+
+#[test]
+fn a_retry_waits_for_a_larger_worker_but_does_not_fail_without_it() {
+    let mut world = World::new(Limits::default());
+    let small = with_memory(&mut world, 1, 1000);
+    let id = world.submit(submission(0, 0, 0)).unwrap();
+    let large = with_memory(&mut world, 1, 8000);
+    kill_first(&mut world, 1000);
+    assert_eq!(world.held()[0].0, large);
+    world.kill(large);
+    world.wait_alive(LOST_POOL_GRACE);
+    world.done(small, world.held()[0].1, decided());
+    assert!(matches!(world.end(id), Some(End::Decided(_))));
+}
