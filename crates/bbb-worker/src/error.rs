@@ -29,6 +29,14 @@ pub(crate) enum Error {
     /// The disk filled up while the command ran, so its result cannot be trusted.
     #[error("{0}")]
     RanOutOfSpace(String),
+    /// The machine ran out of memory while the command ran. The retry gets memory reserved.
+    #[error("cannot run the command: {reason}")]
+    OutOfMemory {
+        /// What the sandbox found.
+        reason: String,
+        /// The most memory that the action had.
+        peak_bytes: u64,
+    },
     /// The disk stays full in spite of eviction, so no action can start here.
     #[error("{0}")]
     DiskFull(String),
@@ -85,6 +93,9 @@ impl Error {
             Self::Invalid(invalid) => decide(status::invalid(invalid)),
             Self::Missing(digests) => decide(status::missing(digests)),
             Self::DiskFull(details) => Outcome::disk_full(details),
+            Self::OutOfMemory { peak_bytes, .. } => {
+                Outcome::out_of_memory(&self.to_string(), *peak_bytes)
+            }
             Self::Fault { .. } | Self::Unable(_) | Self::RanOutOfSpace(_) | Self::Late { .. } => {
                 Outcome::Failed(with_causes(&self))
             }

@@ -17,6 +17,7 @@ mod bases;
 mod block_groups;
 mod cleanup;
 mod collect;
+mod earlier_result;
 mod error;
 mod executor;
 mod fetch;

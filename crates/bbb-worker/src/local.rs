@@ -20,6 +20,7 @@ use crate::{
     Executor, Report,
     bases::Bases,
     cleanup::{Cleaner, KEPT, TREES},
+    earlier_result,
     error::Error,
     fetch::LoadedAction,
     free_space::DiskSample,
@@ -256,8 +257,12 @@ impl Local {
         Some(self.logs.as_ref()?.begin(instance, task.attempt_id.0, stdout, stderr))
     }
 
-    /// Runs a task if the disk has space, and frees more for the next attempt if it was not enough.
+    /// Runs a task unless an earlier run has cached its result. Needs disk space, and frees more for the next attempt if it
+    /// was not enough.
     async fn attempt(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
+        if let Some(outcome) = earlier_result::look_up(&self.instances, &task).await {
+            return Ok(outcome);
+        }
         let attempt = task.attempt;
         let at_start = self.reclaimer.ensure_space().await?;
         let outcome = self.stages(task, report).await;

@@ -99,6 +99,11 @@ impl Prepared {
                 let exit = Exit::clone(exit);
                 Ok(Ran { prepared: self, mount_point, exit, excess: None, memory_fault })
             }
+            Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
+                let peak_bytes =
+                    exit.usage.max_rss_bytes.max(exit.usage.peak_memory_bytes.unwrap_or(0));
+                Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })
+            }
             Ok(Err(bbb_sandbox::Error::Invalid(reason))) => {
                 Err(Invalid::new("command", reason).into())
             }

@@ -20,6 +20,7 @@ const GOOD_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct Connection {
     dispatch: Arc<dyn Dispatch>,
     offer: WorkerOffer,
+    started: Instant,
     state: State,
     /// Consecutive failed attempts.
     failures: u32,
@@ -49,7 +50,7 @@ impl Connection {
     /// A connection that is due at once.
     pub(super) fn new(dispatch: Arc<dyn Dispatch>, offer: WorkerOffer) -> Self {
         let state = State::BackingOff(Box::pin(time::sleep(Duration::ZERO)));
-        Self { dispatch, offer, state, failures: 0 }
+        Self { dispatch, offer, started: Instant::now(), state, failures: 0 }
     }
 
     /// Waits for the next event. Cancel-safe. The connection only makes progress while this is
@@ -81,9 +82,10 @@ impl Connection {
     }
 
     /// Starts attaching to the scheduler with the worker's current tasks and outcomes.
-    pub(super) fn attach(&mut self, holdings: Vec<Holding>) {
+    pub(super) fn attach(&mut self, holdings: Vec<Holding>, is_draining: bool) {
         let dispatch = Arc::clone(&self.dispatch);
-        let offer = self.offer.clone();
+        let uptime = Some(self.started.elapsed());
+        let offer = WorkerOffer { uptime, is_draining, ..self.offer.clone() };
         self.state = State::Attaching(Box::pin(async move {
             match time::timeout(ATTACH_WITHIN, dispatch.attach(offer, holdings)).await {
                 Ok(Ok(link)) => Some(link),
@@ -104,6 +106,13 @@ impl Connection {
         match &self.state {
             State::Attached(link, _) => link.report(report),
             State::BackingOff(_) | State::Attaching(_) => false,
+        }
+    }
+
+    /// Ends the connection once the scheduler has read all reports.
+    pub(super) async fn close(self) {
+        if let State::Attached(link, _) = self.state {
+            link.close().await;
         }
     }
 

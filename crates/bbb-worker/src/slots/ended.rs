@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use bbb_scheduler::{Holding, HoldingState, OperationId, Outcome, Task};
+use bbb_scheduler::{Holding, HoldingState, InlineBlobs, OperationId, Outcome, Task};
 use tokio::time::Instant;
 
 /// Retention of sent outcomes: over twice the time needed to detect a silent scheduler.
@@ -38,7 +38,7 @@ impl Ended {
     /// Records a sent outcome. Retryable failures are not worth retaining.
     pub(super) fn sent(&mut self, now: Instant, task: Task, outcome: Outcome) {
         if let Outcome::Decided(_) = outcome {
-            let entry = Entry { task, outcome, since: now };
+            let entry = Entry::new(now, task, outcome);
             self.bytes += entry.bytes();
             self.sent.push_back(entry);
             self.shrink();
@@ -47,7 +47,7 @@ impl Ended {
 
     /// Records an outcome that could not be sent.
     pub(super) fn unsent(&mut self, now: Instant, task: Task, outcome: Outcome) {
-        let entry = Entry { task, outcome, since: now };
+        let entry = Entry::new(now, task, outcome);
         self.bytes += entry.bytes();
         self.unsent.push_back(entry);
         self.shrink();
@@ -116,6 +116,12 @@ impl Ended {
 }
 
 impl Entry {
+    /// Drops the inline blobs, which [`MAX_KEPT_BYTES`] does not count.
+    fn new(since: Instant, mut task: Task, outcome: Outcome) -> Self {
+        task.submission.blobs = InlineBlobs::default();
+        Self { task, outcome, since }
+    }
+
     fn bytes(&self) -> usize {
         match &self.outcome {
             Outcome::Decided(response) => response.len(),

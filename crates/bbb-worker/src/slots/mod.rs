@@ -169,11 +169,14 @@ impl Worker {
                 break;
             }
         }
+        self.connection.close().await;
     }
 
     fn on_connection_event(&mut self, news: ConnectionEvent) {
         match news {
-            ConnectionEvent::Due => self.connection.attach(self.table.holdings()),
+            ConnectionEvent::Due => {
+                self.connection.attach(self.table.holdings(), self.table.is_draining());
+            }
             ConnectionEvent::Attached => self.table.attached(),
             ConnectionEvent::Order(order) => self.table.order(Instant::now(), order),
             ConnectionEvent::Lost => {

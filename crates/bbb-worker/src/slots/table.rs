@@ -134,6 +134,11 @@ impl Table {
         std::mem::take(&mut self.effects)
     }
 
+    /// Whether the worker takes no further tasks.
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
     /// Whether draining is complete and the worker can exit.
     pub(super) fn is_drained(&self) -> bool {
         self.is_draining && self.runs.is_empty() && !self.ended.has_unsent()

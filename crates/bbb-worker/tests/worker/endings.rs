@@ -217,3 +217,23 @@ async fn progress_is_reported_in_order() {
     let expected = [Progress::Fetching, Progress::Running, Progress::Uploading];
     assert_eq!(*told.lock().unwrap(), expected);
 }
+
+#[tokio::test]
+async fn a_retry_takes_a_cached_result_unless_its_client_skips_the_cache() {
+    let rig = Rig::new(Mode::Namespaces).await;
+    let action = rig.action(Tree::default(), &command("true", &[]), |_| {}).await;
+    let mut retry = rig.task(action);
+    retry.submission.is_retry = true;
+    let first = rig.execute(retry.clone()).await;
+
+    let own = rig.execute(retry.clone()).await;
+    assert_eq!((own.result(), own.response.cached_result), (first.result(), false));
+
+    retry.queued_at += Duration::from_millis(1);
+    retry.submission.accepts_cached = true;
+    let other = rig.execute(retry.clone()).await;
+    assert_eq!((other.result(), other.response.cached_result), (first.result(), true));
+
+    retry.submission.accepts_cached = false;
+    assert_ne!(rig.execute(retry).await.result(), first.result());
+}

@@ -117,6 +117,10 @@ async fn last_attempt_without_memory_fails_with_its_output(rig: &Rig, cgroup: &P
     let action = upload(rig, &case).await;
     let task = Task { attempt: MAX_ATTEMPTS as u32, ..rig.task(action) };
     limit_memory(cgroup, LEFT_MEMORY_BYTES);
+    let first = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
+    let names_peak =
+        |reason: &str| reason.contains("memory had reached") && !reason.ends_with(" 0 MiB");
+    assert!(matches!(&first, Outcome::Failed(reason) if names_peak(reason)), "{first:?}");
     let outcome = rig.local.execute(task, Report::to(|_| {})).await;
     let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
     let response = reapi::ExecuteResponse::decode(bytes).unwrap();
