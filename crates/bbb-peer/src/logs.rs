@@ -35,9 +35,6 @@ const QUERY: &str = "/google.bytestream.ByteStream/QueryWriteStatus";
 /// log.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 
-/// The largest answer to a write.
-const MAX_ANSWER_BYTES: usize = 1 << 10;
-
 /// The logs of a cluster.
 pub struct SharedLogs {
     local: Arc<LocalLogs>,
@@ -122,18 +119,8 @@ impl Logs for SharedLogs {
             finish_write: has_ended,
             data: piece.data.into(),
         };
-        let answer = async {
-            let permits = peer.enter(WaitsFor::Node)?;
-            let messages = stream::once(async { request });
-            let within = ANSWERED_WITHIN;
-            let opened = peer.exchange(permits, WRITE, messages, MAX_ANSWER_BYTES, within).await;
-            let mut answers: tonic::Streaming<WriteResponse> = opened?;
-            let answer = answers.message().await;
-            answer.map_err(|status| CallError::Refused(Box::new(status)))
-        };
-        match answer.await {
-            Ok(answer) => {
-                let committed = answer.unwrap_or_default().committed_size;
+        match write(&peer, request).await {
+            Ok(WriteResponse { committed_size: committed }) => {
                 Ok(Written { committed: u64::try_from(committed).unwrap_or_default(), has_ended })
             }
             Err(CallError::Refused(status)) => Err(match status.code() {
@@ -166,6 +153,11 @@ impl Logs for SharedLogs {
             Err(error) => Err(unreachable(error)),
         }
     }
+}
+
+/// A `Write` with one message is a unary call on the wire. As such, its timeout also covers the body of the response.
+async fn write(peer: &Peer, request: WriteRequest) -> Result<WriteResponse, CallError> {
+    peer.call(peer.enter(WaitsFor::Node)?, WRITE, request, ANSWERED_WITHIN).await
 }
 
 fn is_unknown(error: &CallError) -> bool {
@@ -265,5 +257,44 @@ impl RemoteLog {
 impl fmt::Debug for SharedLogs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SharedLogs").field("local", &self.local).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{convert::Infallible, io};
+
+    use hyper::{server::conn::http2, service::service_fn};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tonic::{Response, Status, server::Grpc, transport::Endpoint};
+    use tonic_prost::ProstCodec;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_append_times_out_if_the_host_stalls_after_the_headers() {
+        let (ours, theirs) = tokio::io::duplex(1 << 16);
+        let stalling = service_fn(|request| async {
+            let never = tower::service_fn(|_| async {
+                Ok::<_, Status>(Response::new(stream::pending::<Result<WriteResponse, Status>>()))
+            });
+            let mut grpc = Grpc::new(ProstCodec::<WriteResponse, WriteRequest>::default());
+            Ok::<_, Infallible>(grpc.streaming(never, request).await)
+        });
+        let host = http2::Builder::new(TokioExecutor::new());
+        let mut ours = Some(TokioIo::new(ours));
+        let connector = tower::service_fn(move |_| {
+            std::future::ready(ours.take().ok_or(io::Error::from(io::ErrorKind::NotConnected)))
+        });
+        let channel = Endpoint::from_static("http://node").connect_with_connector_lazy(connector);
+        let address = ([127, 0, 0, 1], 0).into();
+        let id = MemberId { name: "host".into(), generation: 1, gossip: address, port: address };
+        let peer = Peer { id, channel, node: Arc::default(), bucket: Arc::default() };
+        let append =
+            tokio::time::timeout(2 * ANSWERED_WITHIN, write(&peer, WriteRequest::default()));
+        tokio::select! {
+            ended = host.serve_connection(TokioIo::new(theirs), stalling) => panic!("{ended:?}"),
+            answer = append => assert!(matches!(answer, Ok(Err(CallError::Late(_)))), "{answer:?}"),
+        }
     }
 }

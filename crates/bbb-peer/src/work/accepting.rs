@@ -16,7 +16,8 @@ use std::{
 use bbb_cluster::{ClusterView, MemberId};
 use bbb_lifecycle::Stop;
 use bbb_scheduler::{
-    DispatchError, HEARTBEAT_EVERY, Ids, OperationId, OperationState, Submission, Watch, Watched,
+    Absence, DispatchError, HEARTBEAT_EVERY, Ids, OperationId, OperationState, Submission, Watch,
+    Watched,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
@@ -57,7 +58,7 @@ const MAX_WAITERS: usize = 1024;
 /// A request to the task.
 #[derive(Debug)]
 pub(super) enum Request {
-    Submit(Submission, Reply<Result<Watch, DispatchError>>),
+    Submit(Box<Submission>, Reply<Result<Watch, DispatchError>>),
     Find(OperationId, Waiter),
     Cancel(OperationId, Reply<bool>),
     Forget(OperationId, Reply<bool>),
@@ -166,6 +167,7 @@ impl Accepting {
                     Ok(()) => self.view_changed(),
                     Err(_) => return,
                 },
+                () = self.watched.client_left() => self.note_dropped_watches(),
                 event = self.connection.next(has_pending_messages) => {
                     self.handle_event(event);
                     // Serve requests too, since the biased select would let a busy stream starve
@@ -294,7 +296,7 @@ impl Accepting {
     /// Handles a request. If the caller is gone, the reply is dropped along with any watch in it.
     fn serve(&mut self, request: Request) {
         match request {
-            Request::Submit(submission, reply) => drop(reply.send(self.submit(submission))),
+            Request::Submit(submission, reply) => drop(reply.send(self.submit(*submission))),
             Request::Find(id, reply) => self.find(id, reply),
             Request::Cancel(id, reply) => drop(reply.send(self.table.cancel(id))),
             Request::Forget(id, reply) => drop(reply.send(self.table.forget(id))),
@@ -332,13 +334,24 @@ impl Accepting {
         Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
     }
 
-    fn tick(&mut self) {
-        let (now, at) = (self.now(), Instant::now());
-        for id in self.watched.take_dropped() {
+    fn note_dropped_watches(&mut self) {
+        let now = self.now();
+        // A draining node ends the streams itself, and their clients move to other nodes.
+        let is_draining = self.view.borrow().own().properties.is_leaving;
+        for (id, absence) in self.watched.take_dropped() {
             if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
-                self.table.unwatched(now, id);
+                self.table.unwatched(
+                    now,
+                    id,
+                    if is_draining { Absence::MayReturn } else { absence },
+                );
             }
         }
+    }
+
+    fn tick(&mut self) {
+        let (now, at) = (self.now(), Instant::now());
+        self.note_dropped_watches();
         self.table.tick(now);
         if at < self.beat {
             return;

@@ -263,6 +263,7 @@ mod tests {
                 description: Default::default(),
                 priority: 0,
                 queued_at: SystemTime::UNIX_EPOCH,
+                drains: 0,
                 stage: Stage::Completed { at: SystemTime::UNIX_EPOCH, end },
             };
             FromScheduler::State(OperationId(1), Arc::new(state))

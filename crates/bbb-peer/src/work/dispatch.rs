@@ -152,7 +152,7 @@ impl ClusterDispatch {
 #[async_trait]
 impl Dispatch for ClusterDispatch {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
-        self.request(|reply| Request::Submit(submission, reply)).await?
+        self.request(|reply| Request::Submit(Box::new(submission), reply)).await?
     }
 
     async fn find(&self, id: OperationId) -> Result<Option<Watch>, DispatchError> {

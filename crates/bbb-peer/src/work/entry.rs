@@ -5,7 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_scheduler::{ActionKey, End, Known, OperationId, OperationState, Stage, Submission};
+use bbb_scheduler::{
+    Absence, ActionKey, End, Known, OperationId, OperationState, Stage, Submission,
+};
 
 use super::ToScheduler;
 
@@ -20,6 +22,8 @@ pub(super) struct TableEntry {
     pub(super) knowledge: Knowledge,
     /// When the last local watcher left; `None` while there is one.
     pub(super) unwatched_at: Option<Duration>,
+    /// Why the last local watcher left.
+    pub(super) absence: Absence,
     pub(super) is_cancelled: bool,
     pub(super) is_forgotten: bool,
     /// When to retry the submission or lookup. Nothing is sent before then.
@@ -78,7 +82,7 @@ enum Interest {
     #[default]
     Unsent,
     Watched,
-    Unwatched,
+    Unwatched(Absence),
 }
 
 impl TableEntry {
@@ -87,6 +91,7 @@ impl TableEntry {
             id,
             knowledge,
             unwatched_at: None,
+            absence: Absence::default(),
             is_cancelled: false,
             is_forgotten: false,
             retry_at: None,
@@ -121,14 +126,15 @@ impl TableEntry {
     }
 
     /// Merges an identical submission. The operation becomes watched and takes the more urgent
-    /// priority.
+    /// priority and the stricter rule about cached results.
     pub(super) fn join(&mut self, other: &Submission) {
         self.unwatched_at = None;
         if let Knowledge::Open { work: Some(work), .. } = &mut self.knowledge
-            && other.priority < work.priority
+            && (other.priority < work.priority || work.accepts_cached && !other.accepts_cached)
         {
-            work.priority = other.priority;
-            // Resubmit to pass on the new priority.
+            work.priority = work.priority.min(other.priority);
+            work.accepts_cached &= other.accepts_cached;
+            // Resubmit to pass on the change.
             self.sent.interest = Interest::Unsent;
         }
     }
@@ -139,10 +145,14 @@ impl TableEntry {
         self.retry_at = None;
     }
 
-    /// Stores the submission from the accepting node, so that this node can resubmit it.
-    pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>) {
+    /// Stores the submission from the accepting node, so that this node can resubmit it. The table has
+    /// `unfinished` other operations, which decides whether the inline blobs are kept.
+    pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
         if let Knowledge::Open { work, .. } = &mut self.knowledge {
-            *work = submission;
+            *work = submission.map(|submission| {
+                let blobs = submission.blobs.kept_behind(unfinished);
+                Box::new(Submission { blobs, ..*submission })
+            });
             self.reset_sent();
         }
     }
@@ -188,15 +198,16 @@ impl TableEntry {
             (Knowledge::Ended { .. }, _) => None,
             (Knowledge::Open { state, work: Some(work) }, Interest::Unsent) => {
                 let known = Some(Box::new(self.known(state, is_member)));
-                let submission = Submission { known, ..Submission::clone(work) };
+                let is_retry = work.is_retry || self.last_run.is_some();
+                let submission = Submission { is_retry, known, ..Submission::clone(work) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
             (_, Interest::Unsent) => Some((ToScheduler::Watch(id), Interest::Watched)),
-            (_, Interest::Unwatched) if is_watched => {
+            (_, Interest::Unwatched(sent)) if is_watched || sent != self.absence => {
                 Some((ToScheduler::Watch(id), Interest::Watched))
             }
             (_, Interest::Watched) if !is_watched => {
-                Some((ToScheduler::Unwatch(id), Interest::Unwatched))
+                Some((ToScheduler::Unwatch(id, self.absence), Interest::Unwatched(self.absence)))
             }
             _ => None,
         };

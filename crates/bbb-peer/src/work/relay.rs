@@ -58,6 +58,9 @@ impl Drop for Busy {
 
 /// Relays messages until either side closes. The worker's channels are sized for all messages of
 /// its leases, so neither direction blocks the other.
+///
+/// When the worker ends its reports, the stream stays open until the scheduler has read them and closed it. Dropping both
+/// ends would reset the stream and discard the reports that are not sent yet.
 pub(super) async fn carry(
     local_end: SchedulerEnd,
     remote_end: Ends<FromWorker, ToWorker>,
@@ -69,7 +72,7 @@ pub(super) async fn carry(
         tokio::select! {
             biased;
             report = reports.recv() => {
-                let Some(report) = report else { return };
+                let Some(report) = report else { break };
                 busy.reported(&report);
                 if to.send(report).await.is_err() {
                     return;
@@ -83,6 +86,12 @@ pub(super) async fn carry(
                 }
             }
         }
+    }
+    drop(to);
+    tokio::select! {
+        biased;
+        () = orders.closed() => {}
+        () = async { while from.recv().await.is_some() {} } => {}
     }
 }
 

@@ -12,16 +12,15 @@ use std::{
 
 use bbb_lifecycle::Stop;
 use bbb_scheduler::{
-    Dispatch as _, DispatchError, HEARTBEAT_EVERY, OperationId, OperationState, Scheduler,
+    Absence, Dispatch as _, DispatchError, HEARTBEAT_EVERY, OperationId, OperationState, Scheduler,
     Submission, Watch,
 };
 use futures::{
     Stream, StreamExt as _,
-    future::{AbortHandle, Abortable},
     stream::{self, FuturesUnordered},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{self, Instant, MissedTickBehavior},
 };
 
@@ -49,13 +48,14 @@ struct Watching {
     /// The scheduler's id for the operation. It differs from the node's if a merged operation has
     /// too many ids.
     name: OperationId,
-    end: AbortHandle,
+    /// Ends the watch. Dropping it does too, as when the node is gone and its clients may return elsewhere.
+    end: oneshot::Sender<Absence>,
 }
 
 /// Resolves at the next change of a watched operation.
 type Change = Pin<Box<dyn Future<Output = Changed> + Send>>;
 
-/// The id, the watch and the new state; `None` if the watch was aborted.
+/// The id, the watch and the new state; `None` if the watch was ended.
 type Changed = Option<(OperationId, Watch, Option<Arc<OperationState>>)>;
 
 enum Event {
@@ -134,9 +134,10 @@ impl Serving {
                     None => self.replies.push_back(FromScheduler::Unknown(id)),
                 }
             }
-            ToScheduler::Unwatch(id) => {
+            ToScheduler::Unwatch(id, absence) => {
                 if let Some(watch) = self.watches.remove(&id) {
-                    watch.end.abort();
+                    // The watch may have ended by itself.
+                    let _ = watch.end.send(absence);
                 }
             }
             ToScheduler::Cancel(id) => {
@@ -189,15 +190,18 @@ impl Serving {
     }
 
     fn next_change(&mut self, id: OperationId, name: OperationId, mut watch: Watch) -> Change {
-        let (end, registration) = AbortHandle::new_pair();
-        if let Some(before) = self.watches.insert(id, Watching { name, end }) {
-            before.end.abort();
-        }
-        let change = async move {
-            let state = watch.changed().await;
-            (id, watch, state)
-        };
-        Box::pin(async move { Abortable::new(change, registration).await.ok() })
+        let (end, ended) = oneshot::channel();
+        self.watches.insert(id, Watching { name, end });
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                absence = ended => {
+                    watch.on_drop(absence.unwrap_or_default());
+                    None
+                }
+                state = watch.changed() => Some((id, watch, state)),
+            }
+        })
     }
 
     fn changed(&mut self, changed: Changed) -> Option<Change> {

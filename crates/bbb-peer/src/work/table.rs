@@ -7,14 +7,19 @@
 //!
 //! The table has no clock, channel or await, and does not know which node is the scheduler.
 
+mod limits;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use bbb_scheduler::{ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission};
+use bbb_scheduler::{
+    Absence, ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission,
+};
 use bbb_sync::{Backoff, OrBug as _};
+pub use limits::TableLimits;
 
 use super::{
     Found, FromScheduler, ToScheduler,
@@ -44,25 +49,6 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// Timeout for the lookup of an operation.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Size limits of a node's table of operations.
-#[derive(Clone, Copy, Debug)]
-pub struct TableLimits {
-    /// Maximum number of unfinished operations. Further submissions are refused.
-    pub unfinished: usize,
-    /// Maximum number of concurrent lookups.
-    pub lookups: usize,
-    /// Maximum number of finished operations. Above it, the oldest are forgotten.
-    pub ended: usize,
-    /// Maximum total size of retained results. Above it, the oldest are forgotten.
-    pub ended_bytes: usize,
-}
-
-impl Default for TableLimits {
-    fn default() -> Self {
-        Self { unfinished: 200_000, lookups: 1_024, ended: 10_000, ended_bytes: 64 << 20 }
-    }
-}
 
 /// An instruction to the driver. Effects must be applied in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,6 +145,7 @@ impl Table {
             description: Arc::clone(&submission.description),
             priority: submission.priority,
             queued_at: wall,
+            drains: 0,
             stage: Stage::Queued(QueuePosition::default()),
         };
         let state = Arc::new(state);
@@ -207,8 +194,11 @@ impl Table {
     }
 
     /// Records that the last local watcher has left.
-    pub(super) fn unwatched(&mut self, now: Duration, id: OperationId) {
-        self.change(id, |entry| entry.unwatched_at = Some(now));
+    pub(super) fn unwatched(&mut self, now: Duration, id: OperationId, absence: Absence) {
+        self.change(id, |entry| {
+            entry.unwatched_at = Some(now);
+            entry.absence = absence;
+        });
     }
 
     /// Requests cancellation. Returns whether the operation is known.
@@ -309,8 +299,9 @@ impl Table {
         match found {
             Some(Found { state, submission }) => {
                 self.update_state(now, id, &state);
+                let others = self.unfinished().saturating_sub(1);
                 if let Some(entry) = self.entries.get_mut(&seq) {
-                    entry.adopt(submission);
+                    entry.adopt(submission, others);
                     self.touch(seq);
                 }
             }

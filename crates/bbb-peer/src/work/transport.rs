@@ -9,8 +9,8 @@ use std::{error::Error, fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_cluster::MemberId;
 use bbb_scheduler::{
-    Filter, FromWorker, Holding, Listing, OperationId, OperationState, Page, Snapshot, Submission,
-    ToWorker, WorkerOffer,
+    Absence, Filter, FromWorker, Holding, Listing, OperationId, OperationState, Page, Snapshot,
+    Submission, ToWorker, WorkerOffer,
 };
 use tokio::sync::mpsc;
 
@@ -34,7 +34,8 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     /// it did not respond.
     async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError>;
 
-    /// Attaches a worker with its holdings and opens its stream.
+    /// Attaches a worker with its holdings and opens its stream. If the caller drops only its sender, the scheduler
+    /// reads all reports and then closes the stream.
     ///
     /// # Errors
     /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Full`] if it has
@@ -81,7 +82,7 @@ pub enum ToScheduler {
     /// Watch an operation, which another node may have submitted.
     Watch(OperationId),
     /// The operation has no watchers left on this node.
-    Unwatch(OperationId),
+    Unwatch(OperationId, Absence),
     /// Cancel the operation.
     Cancel(OperationId),
     /// Forget the operation once it has ended.

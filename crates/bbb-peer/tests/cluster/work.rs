@@ -9,9 +9,10 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
+use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
-    ActionKey, Dispatch as _, End, Filter, OperationId, Outcome, Page, Progress, Stage, Submission,
-    Task, Watch, WorkerOffer,
+    Absence, ActionKey, Dispatch as _, End, Filter, OperationId, Outcome, Page, Progress, Stage,
+    Submission, Task, Watch, WorkerOffer,
 };
 use bbb_worker::{Executor, Report, Slots};
 use tokio::{
@@ -248,4 +249,46 @@ async fn worker_detaches_from_a_silent_scheduler_in_time() {
     work.may_end.send_replace(true);
     assert_eq!(decided_by(&mut watch).await, "b");
     assert_eq!(work.of("x"), 1);
+}
+
+#[tokio::test]
+async fn the_scheduler_has_the_last_result_when_a_draining_worker_exits() {
+    let rig = Rig::of(&["a", "b"]).await;
+    let scheduler = &rig.node("a").dispatch;
+    for trial in 0..100 {
+        let work = Runs::default();
+        let tasks = TaskGroup::new("worker");
+        let executor = Arc::new(Counting(work.clone(), "b".to_owned()));
+        Slots::new(WorkerOffer::of("b", 1), rig.node("b").dispatch.clone(), executor).start(&tasks);
+        let mut watch = submit(&rig, "a", &trial.to_string()).await;
+        runs(&mut watch).await;
+        let drained = tasks.shut_down(Duration::from_secs(60));
+        assert_eq!(tokio::join!(biased; drained, async { work.may_end.send_replace(true) }).0, 0);
+        let snapshot = scheduler.snapshot().await.unwrap();
+        assert_eq!((snapshot.completed, snapshot.workers.len()), (trial + 1, 0));
+        assert_eq!(decided_by(&mut watch).await, "b");
+    }
+}
+
+#[tokio::test]
+async fn a_build_that_left_another_node_makes_way_and_can_return() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    let work = Runs::default();
+    work.work(&rig, "c", 1);
+    let mut running = submit(&rig, "b", "running").await;
+    runs(&mut running).await;
+    let queued = submit(&rig, "b", "queued").await;
+    let ids = [running, queued].map(|mut watch| {
+        watch.on_drop(Absence::Left);
+        watch.current().id
+    });
+    let mut next = submit(&rig, "b", "next").await;
+    runs(&mut next).await;
+    work.may_end.send_replace(true);
+    decided_by(&mut next).await;
+    assert_eq!(work.of("queued"), 0);
+    for (id, node) in ids.into_iter().zip(["b", "c"]) {
+        let mut found = rig.node(node).dispatch.find(id).await.unwrap().expect("it is known");
+        assert_eq!(decided_by(&mut found).await, "c");
+    }
 }

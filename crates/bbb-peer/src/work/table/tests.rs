@@ -1,5 +1,5 @@
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_scheduler::{End, Progress};
+use bbb_scheduler::{End, InlineBlobs, Progress};
 
 use super::*;
 
@@ -46,7 +46,8 @@ fn words(message: &ToScheduler) -> String {
             format!("submit {id:x}{}{}", held.unwrap_or_default(), history.collect::<String>())
         }
         ToScheduler::Watch(id) => format!("watch {:x}", id.0),
-        ToScheduler::Unwatch(id) => format!("unwatch {:x}", id.0),
+        ToScheduler::Unwatch(id, Absence::MayReturn) => format!("unwatch {:x}", id.0),
+        ToScheduler::Unwatch(id, Absence::Left) => format!("left {:x}", id.0),
         ToScheduler::Cancel(id) => format!("cancel {:x}", id.0),
         ToScheduler::Forget(id) => format!("forget {:x}", id.0),
     }
@@ -62,6 +63,7 @@ fn state(id: OperationId, stage: Stage) -> Arc<OperationState> {
         description: Default::default(),
         priority: 0,
         queued_at,
+        drains: 0,
         stage,
     })
 }
@@ -137,14 +139,14 @@ fn state_is_published_under_the_id_of_the_client() {
 #[test]
 fn unwatched_operation_is_reported_and_then_dropped() {
     let mut table = accepted();
-    table.unwatched(at(1), A);
+    table.unwatched(at(1), A, Absence::MayReturn);
     assert_eq!(said(&mut table), ["unwatch a"]);
     table.start_lookup(at(2), A).unwrap();
     assert_eq!(said(&mut table), ["watch a"]);
-    table.unwatched(at(3), A);
+    table.unwatched(at(3), A, Absence::MayReturn);
     table.start_lookup(at(3), A).unwrap();
     assert!(said(&mut table).is_empty(), "nothing has changed");
-    table.unwatched(at(3), A);
+    table.unwatched(at(3), A, Absence::MayReturn);
     table.connected(at(4));
     assert_eq!(said(&mut table), ["submit a", "unwatch a"]);
     table.tick(at(62));
@@ -280,4 +282,38 @@ fn enforces_limits() {
     tell(&mut table, 11, OperationId(5), &ended(OperationId(5), "x"));
     table.tick(at(311));
     assert_eq!(table.counts(), Counts::default());
+}
+
+#[test]
+fn a_poll_after_the_client_has_left_reaches_the_scheduler() {
+    let mut table = accepted();
+    table.unwatched(at(1), A, Absence::Left);
+    assert_eq!(said(&mut table), ["left a"]);
+    table.start_lookup(at(2), A).unwrap();
+    table.unwatched(at(2), A, Absence::MayReturn);
+    assert_eq!(said(&mut table), ["watch a", "unwatch a"]);
+}
+
+#[test]
+fn an_operation_whose_worker_is_gone_is_resubmitted_as_a_retry() {
+    let mut table = accepted();
+    tell(&mut table, 1, A, &executing(A, "gone", 1));
+    table.connected(at(2));
+    let message = table.next_message(|_| false);
+    assert!(matches!(&message, Some(ToScheduler::Submit(work)) if work.is_retry), "{message:?}");
+}
+
+#[test]
+fn adopted_operations_keep_at_most_32_mib_of_blobs() {
+    let mut table = table();
+    let blobs = InlineBlobs::new(&[vec![0; 16 << 10].into()]);
+    let mut kept_bytes = 0;
+    for id in (0..3000).map(OperationId) {
+        table.start_lookup(at(0), id).unwrap();
+        let submission = Some(Box::new(Submission { blobs: blobs.clone(), ..submission("a") }));
+        table.answered(at(0), id, Some(Found { state: executing(id, "w", 1), submission }), true);
+        let kept = table.found(id).unwrap().submission.unwrap().blobs;
+        kept_bytes += kept.all().iter().map(|blob| blob.len()).sum::<usize>();
+    }
+    assert_eq!(kept_bytes, 32 << 20);
 }

@@ -7,10 +7,10 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_scheduler::{
-    ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker, Holding,
-    HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS, OperationId,
-    OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot, Stage,
-    StageKind, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
+    Holding, HoldingState, InlineBlobs, InputPart, Known, Lease, Listing, MAX_INPUT_PARTS,
+    OperationId, OperationState, Outcome, Platform, PoolState, Progress, QueuePosition, Snapshot,
+    Stage, StageKind, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{
@@ -102,6 +102,9 @@ impl Read<proto::Submission> for Submission {
             demand: read(message.demand.unwrap_or_default())?,
             inputs: message.inputs.into_iter().take(MAX_INPUT_PARTS).map(part).collect(),
             blobs: InlineBlobs::new(&message.blobs),
+            accepts_cached: message.accepts_cached,
+            is_retry: message.is_retry,
+            retry_memory_bytes: message.retry_memory_bytes,
             known: message.known.map(read).transpose()?.map(Box::new),
         })
     }
@@ -158,6 +161,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             description: Description::read(message.description.unwrap_or_default())?.into(),
             priority: message.priority,
             queued_at: time(message.queued_at_us)?,
+            drains: message.drains,
             stage,
         }))
     }
@@ -183,7 +187,8 @@ impl Read<proto::NodeSaying> for ToScheduler {
         Ok(match message.saying.ok_or(Garbled("saying"))? {
             Saying::Submit(submission) => Self::Submit(Box::new(read(submission)?)),
             Saying::Watch(id) => Self::Watch(read(id)?),
-            Saying::Unwatch(id) => Self::Unwatch(read(id)?),
+            Saying::Unwatch(id) if message.has_left => Self::Unwatch(read(id)?, Absence::Left),
+            Saying::Unwatch(id) => Self::Unwatch(read(id)?, Absence::MayReturn),
             Saying::Cancel(id) => Self::Cancel(read(id)?),
             Saying::Forget(id) => Self::Forget(read(id)?),
         })
@@ -222,6 +227,8 @@ impl Read<proto::Offer> for WorkerOffer {
             platform: platform(message.platform),
             prefetch: message.prefetch,
             capacity: read(message.capacity.unwrap_or_default())?,
+            uptime: message.uptime_ms.map(Duration::from_millis),
+            is_draining: message.is_draining,
         })
     }
 }

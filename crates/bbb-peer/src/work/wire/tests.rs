@@ -45,6 +45,9 @@ fn submission() -> Submission {
         demand: Demand { millicpus: 500, memory_bytes: 7 },
         inputs: [InputPart { key: u64::MAX, bytes: 9 }].into(),
         blobs: bbb_scheduler::InlineBlobs::new(&["action".into(), "command".into()]),
+        accepts_cached: true,
+        is_retry: true,
+        retry_memory_bytes: 11,
         known: Some(Box::new(known)),
         ..Submission::of(key)
     }
@@ -58,6 +61,7 @@ fn state(stage: Stage) -> Arc<OperationState> {
         description: Description { target: "//a".into(), ..Default::default() }.into(),
         priority: 5,
         queued_at: moment(2),
+        drains: 2,
         stage,
     })
 }
@@ -104,7 +108,8 @@ fn operation_messages_round_trip() {
     for said in [
         ToScheduler::Submit(Box::new(submission())),
         ToScheduler::Watch(ID),
-        ToScheduler::Unwatch(ID),
+        ToScheduler::Unwatch(ID, bbb_scheduler::Absence::Left),
+        ToScheduler::Unwatch(ID, bbb_scheduler::Absence::MayReturn),
         ToScheduler::Cancel(ID),
         ToScheduler::Forget(ID),
     ] {
@@ -162,6 +167,8 @@ fn answers_round_trip() {
     let offer = WorkerOffer {
         platform: submission().requirement,
         prefetch: 2,
+        uptime: Some(Duration::ZERO),
+        is_draining: true,
         capacity: Demand { millicpus: 8000, memory_bytes: 9 },
         ..WorkerOffer::of("w", 4)
     };

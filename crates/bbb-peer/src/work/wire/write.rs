@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bbb_scheduler::{
-    AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState, InputPart,
-    Known, Listing, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
+    Absence, AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState,
+    InputPart, Known, Listing, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
     QueuePosition, Snapshot, Stage, StageKind, Submission, Task, ToWorker, WorkerOffer,
     WorkerState,
 };
@@ -89,6 +89,9 @@ impl From<&Submission> for proto::Submission {
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
             blobs: submission.blobs.all().to_vec(),
+            accepts_cached: submission.accepts_cached,
+            is_retry: submission.is_retry,
+            retry_memory_bytes: submission.retry_memory_bytes,
             known: submission.known.as_deref().map(Into::into),
         }
     }
@@ -133,6 +136,7 @@ impl From<&OperationState> for proto::OperationState {
             description: Some((&*state.description).into()),
             priority: state.priority,
             queued_at_us: time_us(state.queued_at),
+            drains: state.drains,
             stage: Some(stage),
         }
     }
@@ -165,15 +169,16 @@ impl From<Progress> for proto::Progress {
 impl Write<proto::NodeSaying> for ToScheduler {
     fn write(self) -> Option<proto::NodeSaying> {
         use proto::node_saying::Saying;
+        let has_left = matches!(self, Self::Unwatch(_, Absence::Left));
         let saying = match self {
             Self::Alive => return None,
             Self::Submit(submission) => Saying::Submit((&*submission).into()),
             Self::Watch(name) => Saying::Watch(id(name)),
-            Self::Unwatch(name) => Saying::Unwatch(id(name)),
+            Self::Unwatch(name, _) => Saying::Unwatch(id(name)),
             Self::Cancel(name) => Saying::Cancel(id(name)),
             Self::Forget(name) => Saying::Forget(id(name)),
         };
-        Some(proto::NodeSaying { saying: Some(saying) })
+        Some(proto::NodeSaying { saying: Some(saying), has_left })
     }
 }
 
@@ -210,6 +215,8 @@ impl From<WorkerOffer> for proto::Offer {
             slots: offer.slots,
             prefetch: offer.prefetch,
             capacity: Some(offer.capacity.into()),
+            uptime_ms: offer.uptime.map(ms),
+            is_draining: offer.is_draining,
         }
     }
 }
