@@ -51,7 +51,7 @@ table! {
         worker: String,
         /// The pool that the action asked for; empty for the default pool.
         pool: String,
-        /// How often a worker started the action.
+        /// How often a worker started the action, without runs that a drain stopped.
         attempts: u64,
         /// What the action waited for.
         queue_cause: QueueCause,
@@ -173,6 +173,8 @@ words! {
         OtherActions = "other_actions",
         /// An earlier attempt was lost.
         Retry = "retry",
+        /// A draining worker stopped the command, and it ran again.
+        Drain = "drain",
         /// The cluster had no scheduler for a while.
         SchedulerMoved = "scheduler_moved",
     }

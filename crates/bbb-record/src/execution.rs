@@ -217,7 +217,7 @@ impl Executions {
     pub(crate) fn abandon_detached(&self) {
         let detached = std::mem::take(&mut lock(&self.unfinished).detached);
         for (id, (_, execution)) in detached {
-            self.finish(id, *execution, Timestamp::now(), Ending { status: 0, result: None });
+            self.finish(id, *execution, Timestamp::now(), Ending::without_result(0));
         }
     }
 
@@ -274,6 +274,9 @@ impl Executions {
         row.ts = at.max(arrived);
         row.total_us = at.micros_since(arrived);
         row.status = ending.status.unsigned_abs().into();
+        if ending.is_cached {
+            row.outcome = Outcome::Merged;
+        }
         let outputs =
             ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
         if row.outcome == Outcome::Merged {
@@ -324,7 +327,7 @@ impl Unfinished {
 impl Execution {
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
-        self.queue.observe(now, &state.stage);
+        self.queue.observe(now, &state.stage, state.drains);
         match &state.stage {
             Stage::Queued(_) => self.attempt_started = None,
             Stage::Executing { worker, attempt, attempt_id, progress, .. } => {
@@ -350,14 +353,17 @@ impl Execution {
 struct Ending {
     status: i32,
     result: Option<ActionResult>,
+    /// A retry found the result of another operation in the action cache.
+    is_cached: bool,
 }
 
 impl Ending {
     fn of(end: &End) -> Self {
         let code = match end {
             End::Decided(response) => match ExecuteResponse::decode(&**response) {
-                Ok(ExecuteResponse { status, result, .. }) => {
-                    return Self { status: status.map_or(0, |status| status.code), result };
+                Ok(ExecuteResponse { status, result, cached_result, .. }) => {
+                    let status = status.map_or(0, |status| status.code);
+                    return Self { status, result, is_cached: cached_result };
                 }
                 Err(_) => Code::Internal,
             },
@@ -366,10 +372,14 @@ impl Ending {
             End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
             End::Failed(Failure::Starved(_)) => Code::Unavailable,
         };
-        Self { status: code as i32, result: None }
+        Self::without_result(code as i32)
     }
 
     fn cancelled() -> Self {
-        Self { status: Code::Cancelled as i32, result: None }
+        Self::without_result(Code::Cancelled as i32)
+    }
+
+    fn without_result(status: i32) -> Self {
+        Self { status, result: None, is_cached: false }
     }
 }

@@ -167,5 +167,8 @@ fn live_action(state: &OperationState) -> LiveAction {
         }
         Stage::Completed { .. } => {}
     }
+    if state.drains > 0 && !live.waiting.is_empty() {
+        live.waiting.push_str("; it runs again because its worker was drained");
+    }
     live
 }

@@ -23,10 +23,12 @@ pub(crate) struct QueueObserver {
     since: Timestamp,
     no_worker_us: u64,
     no_scheduler_us: u64,
+    was_drained: bool,
 }
 
 impl QueueObserver {
-    pub(crate) fn observe(&mut self, now: Timestamp, stage: &Stage) {
+    pub(crate) fn observe(&mut self, now: Timestamp, stage: &Stage, drains: u32) {
+        self.was_drained |= drains > 0;
         match self.current {
             QueueCause::NoWorker => self.no_worker_us += now.micros_since(self.since),
             QueueCause::SchedulerMoved => self.no_scheduler_us += now.micros_since(self.since),
@@ -49,6 +51,8 @@ impl QueueObserver {
     pub(crate) fn cause(&self, queue_us: u64, attempts: u64, overlapping: Share) -> QueueCause {
         if attempts > 1 {
             QueueCause::Retry
+        } else if self.was_drained {
+            QueueCause::Drain
         } else if queue_us < NOTICEABLE_US {
             QueueCause::Unknown
         } else if self.no_worker_us > queue_us / 2 {
@@ -81,10 +85,21 @@ mod tests {
         ] {
             let mut observer = QueueObserver::default();
             let overlapping = Share { own: 8, all: 8 };
-            observer.observe(Timestamp(0), &first);
-            observer.observe(Timestamp(900_000), &queued(1, 4));
+            observer.observe(Timestamp(0), &first, 0);
+            observer.observe(Timestamp(900_000), &queued(1, 4), 0);
             assert_eq!(observer.cause(1_000_000, attempts, overlapping), expected);
             assert_eq!(observer.cause(1_000, 1, overlapping), QueueCause::Unknown);
         }
+    }
+
+    #[test]
+    fn a_drain_is_called_a_drain() {
+        let queued = Stage::Queued(QueuePosition { ahead: 0, waiting: 1, slots: 4 });
+        let mut observer = QueueObserver::default();
+        // A new scheduler does not know of earlier drains.
+        for drains in [0, 1, 0] {
+            observer.observe(Timestamp(0), &queued, drains);
+        }
+        assert_eq!(observer.cause(1_000_000, 1, Share::default()), QueueCause::Drain);
     }
 }

@@ -7,7 +7,7 @@ use bbb_digest::Digest;
 use bbb_lifecycle::TaskGroup;
 use bbb_peer::work::{Ends, Work};
 use bbb_scheduler::{
-    Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
+    Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
 use bbb_storage::Cas;
 use bbb_sync::lock;
@@ -230,6 +230,7 @@ fn refused(error: &DispatchError) -> Response {
 
 /// Streams an operation's intermediate states and returns the final response.
 async fn follow(mut watch: Watch, client: &mpsc::Sender<Response>) -> Response {
+    watch.on_drop(Absence::Left);
     let mut state = watch.current();
     loop {
         if state.stage.is_completed() {

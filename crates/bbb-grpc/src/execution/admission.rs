@@ -94,6 +94,7 @@ impl Admission<'_> {
             demand: Demand { millicpus, memory_bytes },
             inputs,
             blobs,
+            accepts_cached: !request.skip_cache_lookup,
             ..Submission::of(ActionKey { instance, action: digest })
         };
         let admitted = Admitted {

@@ -146,7 +146,7 @@ fn metadata(state: &OperationState) -> Any {
     let mut logs = [String::new(), String::new()];
     let stage = match &state.stage {
         Stage::Queued(place) => {
-            so_far.auxiliary_metadata = vec![shown(place)];
+            so_far.auxiliary_metadata = vec![shown(place, state.drains)];
             WireStage::Queued
         }
         Stage::Executing { worker, progress, since, attempt_id, .. } => {
@@ -183,12 +183,15 @@ fn encoded_metadata(
 }
 
 /// A human-readable queue position.
-fn shown(place: &QueuePosition) -> Any {
+fn shown(place: &QueuePosition, drains: u32) -> Any {
     let QueuePosition { ahead, waiting, slots } = place;
-    let value = match slots {
+    let mut value = match slots {
         0 => format!("waiting for a worker with a matching platform; {waiting} actions are queued"),
         _ => format!("waits behind about {ahead} of {waiting} actions for {slots} slots"),
     };
+    if drains > 0 {
+        value.push_str("; it runs again because its worker was drained");
+    }
     Any { type_url: STRING_VALUE.into(), value: StringValue { value }.encode_to_vec() }
 }
 
@@ -279,6 +282,7 @@ mod tests {
             description: Default::default(),
             priority: 0,
             queued_at: since,
+            drains: 0,
             stage: Stage::Executing { worker, progress, attempt: 1, since, attempt_id },
         };
         let metadata = ExecuteOperationMetadata::decode(&*metadata(&state).value).unwrap();

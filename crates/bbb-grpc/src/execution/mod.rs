@@ -27,7 +27,7 @@ use bbb_reapi::{
     },
 };
 use bbb_record::{TrackedExecution, Tracker};
-use bbb_scheduler::{Dispatch, End, OperationState, Stage, Watch};
+use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::time;
 use tonic::{Request, Response, Status};
@@ -143,13 +143,14 @@ pub(crate) async fn find(dispatch: &dyn Dispatch, name: &str) -> Result<Watch, S
     if watch.current().key.instance == name.instance { Ok(watch) } else { Err(unknown()) }
 }
 
-/// Streams an operation's current state and its changes until it ends. Dropping the stream drops
-/// the watch.
+/// Streams an operation's current state and its changes until it ends. Dropping the stream tells the
+/// scheduler that the client has left: after Ctrl-C, Bazel closes its streams and cancels nothing.
 fn updates(
-    watch: Watch,
+    mut watch: Watch,
     inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
 ) -> Operations {
+    watch.on_drop(Absence::Left);
     let begin = Update { watch, inlining, tracked, next: Next::Current };
     stream::unfold(begin, |mut update| async move {
         let state = match update.next {

@@ -576,3 +576,30 @@ async fn empty_action_platform_falls_back_to_the_command() {
     let status = response(all.last().unwrap()).status.unwrap();
     assert_eq!(status.code, Code::FailedPrecondition as i32, "{}", status.message);
 }
+
+#[tokio::test]
+async fn a_retry_may_use_the_cache_unless_the_request_skips_it() {
+    for skip_cache_lookup in [false, true] {
+        let rig = rig(true).await;
+        let mut link = rig.attach().await;
+        let request = ExecuteRequest { skip_cache_lookup, ..rig.action(|_| {}).await };
+        let _operations = rig.execution.clone().execute(request).await.unwrap();
+        let (_, Task { submission, .. }) = granted(&mut link).await;
+        assert_eq!(submission.accepts_cached, !skip_cache_lookup);
+    }
+}
+
+#[tokio::test]
+async fn a_closed_stream_parks_its_operation_until_the_client_waits_again() {
+    let rig = rig(true).await;
+    let request = rig.action(|_| {}).await;
+    let mut stream = rig.execution.clone().execute(request).await.unwrap().into_inner();
+    let name = stream.message().await.unwrap().unwrap().name;
+    drop(stream);
+    let parked = async { while rig.scheduler.snapshot().await.unwrap().queued > 0 {} };
+    time::timeout(Duration::from_secs(4), parked).await.unwrap();
+    let mut link = rig.attach().await;
+    assert_eq!(rig.scheduler.snapshot().await.unwrap().executing, 0);
+    let _operations = rig.execution.clone().wait_execution(named(&name)).await.unwrap();
+    assert_eq!(granted(&mut link).await.1.operation, OperationName::parse(&name).unwrap().id);
+}
