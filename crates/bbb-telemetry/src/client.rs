@@ -25,6 +25,9 @@ impl fmt::Display for Client {
     }
 }
 
+/// The flag of a `traceparent` header which says that the caller records the trace.
+const SAMPLED: u128 = 1;
+
 /// The ids in a `traceparent` header (W3C Trace Context, section 3.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
@@ -33,15 +36,17 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// Parses the value of the header. The standard has receivers ignore a malformed one.
+    /// Parses the value of the header. The standard has receivers ignore a malformed one. One without the
+    /// sampled flag is ignored too, because nobody records the other spans of its trace.
     pub fn parse(header: &str) -> Option<Self> {
         let mut fields = header.split('-');
         let mut hex = |digits: usize| {
             let field = fields.next().filter(|field| field.len() == digits)?;
             u128::from_str_radix(field, 16).ok().filter(|_| !field.starts_with('+'))
         };
-        let [version, trace, span, _flags] = [hex(2)?, hex(32)?, hex(16)?, hex(2)?];
-        (version != 0xff && trace != 0 && span != 0).then_some(Self { trace, span: span as u64 })
+        let [version, trace, span, flags] = [hex(2)?, hex(32)?, hex(16)?, hex(2)?];
+        let is_valid = version != 0xff && trace != 0 && span != 0;
+        (is_valid && flags & SAMPLED != 0).then_some(Self { trace, span: span as u64 })
     }
 }
 
@@ -63,6 +68,15 @@ mod tests {
             let header = format!("00-{:032x}-{:016x}-01", 1, 1);
             prop_assert_eq!(TraceParent::parse(&header[..len]), None);
         }
+    }
+
+    #[test]
+    fn continues_only_sampled_traces() {
+        let parse = |flags| TraceParent::parse(&format!("00-{:032x}-{:016x}-{flags}", 1, 1));
+        assert_eq!(
+            ["00", "01", "02", "03"].map(|it| parse(it).is_some()),
+            [false, true, false, true]
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! All three are made from the action's [`ActionRow`], so they agree with each other and with the pages. The node
 //! that accepted the request reports it. A report never waits for the network.
 
+mod answer;
 mod client;
 mod metrics;
 mod otlp;

@@ -14,6 +14,9 @@ const SPAN_KIND_INTERNAL: u8 = 1;
 const SPAN_KIND_SERVER: u8 = 2;
 const STATUS_CODE_ERROR: u8 = 2;
 
+/// An action and its five phases.
+pub(crate) const MAX_SPANS_PER_ACTION: u64 = 6;
+
 /// The body of an export request.
 pub(crate) fn request(node: &str, actions: &[(ActionRow, Client)]) -> Value {
     let spans: Vec<_> = actions.iter().flat_map(|(row, client)| spans(row, client)).collect();
