@@ -8,10 +8,19 @@ use std::{
 
 use bbb_reapi::FileName;
 
-use super::{error::UnpackError, limits::UnpackLimits, path::EntryPath, sink::Sink};
+use super::{
+    error::UnpackError,
+    limits::UnpackLimits,
+    links::{LinkTree, check_links},
+    path::EntryPath,
+    sink::Sink,
+};
 
 /// The longest target of a symbolic link, in bytes (`PATH_MAX`, without the NUL).
 pub(super) const MAX_TARGET_BYTES: usize = 4095;
+
+/// The total length of all targets of symbolic links, which are in memory until the last entry.
+const MAX_ALL_TARGETS_BYTES: usize = 32 << 20;
 
 /// Names in error messages are truncated to this length.
 const MAX_SHOWN_BYTES: usize = 200;
@@ -22,6 +31,7 @@ pub(super) struct Layout<'a> {
     sink: &'a mut dyn Sink,
     root: Names,
     entries: usize,
+    targets_bytes: usize,
 }
 
 type Names = HashMap<FileName, Node>;
@@ -29,7 +39,21 @@ type Names = HashMap<FileName, Node>;
 enum Node {
     Directory(Names),
     File,
-    Symlink,
+    Symlink(Box<str>),
+}
+
+impl LinkTree for Names {
+    fn directory(&self, name: &FileName) -> Option<&Self> {
+        if let Node::Directory(below) = self.get(name)? { Some(below) } else { None }
+    }
+
+    fn target(&self, name: &FileName) -> Option<&str> {
+        if let Node::Symlink(target) = self.get(name)? { Some(target) } else { None }
+    }
+
+    fn names(&self) -> impl Iterator<Item = &FileName> {
+        self.keys()
+    }
 }
 
 impl Node {
@@ -37,14 +61,19 @@ impl Node {
         match self {
             Self::Directory(_) => "a directory",
             Self::File => "a file",
-            Self::Symlink => "a symbolic link",
+            Self::Symlink(_) => "a symbolic link",
         }
     }
 }
 
 impl<'a> Layout<'a> {
     pub(super) fn new(limits: &'a UnpackLimits, sink: &'a mut dyn Sink) -> Self {
-        Self { limits, sink, root: Names::new(), entries: 0 }
+        Self { limits, sink, root: Names::new(), entries: 0, targets_bytes: 0 }
+    }
+
+    /// Checks the symbolic links, after the last entry.
+    pub(super) fn finish(self) -> Result<(), UnpackError> {
+        check_links(&self.root, "the archive")
     }
 
     pub(super) fn path_bytes(&self) -> usize {
@@ -80,7 +109,12 @@ impl<'a> Layout<'a> {
             let what = "is a symbolic link whose target is empty, too long, or not text";
             return Err(bad_entry(name, what));
         };
-        let path = self.insert(name, Node::Symlink)?;
+        self.targets_bytes += target.len();
+        if self.targets_bytes > MAX_ALL_TARGETS_BYTES {
+            let what = format!("{MAX_ALL_TARGETS_BYTES} bytes of targets of symbolic links");
+            return Err(UnpackError::TooMuch(what));
+        }
+        let path = self.insert(name, Node::Symlink(target.into()))?;
         if !path.link_stays_inside(target) {
             let shown = &target[..target.floor_char_boundary(MAX_SHOWN_BYTES)];
             return Err(bad_entry(
@@ -117,7 +151,7 @@ impl<'a> Layout<'a> {
         for parent in parents {
             match names.get(parent)? {
                 Node::Directory(below) => names = below,
-                Node::File | Node::Symlink => return None,
+                Node::File | Node::Symlink(_) => return None,
             }
         }
         names.get(last)

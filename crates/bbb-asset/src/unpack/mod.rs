@@ -2,8 +2,9 @@
 //! from the first bytes, not the file name.
 //!
 //! The sink always receives a valid tree: names are checked, parents come first, no path repeats,
-//! no entry is below a symlink, and no symlink target lexically leaves the root. Entries, bytes,
-//! depth and decoder memory are bounded. A truncated archive is an error, never a partial tree.
+//! no entry is below a symlink, and no symlink leaves the root, even through other symlinks.
+//! Entries, bytes, depth and decoder memory are bounded. A truncated archive is an error, never a
+//! partial tree.
 //!
 //! tar and zip are parsed here because libraries are lenient, allocate what headers claim, and
 //! disagree on ambiguous archives. This code rejects ambiguous ones.
@@ -13,6 +14,7 @@
 mod error;
 mod layout;
 mod limits;
+mod links;
 mod meter;
 mod packed;
 mod path;
@@ -27,6 +29,7 @@ use std::io::{Read, SeekFrom};
 
 pub use error::UnpackError;
 pub use limits::UnpackLimits;
+pub(crate) use links::{LinkTree, check_links};
 pub use path::EntryPath;
 pub use sink::Sink;
 pub use source::Archive;
@@ -47,9 +50,10 @@ pub fn unpack(
     let mut layout = Layout::new(limits, sink);
     let meter = Meter::new(limits, Some(archive_bytes));
     match packed::Format::of(&mut archive)? {
-        packed::Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut layout),
-        format => tar::unpack(meter.bound(format.reader(archive)?), &mut layout),
+        packed::Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut layout)?,
+        format => tar::unpack(meter.bound(format.reader(archive)?), &mut layout)?,
     }
+    layout.finish()
 }
 
 /// Unpacks an uncompressed tar stream into `sink`.
@@ -62,5 +66,7 @@ pub fn unpack_tar(
     sink: &mut dyn Sink,
 ) -> Result<(), UnpackError> {
     let stream = Meter::new(limits, None).bound(source::Source(stream));
-    tar::unpack(stream, &mut Layout::new(limits, sink))
+    let mut layout = Layout::new(limits, sink);
+    tar::unpack(stream, &mut layout)?;
+    layout.finish()
 }

@@ -29,7 +29,8 @@ pub trait Sink {
     /// Any error aborts the unpacking.
     fn link(&mut self, path: &EntryPath, to: &EntryPath) -> io::Result<()>;
 
-    /// Adds a symlink whose target lexically stays within the root.
+    /// Adds a symlink whose target lexically stays within the root. If it leaves the root through other
+    /// symlinks, unpacking fails after the last entry.
     ///
     /// # Errors
     /// Any error aborts the unpacking.

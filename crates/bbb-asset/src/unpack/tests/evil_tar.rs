@@ -125,6 +125,20 @@ fn rejects_escaping_symlinks() {
 }
 
 #[test]
+fn rejects_symlinks_that_escape_through_others_in_any_order() {
+    let links = [("a/b", ".."), ("c", "a/b"), ("d/e", "../c/..")];
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let entries = order.map(|at| symlink(links[at].0, links[at].1));
+        assert_refused(&entries, "d/e", "leaves the archive");
+        // The form in which git trees arrive.
+        let error = unpack_tar(&*tar(&entries), &LIMITS, &mut Recorder::default()).unwrap_err();
+        assert!(error.to_string().contains("leaves the archive"), "{error}");
+    }
+    let harmless = [("a/b", ".."), ("c", "a/b/a/b/a"), ("x", "y/.."), ("y", "x"), ("z", "z")];
+    assert!(unpacked(&tar(&harmless.map(|(name, target)| symlink(name, target)))).is_ok());
+}
+
+#[test]
 fn symlinks_may_reach_the_root_but_not_be_traversed() {
     let archive =
         tar(&[symlink("d/l", ".."), symlink("d/m", "../d/../d/l"), symlink("n", "nowhere")]);
