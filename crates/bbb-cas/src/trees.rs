@@ -93,15 +93,15 @@ impl Weighter<Key, Arc<[Digest]>> for ListWeight {
 }
 
 impl TreeCache {
-    /// Creates a cache of about `memory_bytes`. A quarter is for the file lists of `Tree` messages.
-    /// The rest is for subtrees, and reading one tree may use two thirds of that.
+    /// Creates a cache of about `memory_bytes`. An eighth is for the file lists of `Tree` messages,
+    /// and the rest for subtrees. One tree may use six eighths, so that others fit beside it.
     pub fn new(memory_bytes: u64) -> Self {
-        let quarter = memory_bytes / 4;
+        let eighth = memory_bytes / 8;
         Self {
             index: Arc::default(),
-            memory: TreeMemory::new(3 * quarter, 2 * quarter),
+            memory: TreeMemory::new(7 * eighth, 6 * eighth),
             presence_clock: PresenceClock::new(),
-            tree_files: Cache::with_weighter(1_000, quarter, ListWeight),
+            tree_files: Cache::with_weighter(1_000, eighth, ListWeight),
         }
     }
 }

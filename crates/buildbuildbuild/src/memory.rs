@@ -11,13 +11,13 @@ pub(crate) struct MemorySplit {
     /// Peer requests. Client requests wait for peers, so with a shared budget two saturated nodes
     /// could deadlock.
     pub(crate) node_requests_bytes: u64,
-    /// Uploads between their messages.
+    /// Uploads while they stream into the store.
     pub(crate) uploads_bytes: u64,
     /// HTTP/2 flow control windows.
     pub(crate) windows_bytes: u64,
     /// Blobs and results that are kept in memory.
     pub(crate) blobs_bytes: u64,
-    /// Cached trees and trees being loaded.
+    /// Cached trees and trees being loaded. An input root of 500,000 files must fit at 2 GiB.
     pub(crate) trees_bytes: u64,
     /// Metadata of shared staged trees.
     pub(crate) staged_bytes: u64,
@@ -57,12 +57,12 @@ const EMBEDDED: MemorySplit = MemorySplit {
 
 /// A node with a bucket.
 const WITH_BUCKET: MemorySplit = MemorySplit {
-    requests_bytes: 6,
+    requests_bytes: 5,
     node_requests_bytes: 1,
-    uploads_bytes: 4,
+    uploads_bytes: 3,
     windows_bytes: 4,
     blobs_bytes: 2,
-    trees_bytes: 2,
+    trees_bytes: 4,
     staged_bytes: 1,
     fetches_bytes: 2,
     peers_bytes: 1,
@@ -152,3 +152,51 @@ const _: () = assert!(
     EMBEDDED.sum() == PARTS && WITH_BUCKET.sum() == PARTS,
     "the memory shares must add up to the total"
 );
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bbb_digest::{Digest, Function, InstanceName};
+    use bbb_lifecycle::TaskGroup;
+    use bbb_reapi::{ToProto as _, proto::reapi};
+    use bbb_storage::{Disk, DiskSettings, TreeCache, Trees};
+    use prost::Message as _;
+
+    use super::*;
+
+    /// A twentieth of 500,000 files in 70,000 folders at 2 GiB, the default of a machine with 16 GiB.
+    #[tokio::test]
+    async fn an_input_root_like_node_modules_fits_with_and_without_a_bucket() {
+        const MEMORY_BYTES: u64 = (2 << 30) / 20;
+        let folder = tempfile::tempdir().unwrap();
+        let tasks = TaskGroup::new("test");
+        let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
+        let cas = disk.cas(&InstanceName::default());
+        let store = async |files, directories| {
+            let bytes =
+                reapi::Directory { files, directories, ..Default::default() }.encode_to_vec();
+            let digest = Digest::of(Function::Sha256, &bytes);
+            cas.put(digest, bytes.into()).await.unwrap();
+            digest
+        };
+        let mut folders = Vec::new();
+        for number in 0..3_500 {
+            let file = |file| reapi::FileNode {
+                name: format!("module-{number:05}-{file}.d.ts.map"),
+                digest: Some(Digest::empty(Function::Sha256).to_proto()),
+                ..Default::default()
+            };
+            let files = (0..7 + u32::from(number < 500)).map(file).collect();
+            let digest = Some(store(files, Vec::new()).await.to_proto());
+            folders.push(reapi::DirectoryNode { name: format!("package-{number:05}"), digest });
+        }
+        let root = store(Vec::new(), folders).await;
+        for split in [MemorySplit::embedded(MEMORY_BYTES), MemorySplit::with_bucket(MEMORY_BYTES)] {
+            let cache = Arc::new(TreeCache::new(split.trees_bytes));
+            let trees = Trees::new(InstanceName::default(), Arc::clone(&cas), cache);
+            assert_eq!(trees.subtree(root).await.unwrap().totals().files, 25_000);
+            assert_eq!(trees.missing(root).await.unwrap(), []);
+        }
+    }
+}

@@ -25,6 +25,9 @@ const MAX_DEPTH: u32 = 2048;
 /// How many directories of one tree are read at once.
 const CONCURRENT_READS: usize = 32;
 
+/// How many encoded directories of one tree count against its memory at once.
+const BATCH_DIRECTORIES: usize = 1024;
+
 /// The maximum number of distinct directories read for one tree. A few messages can reference more
 /// directories than a machine can hold.
 const MAX_DIRECTORIES: usize = 1 << 20;
@@ -115,36 +118,60 @@ impl Trees {
                 let what = format!("has more than {MAX_DIRECTORIES} directories");
                 return Err(refused(root, what));
             }
-            let costs = level.iter().map(|digest| ENTRY_BYTES.saturating_add(digest.size_bytes()));
-            let messages_bytes = costs.fold(0, u64::saturating_add);
-            if !self.grow(&mut reading.reservation, messages_bytes, wait_lock).await? {
+            let entries_bytes = ENTRY_BYTES * level.len() as u64;
+            if !self.grow(&mut reading.reservation, entries_bytes, wait_lock).await? {
                 return Ok(None);
             }
-            let mut read = stream::iter(mem::take(&mut level))
-                .map(|digest| async move { (digest, self.directory(digest).await) })
-                .buffered(CONCURRENT_READS);
-            while let Some((digest, directory)) = read.next().await {
-                match directory {
-                    Ok((directory, bytes)) => {
-                        if !self.grow(&mut reading.reservation, bytes, wait_lock).await? {
-                            return Ok(None);
-                        }
-                        let below = directory.directories.iter().map(|node| node.digest);
-                        level.extend(below.filter(|digest| seen.insert(*digest)));
-                        reading.read.insert(digest, Arc::new(directory));
-                    }
-                    Err(TreeError::Storage(Error::Missing(digest))) => reading.missing.push(digest),
-                    Err(error) => return Err(error),
+            for batch in mem::take(&mut level).chunks(BATCH_DIRECTORIES) {
+                if !self.read_batch(batch, &mut reading, wait_lock).await? {
+                    return Ok(None);
                 }
+                let read = batch.iter().filter_map(|digest| reading.read.get(digest));
+                let below = read.flat_map(|directory| &directory.directories);
+                level.extend(below.map(|node| node.digest).filter(|digest| seen.insert(*digest)));
             }
         }
+    }
+
+    /// Adds directories to `reading`. Their encoded messages count only until all are parsed. Returns
+    /// false if memory is short and the caller does not hold the wait lock.
+    async fn read_batch(
+        &self,
+        batch: &[Digest],
+        reading: &mut Reading,
+        wait_lock: Option<&WaitLock>,
+    ) -> Result<bool, TreeError> {
+        let messages_bytes = batch.iter().map(Digest::size_bytes).fold(0, u64::saturating_add);
+        if !self.grow(&mut reading.reservation, messages_bytes, wait_lock).await? {
+            return Ok(false);
+        }
+        let mut read = stream::iter(batch.to_vec())
+            .map(|digest| async move { (digest, self.directory(digest).await) })
+            .buffered(CONCURRENT_READS);
+        while let Some((digest, directory)) = read.next().await {
+            match directory {
+                Ok((directory, bytes)) => {
+                    if !self.grow(&mut reading.reservation, bytes, wait_lock).await? {
+                        return Ok(false);
+                    }
+                    reading.read.insert(digest, Arc::new(directory));
+                }
+                Err(TreeError::Storage(Error::Missing(digest))) => reading.missing.push(digest),
+                Err(error) => return Err(error),
+            }
+        }
+        drop(reading.reservation.split(messages_bytes));
+        Ok(true)
     }
 
     /// Reads one directory and returns it with its size in memory.
     async fn directory(&self, digest: Digest) -> Result<(Directory, u64), TreeError> {
         let bytes = self.message(digest).await?;
         let parse = move || {
-            let directory = Directory::decode(digest.function(), &bytes)?;
+            let mut directory = Directory::decode(digest.function(), &bytes)?;
+            directory.files.shrink_to_fit();
+            directory.directories.shrink_to_fit();
+            directory.symlinks.shrink_to_fit();
             let bytes = memory_bytes(&directory);
             Ok((directory, bytes))
         };

@@ -204,7 +204,7 @@ async fn evicted_trees_are_reread() {
 
 #[tokio::test(start_paused = true)]
 async fn reader_waits_for_memory() {
-    let (store, trees) = setup(64 << 10);
+    let (store, trees) = setup(40 << 10);
     let large = |name: &str| {
         let names: Vec<_> = (0..70).map(|file| format!("{name}{file:060}")).collect();
         store.directory(&names.iter().map(String::as_str).collect::<Vec<_>>(), &[])

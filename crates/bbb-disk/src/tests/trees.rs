@@ -202,7 +202,7 @@ async fn wide_tree(fixture: &Fixture, number: usize, directories: usize, files: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tree_larger_than_the_memory_budget_is_refused() {
-    let fixture = Fixture::with_trees(1 << 30, 200 << 10);
+    let fixture = Fixture::with_trees(1 << 30, 100 << 10);
     let large = wide_tree(&fixture, 0, 10, 60).await;
     let small = wide_tree(&fixture, 1, 10, 5).await;
     for _ in 0..3 {
@@ -220,7 +220,7 @@ async fn tree_larger_than_the_memory_budget_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_tree_walks_share_the_memory_budget() {
     // Each tree needs more than half of the budget for reading trees.
-    let fixture = Fixture::with_trees(1 << 30, 400 << 10);
+    let fixture = Fixture::with_trees(1 << 30, 200 << 10);
     let mut roots = Vec::new();
     for number in 0..12 {
         roots.push(wide_tree(&fixture, number, 20, 20).await);
