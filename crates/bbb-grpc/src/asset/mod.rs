@@ -16,7 +16,7 @@ use std::{
 use bbb_asset::{Assets, FetchError, Kind};
 use bbb_digest::Digest;
 use bbb_reapi::{
-    Invalid,
+    Invalid, RequestMetadata,
     proto::asset::{
         FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
         PushBlobRequest, PushBlobResponse, PushDirectoryRequest, PushDirectoryResponse,
@@ -115,15 +115,27 @@ impl Asset {
     }
 }
 
+/// Whether the client may never read `FetchBlobResponse.status`, so that a failure must fail the call.
+///
+/// Bazel before 8.2 takes a failure for an empty file, and Please for a file without a digest. Please
+/// does not name itself in this call; only its gRPC library is known.
+fn ignores_status(request: &Request<FetchBlobRequest>) -> bool {
+    let Some(client) = request.extensions().get::<RequestMetadata>() else { return false };
+    let agent = request.metadata().get("user-agent").map(|agent| agent.as_bytes());
+    let may_be_please = match client.tool.split(' ').next() {
+        Some("") => agent.is_some_and(|agent| agent.starts_with(b"grpc-go/")),
+        name => name == Some("please"),
+    };
+    may_be_please || is_bazel_before(client, (8, 2))
+}
+
 #[async_trait]
 impl Fetch for Asset {
     async fn fetch_blob(
         &self,
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<FetchBlobResponse>, Status> {
-        // Bazel before 8.2 never reads `FetchBlobResponse.status` and takes a failure for an empty file.
-        let ignores_status =
-            request.extensions().get().is_some_and(|client| is_bazel_before(client, (8, 2)));
+        let ignores_status = ignores_status(&request);
         let response = self.fetch(Kind::Blob, request.into_inner()).await?;
         match response.status {
             Some(failure) if ignores_status && failure.code != 0 => Err(from_message(failure)),
@@ -157,5 +169,28 @@ impl Push for Asset {
     ) -> Result<Response<PushDirectoryResponse>, Status> {
         self.push(Kind::Directory, forms::push_request(request.into_inner())).await?;
         Ok(Response::new(PushDirectoryResponse {}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_download_fails_the_call_only_for_clients_that_ignore_the_status() {
+        for (tool, agent, expected) in [
+            ("", "grpc-go/1.79.3", true),
+            ("please 17.0.0", "grpc-go/1.79.3", true),
+            ("bazel 8.1.1", "grpc-java-netty/1.62.2", true),
+            ("siso 1.0", "grpc-go/1.79.3", false),
+            ("bazel 9.0.0", "grpc-java-netty/1.71.0", false),
+            ("", "grpc-python/1.70.0", false),
+        ] {
+            let mut request = Request::new(FetchBlobRequest::default());
+            request.metadata_mut().insert("user-agent", agent.parse().unwrap());
+            let client = RequestMetadata { tool: tool.into(), ..Default::default() };
+            request.extensions_mut().insert(client);
+            assert_eq!(ignores_status(&request), expected, "{tool:?} with {agent}");
+        }
     }
 }
