@@ -45,10 +45,7 @@ pub fn routes(context: ServiceContext, client_results: bool) -> Router {
 async fn get(context: &ServiceContext, request: Request) -> Response {
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
-    context
-        .wire
-        .unary(request, async |message| look_up(context, metadata, client, message).await)
-        .await
+    context.unary(request, async |message| look_up(context, metadata, client, message).await).await
 }
 
 async fn look_up(
@@ -103,7 +100,6 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
     context
-        .wire
         .unary(request, async |message| {
             if client_results {
                 store(context, metadata, client, message).await

@@ -6,14 +6,15 @@ use bbb_cas::{Instances, Stores};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
 use bbb_reapi::{Invalid, RequestMetadata, parts};
 use bbb_record::{Meter, Tracker};
+use bytes::Bytes;
 use tonic::Status;
 
 use crate::{
     Budget,
-    limits::MAX_ACCEPTED_BATCH_BYTES,
+    limits::{MAX_ACCEPTED_BATCH_BYTES, SMALL_REPLY_BYTES},
     request_metadata,
     status::IntoStatus as _,
-    wire::{Message, Request, Wire},
+    wire::{Message, Request, Response, Wire, spooled, unary},
 };
 
 /// A message that cannot be decoded is the client's fault.
@@ -65,6 +66,24 @@ impl ServiceContext {
     /// Counts the blobs of a request for its invocation.
     pub(crate) fn meter(&self, request: &Request) -> Meter<'_> {
         self.tracker.meter(self.metadata(request).invocation)
+    }
+
+    /// Handles a unary call whose reply may hold memory of `replies`.
+    pub(crate) async fn unary<F>(
+        &self,
+        request: Request,
+        answer: impl FnOnce(Bytes) -> F,
+    ) -> Response
+    where
+        F: Future<Output = Result<Message, Status>>,
+    {
+        let respond = async |bytes, _| {
+            let message = answer(bytes).await?;
+            let is_large = message.payload_bytes() > SMALL_REPLY_BYTES;
+            let response = unary(message);
+            Ok(if is_large { spooled(response, &self.replies) } else { response })
+        };
+        self.wire.one_message(request, respond).await
     }
 
     /// Encodes a reply whose memory stays reserved until it is sent.

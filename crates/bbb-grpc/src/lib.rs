@@ -31,6 +31,7 @@ pub mod port;
 pub mod reflection;
 mod request_metadata;
 mod services;
+mod spool;
 pub mod status;
 pub mod tls;
 pub mod wire;

@@ -6,7 +6,7 @@ pub use bbb_sync::Reservation;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::status;
+use crate::{spool::SpoolSpace, status};
 
 /// The maximum request message size in bytes: gRPC's default of 4 MiB, plus space for the fields
 /// around a blob's data.
@@ -44,7 +44,11 @@ const OVERHEAD_BYTES: u64 = 1 << 10;
 
 /// A memory budget that requests share. Each reserves memory before reading, in FIFO order.
 #[derive(Clone, Debug)]
-pub struct Budget(bbb_sync::Budget);
+pub struct Budget {
+    memory: bbb_sync::Budget,
+    /// Takes the data that would hold this memory at a slow client's pace.
+    spools: SpoolSpace,
+}
 
 /// The RESOURCE_EXHAUSTED error for a call that cannot get memory.
 pub(crate) fn memory_exhausted() -> Status {
@@ -57,7 +61,27 @@ pub(crate) fn memory_exhausted() -> Status {
 impl Budget {
     /// Creates a budget of `bytes`.
     pub fn new(bytes: u64) -> Self {
-        Self(bbb_sync::Budget::new(bytes))
+        Self { memory: bbb_sync::Budget::new(bytes), spools: SpoolSpace::default() }
+    }
+
+    /// Lets the users of this budget move the data of slow clients to `spools`.
+    pub(crate) fn with_spools(self, spools: &SpoolSpace) -> Self {
+        Self { spools: spools.clone(), ..self }
+    }
+
+    /// Where the data of slow clients goes.
+    pub(crate) fn spools(&self) -> &SpoolSpace {
+        &self.spools
+    }
+
+    /// Waits for memory without a time limit, for a caller that meanwhile holds only a spool.
+    pub(crate) async fn reserve_eventually(&self, bytes: u64) -> Reservation {
+        self.memory.reserve(bytes).await
+    }
+
+    /// The size of the budget.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.memory.total_bytes()
     }
 
     /// Waits for memory and reserves it. A request larger than the budget takes the whole budget.
@@ -68,7 +92,7 @@ impl Budget {
         if bytes <= OVERHEAD_BYTES {
             return Ok(Reservation::default());
         }
-        timeout(MAX_WAIT, self.0.reserve(bytes)).await.map_err(|_| memory_exhausted())
+        timeout(MAX_WAIT, self.memory.reserve(bytes)).await.map_err(|_| memory_exhausted())
     }
 
     /// Reserves memory if that is possible without waiting.
@@ -76,12 +100,12 @@ impl Budget {
         if bytes <= OVERHEAD_BYTES {
             return Some(Reservation::default());
         }
-        self.0.try_reserve(bytes)
+        self.memory.try_reserve(bytes)
     }
 
     /// Reserves memory that only makes a call faster, if half of the budget stays free.
     pub(crate) fn try_reserve_spare(&self, bytes: u64) -> Option<Reservation> {
-        self.0.try_reserve_spare(bytes)
+        self.memory.try_reserve_spare(bytes)
     }
 
     /// As [`Budget::reserve`], but a small reply needs no reservation.
@@ -104,7 +128,7 @@ impl Budget {
 
     /// How many bytes are free.
     pub fn free_bytes(&self) -> u64 {
-        self.0.free_bytes()
+        self.memory.free_bytes()
     }
 }
 

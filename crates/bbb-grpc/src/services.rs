@@ -13,6 +13,7 @@ use axum::{
     routing::get,
 };
 use bbb_cas::Instances;
+use bbb_disk::Disk;
 use bbb_events::Ingest;
 use bbb_lifecycle::Stop;
 use bbb_logs::Logs;
@@ -27,12 +28,14 @@ use crate::{
     action_cache,
     asset::Asset,
     build_events,
-    bytestream::{self, CompressedBlobs, Uploads},
+    bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
     capabilities, cas,
     health::{self, GrpcHealth, Health},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    reflection, request_metadata, status,
+    reflection, request_metadata,
+    spool::SpoolSpace,
+    status,
     wire::{Wire, counted, inflated, is_grpc, refuse},
 };
 
@@ -58,7 +61,7 @@ pub struct Budgets {
     /// Separate from `requests`, so that slow readers cannot block new requests, and because a call
     /// holds request memory while it waits for reply memory.
     replies: Budget,
-    uploads: Budget,
+    uploads: UploadMemory,
     /// Requests compressed with gzip, until they are inflated.
     gzip: Budget,
     compressed: CompressedBlobs,
@@ -79,9 +82,22 @@ impl Budgets {
         Self {
             requests: Budget::new(request_bytes - reply_bytes - gzip_bytes),
             replies: Budget::new(reply_bytes),
-            uploads: Budget::new(upload_bytes),
+            uploads: UploadMemory::new(upload_bytes),
             gzip: Budget::new(gzip_bytes),
             compressed: CompressedBlobs::new(0),
+        }
+    }
+
+    /// Keeps the data of slow clients in scratch files of `disk`. Without them it holds memory, and
+    /// other calls may have to wait.
+    #[must_use]
+    pub fn with_spools(self, disk: Arc<Disk>) -> Self {
+        let spools = SpoolSpace::new(disk);
+        Self {
+            requests: self.requests.with_spools(&spools),
+            replies: self.replies.with_spools(&spools),
+            gzip: self.gzip.with_spools(&spools),
+            ..self
         }
     }
 

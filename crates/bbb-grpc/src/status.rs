@@ -199,6 +199,13 @@ pub fn unavailable(what: impl Into<String>) -> Status {
     detailed(Code::Unavailable, what.into(), details)
 }
 
+/// UNAVAILABLE for a call whose data cannot be read back from its spool.
+pub(crate) fn spool_lost(error: &std::io::Error) -> Status {
+    unavailable(format!(
+        "reading a scratch file of this call: {error}; check the disk of --cache_dir"
+    ))
+}
+
 /// RESOURCE_EXHAUSTED with a `QuotaFailure` of `subject` and a `RetryInfo`.
 pub fn exhausted(subject: &str, what: impl Into<String>) -> Status {
     let what = what.into();

@@ -73,6 +73,7 @@ impl Dependencies<'_> {
     ) -> anyhow::Result<Port> {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes)
+            .with_spools(Arc::clone(self.disk))
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
         let clients = self.clients(&budgets)?.with_pages(self.pages(calls.clone())).with_site(site);

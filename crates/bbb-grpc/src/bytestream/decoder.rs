@@ -8,7 +8,10 @@ use std::io;
 use bbb_cas::Encoding;
 use bbb_reapi::{BlobResource, Compressor};
 use bytes::{Buf as _, Bytes};
+use tonic::Status;
 use zstd::stream::raw::{self, InBuffer, Operation as _, OutBuffer};
+
+use crate::status::internal;
 
 /// Compressed blobs up to this size reach the store as they came, which saves compressing them again for a bucket.
 /// An interrupted upload of such a blob restarts at offset 0.
@@ -30,6 +33,11 @@ pub(super) fn is_resumable(blob: &BlobResource) -> bool {
     store_encoding(blob) == Encoding::Identity
 }
 
+/// Whether the store receives other bytes than the client sends.
+pub(super) fn is_decoded(blob: &BlobResource) -> bool {
+    blob.compressor == Compressor::Zstd && is_resumable(blob)
+}
+
 /// Converts the data of one call to the [`store_encoding`].
 pub(super) struct Decoder {
     /// None if the data passes through unchanged.
@@ -39,9 +47,9 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    pub(super) fn new(blob: &BlobResource) -> io::Result<Self> {
-        let decodes = blob.compressor == Compressor::Zstd && is_resumable(blob);
-        let zstd = decodes.then(bbb_cas::zstd::decoder).transpose()?;
+    pub(super) fn new(blob: &BlobResource) -> Result<Self, Status> {
+        let zstd = is_decoded(blob).then(bbb_cas::zstd::decoder).transpose();
+        let zstd = zstd.map_err(|error| internal(format!("creating a zstd decoder: {error}")))?;
         Ok(Self { zstd, is_within_frame: false, has_buffered_output: false })
     }
 

@@ -1,7 +1,8 @@
 //! The `google.bytestream.ByteStream` service: streams blobs and logs in both directions.
 //!
 //! Follows the ByteStream specification and that of REAPI's `ContentAddressableStorage`. Payloads
-//! are not copied, and the service holds at most one message of a blob per direction.
+//! are not copied, and the service holds at most one message of a blob per direction, except for
+//! the first mebibyte of an upload.
 
 use std::sync::Arc;
 
@@ -26,12 +27,16 @@ use crate::{
 mod compressed;
 mod decoder;
 mod logs;
+mod memory;
 mod message;
+mod pace;
 mod read;
+mod upload;
 mod uploads;
 mod write;
 
 pub(crate) use compressed::CompressedBlobs;
+pub(crate) use memory::UploadMemory;
 pub use uploads::Uploads;
 
 /// The service's name.
@@ -132,7 +137,7 @@ impl ByteStream {
             let committed_size = write::committed_early(&upload);
             return Ok(QueryWriteStatusResponse { committed_size, complete: true });
         }
-        let offset = match self.uploads.offer(&upload) {
+        let offset = match self.uploads.offer(&upload).await {
             // Bazel asks once per attempt, so a load balancer has sent its last Write to another node. That can
             // repeat until its retries are used up, whereas every node accepts offset 0.
             Some(offer) if offer.is_repeated && is_bazel => 0,

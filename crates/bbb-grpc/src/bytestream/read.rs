@@ -5,7 +5,7 @@ use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_record::{Meter, Transfer};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream, stream::BoxStream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
@@ -21,6 +21,9 @@ use crate::{
     status::{IntoStatus as _, not_found, out_of_range},
     wire::{Message, Response, streaming, unary},
 };
+
+/// The memory of a streaming zstd encoder at [`zstd::LEVEL`] with its output, in bytes.
+const ENCODER_BYTES: u64 = 2 << 20;
 
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
@@ -154,12 +157,34 @@ fn compressed(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, E
             let stored = pieces(Blob { encoding: Encoding::Identity, content, ..blob }, budget);
             match encoding {
                 Encoding::Zstd => stored,
-                Encoding::Identity => {
-                    zstd::encode(stored, |error| Error::unavailable("compressing a blob", error))
-                }
+                Encoding::Identity => encode(stored, budget),
             }
         }
     }
+}
+
+/// Compresses as one frame if `budget` can spare an encoder until the client has read all. Otherwise each
+/// small piece is a frame, which needs no memory in between.
+fn encode(
+    stored: BoxStream<'static, Result<Bytes, Error>>,
+    budget: &Budget,
+) -> BoxStream<'static, Result<Bytes, Error>> {
+    let failed = |error| Error::unavailable("compressing a blob", error);
+    if let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) {
+        let frame = zstd::encode(stored, failed).inspect(move |_| {
+            let _held_by_the_stream = &memory;
+        });
+        return frame.boxed();
+    }
+    let frames = stored.map_ok(move |piece| {
+        // Even the empty blob needs a frame.
+        let starts = (0..piece.len().max(1)).step_by(SMALL_REPLY_BYTES as usize);
+        stream::iter(starts).map(move |start| {
+            let end = piece.len().min(start + SMALL_REPLY_BYTES as usize);
+            zstd::encode_bytes(&piece[start..end]).map_err(failed)
+        })
+    });
+    frames.try_flatten().boxed()
 }
 
 fn stream_of(

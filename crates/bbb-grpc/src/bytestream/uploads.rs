@@ -2,24 +2,25 @@
 
 use std::{
     collections::HashMap,
-    fmt, io, mem,
+    fmt,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     time::Duration,
 };
 
-use bbb_cas::{Cas, Source, SourceContent};
-use bbb_reapi::{Compressor, UploadResource};
-use bytes::Bytes;
-use futures::{
-    FutureExt as _, StreamExt as _, channel::mpsc, future, future::BoxFuture, task::AtomicWaker,
-};
+use bbb_cas::Cas;
+use bbb_reapi::{BlobResource, UploadResource};
+use futures::{future, task::AtomicWaker};
 use tokio::{sync::Notify, time::Instant};
 use tonic::Status;
 
-use super::decoder::{is_resumable, store_encoding};
+use super::{
+    decoder::is_resumable,
+    memory::{Grant, Share, UploadMemory, working_bytes},
+    upload::{Progress, Upload},
+};
 use crate::{
-    Budget, Reservation,
     limits::{STREAM_WINDOW_BYTES, memory_exhausted},
     status::aborted,
     wire::Requests,
@@ -35,23 +36,17 @@ const MAX_KEPT: usize = 1_000;
 /// How many bytes all interrupted uploads may have received. The newest is retained whatever its size.
 const MAX_KEPT_BYTES: u64 = 4 << 30;
 
-/// The bytes of an upload that a store buffers before writing.
-const BUFFERED_BYTES: u64 = 1 << 20;
-
-/// The largest window of common zstd encoders, in bytes.
-const WINDOW_BYTES: u64 = 8 << 20;
-
 /// The uploads that are known by name.
 ///
-/// An upload is a `put` of the store that waits for its next bytes. If its call is interrupted, the `put` is
-/// retained until another call resumes it or it expires. Meanwhile [`Uploads::drive`] polls it, because a `put`
+/// If a call is interrupted, its [`Upload`] is retained until another call resumes it or it expires.
+/// Meanwhile [`Uploads::drive`] polls its `put`, because a `put`
 /// that is not polled would keep the store's permits from other uploads. Without a driver nothing is retained.
 pub struct Uploads {
     table: Mutex<Table>,
     /// Wakes the task that polls interrupted uploads.
     driver_waker: AtomicWaker,
     /// Bounds the memory that active and interrupted uploads hold between messages.
-    memory: Budget,
+    pub(super) memory: UploadMemory,
 }
 
 #[derive(Default)]
@@ -65,7 +60,7 @@ struct Table {
 struct UploadEntry {
     /// Distinguishes the current call from earlier calls that it replaced.
     generation: u64,
-    received: u64,
+    progress: Progress,
     /// The offset that `QueryWriteStatus` reported since the last `Write` arrived.
     offered: Option<u64>,
     touched: Instant,
@@ -84,71 +79,9 @@ pub(super) struct Offer {
     pub(super) is_repeated: bool,
 }
 
-/// A `put` that waits for its bytes.
-pub(super) struct Upload {
-    put: BoxFuture<'static, bbb_cas::Result<()>>,
-    pieces: mpsc::Sender<io::Result<Bytes>>,
-    received: u64,
-    _memory: Reservation,
-}
-
-/// The result of passing a piece to an upload.
-pub(super) enum FeedResult {
-    /// The store accepts more data.
-    NeedsMore,
-    /// The `put` has ended, possibly early because the blob already exists.
-    PutDone(bbb_cas::Result<()>),
-}
-
-impl Upload {
-    fn new(cas: Arc<dyn Cas>, resource: &UploadResource, memory: Reservation) -> Self {
-        let (pieces, stream) = mpsc::channel(0);
-        let encoding = store_encoding(&resource.blob);
-        let digest = resource.blob.digest;
-        let source = Source { encoding, content: SourceContent::Stream(stream.boxed()) };
-        let put = Box::pin(async move { cas.put(digest, source).await });
-        Self { put, pieces, received: 0, _memory: memory }
-    }
-
-    /// The bytes handed to the store so far.
-    pub(super) fn received(&self) -> u64 {
-        self.received
-    }
-
-    /// Passes the next piece to the store.
-    pub(super) async fn feed(&mut self, piece: Bytes) -> FeedResult {
-        let ready = future::poll_fn(|context| self.pieces.poll_ready(context));
-        if let future::Either::Left((over, _)) = future::select(&mut self.put, ready).await {
-            return FeedResult::PutDone(over);
-        }
-        // No await between sending and counting, so a cancelled call cannot leave an uncounted
-        // piece in the channel.
-        let len = piece.len() as u64;
-        match self.pieces.start_send(Ok(piece)) {
-            Ok(()) => {
-                self.received += len;
-                FeedResult::NeedsMore
-            }
-            // The store closed the channel; the result of the `put` has the reason.
-            Err(_) => FeedResult::PutDone((&mut self.put).await),
-        }
-    }
-
-    /// Ends the data and waits for the store's result.
-    pub(super) async fn finish(&mut self) -> bbb_cas::Result<()> {
-        self.pieces.close_channel();
-        (&mut self.put).await
-    }
-
-    /// Polls the `put` between messages. Resolves if it ends early.
-    pub(super) async fn over(&mut self) -> bbb_cas::Result<()> {
-        (&mut self.put).await
-    }
-}
-
 impl Uploads {
     /// Creates an empty table whose uploads reserve memory from `memory`.
-    pub fn new(memory: Budget) -> Self {
+    pub(crate) fn new(memory: UploadMemory) -> Self {
         Self { table: Mutex::default(), driver_waker: AtomicWaker::new(), memory }
     }
 
@@ -164,39 +97,66 @@ impl Uploads {
         .await;
     }
 
-    /// Reserves the working memory of an upload, evicting interrupted uploads oldest first. While
-    /// the call waits, its data occupies the connection's flow-control window.
+    /// Reserves the working memory of an upload that cannot be spooled. While the call waits, its data
+    /// occupies the connection's flow-control window.
     pub(super) async fn reserve(
         &self,
-        resource: &UploadResource,
+        share: Share,
+        blob: &BlobResource,
         requests: &mut Requests,
-    ) -> Result<Reservation, Status> {
-        let held = match resource.blob.compressor {
-            Compressor::Identity => BUFFERED_BYTES,
-            Compressor::Zstd => BUFFERED_BYTES + WINDOW_BYTES,
-        };
-        let size_bytes = resource.blob.digest.size_bytes();
-        let held = held.min(size_bytes);
-        loop {
-            if let Some(reservation) = self.memory.try_reserve(held) {
-                return Ok(reservation);
-            }
-            let oldest = self.table().take_oldest();
-            if oldest.is_none() {
-                let place = requests.admit_waiter(size_bytes.min(STREAM_WINDOW_BYTES.into()));
-                let reservation = self.memory.reserve(held).await?;
-                return place.map(|_| reservation).ok_or_else(memory_exhausted);
+    ) -> Result<Grant, Status> {
+        if let Some(grant) = self.reserve_by_eviction(share, blob) {
+            return Ok(grant);
+        }
+        let permit =
+            requests.admit_waiter(blob.digest.size_bytes().min(STREAM_WINDOW_BYTES.into()));
+        let _memory = self.memory.budget(share).reserve(working_bytes(blob)).await?;
+        permit.map(|_| Grant { share, _memory }).ok_or_else(memory_exhausted)
+    }
+
+    /// Reserves the working memory of an upload whose data is all in spools. Only the call's deadline limits
+    /// the wait, because it delays nobody and a failure would waste the whole transfer.
+    pub(super) async fn reserve_for_spooled(&self, blob: &BlobResource) -> Grant {
+        let share = Share::Storing;
+        let bytes = working_bytes(blob);
+        let free = self.memory.try_reserve_briefly(bytes);
+        match free.or_else(|| self.reserve_by_eviction(share, blob)) {
+            Some(grant) => grant,
+            None => {
+                Grant { share, _memory: self.memory.budget(share).reserve_eventually(bytes).await }
             }
         }
     }
 
+    /// Reserves without waiting, evicting interrupted uploads oldest first.
+    fn reserve_by_eviction(&self, share: Share, blob: &BlobResource) -> Option<Grant> {
+        loop {
+            if let Some(grant) = self.memory.try_reserve(share, working_bytes(blob)) {
+                return Some(grant);
+            }
+            let oldest = self.table().take_oldest(|upload| upload.holds(share));
+            drop(oldest?);
+        }
+    }
+
+    /// The offset at which an upload can be resumed. It is 0 if its compressed data is unusable.
+    pub(super) async fn measure(&self, blob: &BlobResource, progress: Progress) -> u64 {
+        let Some(segment) = progress.undecoded else { return progress.received };
+        let _memory = self.reserve_for_spooled(blob).await;
+        segment.decoded_end(blob).await.map_or(0, |end| end.max(progress.received))
+    }
+
     /// Offers an offset at which an unfinished upload can be resumed; none if the upload is unknown.
-    pub(super) fn offer(&self, resource: &UploadResource) -> Option<Offer> {
+    pub(super) async fn offer(&self, resource: &UploadResource) -> Option<Offer> {
+        self.sweep();
+        let known = |entry: &UploadEntry| (entry.generation, entry.progress.clone());
+        let (generation, progress) = self.table().entries.get(resource).map(known)?;
+        let received = self.measure(&resource.blob, progress).await;
         let mut table = self.table();
-        table.sweep();
-        let entry = table.entries.get_mut(resource)?;
+        let entry =
+            table.entries.get_mut(resource).filter(|entry| entry.generation == generation)?;
         // Bazel cannot resume with nothing left to send.
-        let offset = entry.received.min(resource.blob.digest.size_bytes().saturating_sub(1));
+        let offset = received.min(resource.blob.digest.size_bytes().saturating_sub(1));
         Some(Offer { offset, is_repeated: entry.offered.replace(offset).is_some() })
     }
 
@@ -213,21 +173,20 @@ impl Uploads {
         resource: &UploadResource,
         offset: u64,
         cas: &Arc<dyn Cas>,
-        memory: Reservation,
     ) -> Result<Active, Status> {
         let mut table = self.table();
         table.sweep();
         table.generation += 1;
         let generation = table.generation;
         let upload = match table.entries.get_mut(resource) {
-            _ if offset == 0 => Upload::new(Arc::clone(cas), resource, memory),
+            _ if offset == 0 => Upload::new(Arc::clone(cas), resource.blob.clone()),
             Some(entry) => entry.resume(offset)?,
             None => return Err(wrong_offset(offset, 0)),
         };
         let wanted = Arc::new(Notify::new());
         let entry = UploadEntry {
             generation,
-            received: upload.received,
+            progress: upload.progress(),
             offered: None,
             touched: Instant::now(),
             kept: None,
@@ -238,7 +197,7 @@ impl Uploads {
         drop(table);
         let uploads = Arc::clone(self);
         let resource = resource.clone();
-        Ok(Active { uploads, resource, generation, wanted, upload: Some(upload) })
+        Ok(Active { uploads, resource, generation, wanted, upload, is_over: false })
     }
 
     /// Drops expired uploads.
@@ -253,8 +212,8 @@ impl Uploads {
 
 impl UploadEntry {
     fn resume(&mut self, offset: u64) -> Result<Upload, Status> {
-        if self.offered.take() != Some(offset) && self.received != offset {
-            return Err(wrong_offset(offset, self.received));
+        if self.offered.take() != Some(offset) && self.progress.received != offset {
+            return Err(wrong_offset(offset, self.progress.received));
         }
         self.kept.take().ok_or_else(|| {
             self.wanted.notify_one();
@@ -291,9 +250,9 @@ impl Drop for Driven<'_> {
 impl Table {
     /// Polls the `put` of each interrupted upload, and removes those that complete.
     fn poll_interrupted(&mut self, context: &mut Context<'_>) {
-        self.entries.retain(|_, entry| match &mut entry.kept {
-            Some(upload) => upload.put.poll_unpin(context).is_pending(),
-            None => true,
+        self.entries.retain(|_, entry| {
+            let put = entry.kept.as_mut().and_then(|upload| upload.put.as_mut());
+            put.is_none_or(|put| pin!(put.over()).poll(context).is_pending())
         });
     }
 
@@ -302,22 +261,23 @@ impl Table {
         self.entries.retain(|_, entry| entry.active || now - entry.touched < KEPT_FOR);
         let kept = |table: &Self| {
             let kept = table.entries.values().filter(|entry| !entry.active);
-            kept.fold((0, 0), |(count, bytes), entry| (count + 1, bytes + entry.received))
+            kept.fold((0, 0), |(count, bytes), entry| (count + 1, bytes + entry.progress.received))
         };
         loop {
             let (count, bytes) = kept(self);
             if count <= 1 || (count <= MAX_KEPT && bytes <= MAX_KEPT_BYTES) {
                 break;
             }
-            if self.take_oldest().is_none() {
+            if self.take_oldest(|_| true).is_none() {
                 break;
             }
         }
     }
 
-    /// Removes and returns the oldest interrupted upload.
-    fn take_oldest(&mut self) -> Option<UploadEntry> {
-        let oldest = self.entries.iter().filter(|(_, entry)| !entry.active);
+    /// Removes and returns the oldest interrupted upload that `qualifies`.
+    fn take_oldest(&mut self, qualifies: impl Fn(&Upload) -> bool) -> Option<UploadEntry> {
+        let oldest =
+            self.entries.iter().filter(|(_, entry)| entry.kept.as_ref().is_some_and(&qualifies));
         let oldest = oldest.min_by_key(|(_, entry)| entry.touched).map(|(name, _)| name.clone());
         self.entries.remove(&oldest?)
     }
@@ -330,7 +290,8 @@ pub(super) struct Active {
     resource: UploadResource,
     generation: u64,
     wanted: Arc<Notify>,
-    upload: Option<Upload>,
+    pub(super) upload: Upload,
+    is_over: bool,
 }
 
 impl Active {
@@ -339,32 +300,25 @@ impl Active {
         Arc::clone(&self.wanted).notified_owned()
     }
 
-    /// The upload, or `None` after it has ended.
-    pub(super) fn upload(&mut self) -> Option<&mut Upload> {
-        self.upload.as_mut()
-    }
-
     /// Publishes the progress for `QueryWriteStatus`.
     pub(super) fn publish_progress(&mut self) {
-        let received = self.upload.as_ref().map_or(0, Upload::received);
+        let progress = self.upload.progress();
         let mut table = self.uploads.table();
         let entry = table.entries.get_mut(&self.resource);
-        if let Some(entry) = entry.filter(|entry| entry.generation == self.generation)
-            && is_resumable(&self.resource.blob)
-        {
-            entry.received = received;
+        if let Some(entry) = entry.filter(|entry| entry.generation == self.generation) {
+            entry.progress = progress;
         }
     }
 
     /// Ends the upload after success or failure, without retaining it.
     pub(super) fn over(mut self) {
-        self.upload = None;
+        self.is_over = true;
     }
 }
 
 impl Drop for Active {
     fn drop(&mut self) {
-        let upload = mem::take(&mut self.upload);
+        let upload = (!self.is_over).then(|| self.upload.take());
         let mut table = self.uploads.table();
         let is_driven = table.is_driven;
         let entry = table.entries.get_mut(&self.resource);
@@ -373,7 +327,7 @@ impl Drop for Active {
             Some(upload) => {
                 entry.active = false;
                 entry.touched = Instant::now();
-                entry.received = upload.received;
+                entry.progress = upload.progress();
                 entry.kept = Some(upload);
             }
             None => {
@@ -395,12 +349,14 @@ impl fmt::Debug for Uploads {
 #[cfg(test)]
 mod tests {
     use async_trait::async_trait;
-    use bbb_cas::{Blob, Result, Wanted};
+    use bbb_cas::{Blob, Result, Source, SourceContent, Wanted};
     use bbb_digest::{Digest, Function};
     use bbb_reapi::Resource;
+    use bytes::Bytes;
+    use futures::{FutureExt as _, StreamExt as _};
     use tokio::{sync::Semaphore, time::timeout};
 
-    use super::*;
+    use super::{super::upload::FeedResult, *};
 
     /// A store that receives a whole blob, takes its only write permit, and then waits for `disk`.
     #[derive(Debug)]
@@ -445,9 +401,9 @@ mod tests {
 
     /// Sends a whole blob, then interrupts the call while the store is writing.
     fn interrupt_upload(uploads: &Arc<Uploads>, cas: &Arc<dyn Cas>, data: &'static [u8]) {
-        let mut active =
-            uploads.begin(&resource(data), 0, cas, Reservation::default()).ok().unwrap();
-        let upload = active.upload().unwrap();
+        let mut active = uploads.begin(&resource(data), 0, cas).ok().unwrap();
+        active.upload.start(uploads.memory.try_reserve(Share::Streaming, 0).unwrap());
+        let upload = active.upload.put.as_mut().unwrap();
         assert!(matches!(upload.feed(data.into()).now_or_never(), Some(FeedResult::NeedsMore)));
         assert!(upload.finish().now_or_never().is_none());
     }
@@ -456,28 +412,28 @@ mod tests {
     async fn interrupted_uploads_release_store_permits() {
         let store = Arc::new(OneTurn { turn: Semaphore::new(1), disk: Semaphore::new(0) });
         let cas = Arc::clone(&store) as Arc<dyn Cas>;
-        let uploads = Arc::new(Uploads::new(Budget::new(1 << 20)));
+        let uploads = Arc::new(Uploads::new(UploadMemory::new(1 << 20)));
         let calls = async {
             // The first holds the permit, and the second waits for it.
             interrupt_upload(&uploads, &cas, b"first");
             interrupt_upload(&uploads, &cas, b"second");
-            assert_eq!(uploads.offer(&resource(b"second")).unwrap().offset, 5);
+            assert_eq!(uploads.offer(&resource(b"second")).await.unwrap().offset, 5);
             store.disk.add_permits(3);
             let other =
                 cas.put(Digest::of(Function::Sha256, b"x"), Bytes::from_static(b"x").into());
             timeout(KEPT_FOR / 2, other).await.expect("its turn comes").unwrap();
         };
         future::select(Box::pin(uploads.drive()), Box::pin(calls)).await;
-        assert_eq!(uploads.offer(&resource(b"first")), None, "it is stored");
+        assert_eq!(uploads.offer(&resource(b"first")).await, None, "it is stored");
     }
 
     #[tokio::test]
     async fn retains_no_upload_without_a_driver() {
         let store = Arc::new(OneTurn { turn: Semaphore::new(1), disk: Semaphore::new(0) });
         let cas = Arc::clone(&store) as Arc<dyn Cas>;
-        let uploads = Arc::new(Uploads::new(Budget::new(1 << 20)));
+        let uploads = Arc::new(Uploads::new(UploadMemory::new(1 << 20)));
         interrupt_upload(&uploads, &cas, b"first");
-        assert_eq!(uploads.offer(&resource(b"first")), None);
+        assert_eq!(uploads.offer(&resource(b"first")).await, None);
         assert_eq!(store.turn.available_permits(), 1);
         {
             let mut driving = Box::pin(uploads.drive());

@@ -1,28 +1,38 @@
 //! Handles `ByteStream.Write`: validates each message and streams its data into the CAS.
+//!
+//! An upload feeds the store directly if it is fast and memory is free. Any other collects in a
+//! spool, and is stored when it is complete or has become fast. It waits for memory only if the spool fails.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{future::pending, io, sync::Arc, time::Duration};
 
-use bbb_cas::{Cas, Encoding, Source, SourceContent};
+use bbb_cas::{Cas, Encoding, READ_CHUNK_BYTES, Source, SourceContent};
 use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
 use bbb_record::{Meter, Transfer};
 use bytes::{Buf as _, Bytes};
-use futures::FutureExt as _;
-use tokio::time::timeout;
+use futures::{FutureExt as _, TryStreamExt as _};
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout},
+};
 use tonic::Status;
 
 use super::{
     WriteTarget,
-    decoder::{Decoder, is_resumable},
+    decoder::Decoder,
+    memory::{Share, working_bytes},
     message::{WriteMessage, next},
     no_logs,
-    uploads::{Active, FeedResult, Uploads},
+    pace::{PROBE_BYTES, Pace, Received},
+    upload::{FeedResult, Segment},
+    uploads::{Active, Uploads},
     write_resource,
 };
 use crate::{
-    Reservation, ServiceContext,
-    status::{IntoStatus as _, aborted, deadline_exceeded, internal},
-    wire::Requests,
+    ServiceContext,
+    spool::SpoolSpace,
+    status::{IntoStatus as _, aborted, deadline_exceeded, internal, spool_lost},
+    wire::{Requests, Rope},
 };
 
 /// Pieces below this size in bytes are coalesced before they go to the store.
@@ -39,9 +49,11 @@ pub(super) async fn write(
     logs: Option<&dyn Logs>,
     mut requests: Requests,
 ) -> Result<i64, Status> {
+    let began = Instant::now();
     let Some(first) = next(&mut requests).await? else {
         return Err(Invalid::new("message", "is missing: the stream is empty").into_status());
     };
+    let waited = began.elapsed();
     let upload = match write_resource(&first.resource_name)? {
         WriteTarget::Blob(upload) => upload,
         WriteTarget::Log(log) => {
@@ -57,34 +69,40 @@ pub(super) async fn write(
     let count =
         |_: &i64| meter.count(blob.instance.as_str(), Transfer::Write, 1, blob.digest.size_bytes());
     if first.finish_write && offset == 0 {
-        let _held = match upload.blob.compressor {
-            Compressor::Identity => None,
-            Compressor::Zstd => Some(uploads.reserve(&upload, &mut requests).await?),
+        let needed_bytes = match blob.compressor {
+            Compressor::Identity => 0,
+            Compressor::Zstd => working_bytes(&blob),
         };
-        return write_whole(&cas, &upload, first, requests).await.inspect(count);
+        if let Some(_memory) = uploads.memory.try_reserve_briefly(needed_bytes) {
+            return write_whole(&cas, &upload, first, requests).await.inspect(count);
+        }
     }
     let missing = cas.find_missing(&[upload.blob.digest]).await;
     if missing.map_err(|error| error.into_status())?.is_empty() {
         return Ok(committed_early(&upload));
     }
-    let memory = match offset {
-        0 => uploads.reserve(&upload, &mut requests).await?,
-        // A resumed upload still has its reservation.
-        _ => Reservation::default(),
-    };
-    let decoder = Decoder::new(&upload.blob)
-        .map_err(|error| internal(format!("creating a zstd decoder: {error}")))?;
-    let active = uploads.begin(&upload, offset, &cas, memory)?;
-    let writing = Writing {
+    let mut writing = Writing {
         name: first.resource_name.clone(),
+        active: uploads.begin(&upload, offset, &cas)?,
         upload,
-        active,
-        decoder,
-        is_resumed: offset > 0,
+        uploads,
+        spools: context.wire.budget().spools(),
+        decoder: None,
+        pace: Pace::new(),
+        has_segment: false,
+        first_offset: offset,
         next_offset: offset,
         position: offset,
     };
-    writing.run(first, requests).await.inspect(count)
+    let mut received = Received::new(first);
+    // Boxed, so that the future of a single message stays small.
+    Box::pin(async move {
+        if offset == 0 && writing.spools.exists() {
+            writing.probe(&mut received, &mut requests, waited).await;
+        }
+        writing.run(received, requests).await.inspect(count)
+    })
+    .await
 }
 
 /// The `committed_size` to report if the blob exists before the upload ends.
@@ -142,16 +160,22 @@ fn check_received(upload: &UploadResource, received: u64, finished: bool) -> Res
     }
 }
 
-/// An upload in several messages.
-struct Writing {
+/// An upload in several messages, or one that got no memory.
+struct Writing<'a> {
     name: String,
     upload: UploadResource,
+    uploads: &'a Uploads,
+    spools: &'a SpoolSpace,
     active: Active,
-    decoder: Decoder,
-    is_resumed: bool,
+    /// Set once this call feeds the store.
+    decoder: Option<Decoder>,
+    pace: Pace,
+    /// Whether the upload's last segment is this call's.
+    has_segment: bool,
+    first_offset: u64,
     /// The `write_offset` of the next message: the first offset plus the bytes sent since, compressed or not.
     next_offset: u64,
-    /// The first offset plus the decoder's output since.
+    /// The offset in the blob of the decoder's next output.
     position: u64,
 }
 
@@ -162,30 +186,50 @@ enum Step {
     PutDone(bbb_cas::Result<()>),
 }
 
-impl Writing {
-    async fn run(mut self, first: WriteMessage, mut requests: Requests) -> Result<i64, Status> {
-        let mut message = first;
+impl Writing<'_> {
+    /// Starts the `put` of a new upload if it is short or fast, and memory is free.
+    async fn probe(&mut self, received: &mut Received, requests: &mut Requests, waited: Duration) {
+        let memory = &self.uploads.memory;
+        let needed_bytes = working_bytes(&self.upload.blob);
+        let buffer = memory.try_reserve_briefly(needed_bytes.min(PROBE_BYTES));
+        let is_fast = buffer.is_some() && received.probe(requests, waited).await;
+        drop(buffer);
+        let grant = if received.is_complete() {
+            memory.try_reserve_briefly(needed_bytes)
+        } else {
+            is_fast.then(|| memory.try_reserve(Share::Streaming, needed_bytes)).flatten()
+        };
+        if let Some(grant) = grant {
+            self.active.upload.start(grant);
+        }
+    }
+
+    async fn run(mut self, mut received: Received, mut requests: Requests) -> Result<i64, Status> {
         loop {
+            let waited = match received.messages.pop_front() {
+                Some(message) => Waited::Message(message),
+                None => match received.end.take() {
+                    Some(end) => Waited::Ended(end),
+                    None => self.wait(&mut requests).await,
+                },
+            };
+            let message = match waited {
+                Waited::Message(message) => message,
+                Waited::PutDone(over) => return self.early(over),
+                Waited::Ended(Ok(())) => return Ok(self.partial().await),
+                Waited::Ended(Err(status)) => return Err(status),
+            };
             // An invalid message discards the upload, whereas an interrupted call leaves it
             // resumable.
-            let step = match self.take(message).await {
-                Ok(step) => step,
+            match self.take(message, &mut requests).await {
+                Ok(Step::More) => self.active.publish_progress(),
+                Ok(Step::Finished) => return self.finish(requests).await,
+                Ok(Step::PutDone(over)) => return self.early(over),
                 Err(status) => {
                     self.active.over();
                     return Err(status);
                 }
-            };
-            match step {
-                Step::More => {}
-                Step::Finished => return self.finish(requests).await,
-                Step::PutDone(over) => return self.early(over),
             }
-            message = match self.wait(&mut requests).await {
-                Waited::Message(message) => message,
-                Waited::PutDone(over) => return self.early(over),
-                Waited::Ended(Ok(())) => return Ok(self.partial()),
-                Waited::Ended(Err(status)) => return Err(status),
-            };
         }
     }
 
@@ -203,38 +247,126 @@ impl Writing {
         check_received(&self.upload, received, message.finish_write)
     }
 
-    /// Checks and decodes a message, and hands its data to the store.
-    async fn take(&mut self, message: WriteMessage) -> Result<Step, Status> {
+    /// Checks a message, and hands its data to the store or the spool.
+    async fn take(
+        &mut self,
+        mut message: WriteMessage,
+        requests: &mut Requests,
+    ) -> Result<Step, Status> {
         self.check(&message)?;
         self.next_offset += message.data.len() as u64;
-        for mut input in message.data.into_pieces(SMALL_PIECE_BYTES) {
-            while let Some(piece) =
-                self.decoder.step(&mut input).map_err(|error| self.invalid_zstd(&error))?
-            {
-                if let FeedResult::PutDone(over) = self.feed(piece).await {
-                    return Ok(Step::PutDone(over));
-                }
+        if self.active.upload.put.is_none() && !self.spool_or_start(&mut message, requests).await? {
+            return Ok(Step::More);
+        }
+        if self.decoder.is_none()
+            && let FeedResult::PutDone(over) = self.feed_segments().await?
+        {
+            return Ok(Step::PutDone(over));
+        }
+        for input in message.data.into_pieces(SMALL_PIECE_BYTES) {
+            if let FeedResult::PutDone(over) = self.feed(input).await? {
+                return Ok(Step::PutDone(over));
             }
         }
-        self.active.publish_progress();
         if !message.finish_write {
             return Ok(Step::More);
         }
-        self.decoder.finish().map_err(|error| self.invalid_zstd(&error))?;
-        Ok(Step::Finished)
+        let finished = self.decoder.as_ref().map_or(Ok(()), Decoder::finish);
+        finished.map(|()| Step::Finished).map_err(|error| self.invalid_zstd(&error))
     }
 
-    /// Hands a piece to the store, without the bytes that an earlier call delivered.
-    async fn feed(&mut self, mut piece: Bytes) -> FeedResult {
-        let Some(upload) = self.active.upload() else { return FeedResult::PutDone(Ok(())) };
-        let overlap = upload.received().saturating_sub(self.position).min(piece.len() as u64);
-        self.position += piece.len() as u64;
-        piece.advance(overlap as usize);
-        if piece.is_empty() { FeedResult::NeedsMore } else { upload.feed(piece).await }
+    /// Moves a message's data to the spool, starts the `put`, or both. Returns whether it was started.
+    async fn spool_or_start(
+        &mut self,
+        message: &mut WriteMessage,
+        requests: &mut Requests,
+    ) -> Result<bool, Status> {
+        let is_fast = self.pace.count(message.data.len() as u64);
+        let is_spooled = self.spool(&message.data).await.is_ok();
+        if is_spooled {
+            message.data = Rope::default();
+            requests.release_message();
+        }
+        let blob = &self.upload.blob;
+        let grant = if !is_spooled {
+            let share = if message.finish_write { Share::Storing } else { Share::Streaming };
+            Some(self.uploads.reserve(share, blob, requests).await?)
+        } else if message.finish_write {
+            self.active.publish_progress();
+            Some(self.uploads.reserve_for_spooled(blob).await)
+        } else if is_fast {
+            self.uploads.memory.try_reserve(Share::Streaming, working_bytes(blob))
+        } else {
+            None
+        };
+        Ok(grant.map(|grant| self.active.upload.start(grant)).is_some())
+    }
+
+    /// Appends to this call's segment.
+    async fn spool(&mut self, data: &Rope) -> io::Result<()> {
+        let segments = &mut self.active.upload.segments;
+        if !self.has_segment {
+            self.has_segment = true;
+            segments.retain(|segment| segment.spool.len_bytes() > 0);
+            segments.push(Segment { start: self.first_offset, spool: self.spools.spool() });
+        }
+        let segment = segments.last_mut().ok_or(io::ErrorKind::NotFound)?;
+        segment.spool.append(data.clone().into_pieces(0).collect()).await
+    }
+
+    /// Hands all spooled data to the store, and leaves the decoder where this call's next message begins.
+    async fn feed_segments(&mut self) -> Result<FeedResult, Status> {
+        for segment in self.active.upload.segments.clone() {
+            self.decode_from(segment.start)?;
+            let mut inputs = segment.spool.stream(READ_CHUNK_BYTES);
+            while let Some(input) = inputs.try_next().await.map_err(|error| spool_lost(&error))? {
+                if let done @ FeedResult::PutDone(_) = self.feed(input).await? {
+                    return Ok(done);
+                }
+            }
+        }
+        self.active.upload.segments.clear();
+        if !self.has_segment {
+            self.decode_from(self.first_offset)?;
+        }
+        self.active.publish_progress();
+        Ok(FeedResult::NeedsMore)
+    }
+
+    fn decode_from(&mut self, offset: u64) -> Result<(), Status> {
+        self.decoder = Some(Decoder::new(&self.upload.blob)?);
+        self.position = offset;
+        Ok(())
+    }
+
+    /// Decodes `input` and hands it to the store, without the bytes that an earlier call delivered.
+    async fn feed(&mut self, mut input: Bytes) -> Result<FeedResult, Status> {
+        loop {
+            let (Some(decoder), Some(put)) = (&mut self.decoder, &mut self.active.upload.put)
+            else {
+                return Err(internal("an upload was fed before its start"));
+            };
+            let mut piece = match decoder.step(&mut input) {
+                Ok(Some(piece)) => piece,
+                Ok(None) => return Ok(FeedResult::NeedsMore),
+                Err(error) => return Err(self.invalid_zstd(&error)),
+            };
+            let overlap = put.received().saturating_sub(self.position).min(piece.len() as u64);
+            self.position += piece.len() as u64;
+            piece.advance(overlap as usize);
+            if overlap > 0 {
+                yield_now().await;
+            }
+            if !piece.is_empty()
+                && let done @ FeedResult::PutDone(_) = put.feed(piece).await
+            {
+                return Ok(done);
+            }
+        }
     }
 
     fn invalid_zstd(&self, error: &io::Error) -> Status {
-        if self.is_resumed {
+        if self.first_offset > 0 {
             // Older Bazel versions resume within their first frame. A restart works for them.
             return aborted(format!(
                 "resumed data is not valid zstd ({error}): restart at offset 0"
@@ -246,10 +378,15 @@ impl Writing {
     /// Waits until the next message arrives, the `put` ends, or another call wants to resume.
     async fn wait(&mut self, requests: &mut Requests) -> Waited {
         let wanted = self.active.wanted();
-        let Some(upload) = self.active.upload() else { return Waited::PutDone(Ok(())) };
+        let over = async {
+            match &mut self.active.upload.put {
+                Some(put) => put.over().await,
+                None => pending().await,
+            }
+        };
         tokio::select! {
             biased;
-            over = upload.over() => Waited::PutDone(over),
+            over = over => Waited::PutDone(over),
             message = timeout(MAX_PAUSE, next(requests)) => match message {
                 Ok(Ok(Some(message))) => Waited::Message(message),
                 Ok(Ok(None)) => Waited::Ended(Ok(())),
@@ -266,10 +403,8 @@ impl Writing {
 
     async fn finish(mut self, mut requests: Requests) -> Result<i64, Status> {
         let received = self.next_offset;
-        let over = match self.active.upload() {
-            Some(upload) => upload.finish().await,
-            None => Ok(()),
-        };
+        let put = self.active.upload.put.as_mut();
+        let over = put.ok_or_else(|| internal("an upload ended before its start"))?.finish().await;
         self.active.over();
         over.map_err(|error| error.into_status())?;
         ended(&mut requests)?;
@@ -284,9 +419,11 @@ impl Writing {
     }
 
     /// The `committed_size` of a stream that ended without `finish_write`.
-    fn partial(mut self) -> i64 {
-        let retained = self.active.upload().filter(|_| is_resumable(&self.upload.blob));
-        retained.map_or(0, |upload| upload.received().cast_signed())
+    async fn partial(mut self) -> i64 {
+        let progress = self.active.upload.progress();
+        let committed = self.uploads.measure(&self.upload.blob, progress).await;
+        self.active.upload.committed = committed;
+        committed.cast_signed()
     }
 }
 

@@ -46,7 +46,6 @@ const MIN_COMPRESSED_BYTES: u64 = 256;
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
     let meter = context.meter(&request);
     context
-        .wire
         .unary(request, async |message| {
             check_parts(parts::BATCH, &message)?;
             let request = BatchReadBlobsRequest::decode(message).map_err(undecodable)?;

@@ -21,9 +21,9 @@ use super::CONCURRENT_BLOBS;
 use crate::{
     ServiceContext,
     context::{check_batch, check_parts, undecodable},
-    limits::{MAX_BATCH_MESSAGE_BYTES, MAX_REPLY_BYTES},
+    limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, ok_message},
-    wire::{Request, Response, Wire},
+    wire::{Request, Response},
 };
 
 /// `BatchUpdateBlobsRequest`, with data that is not copied.
@@ -51,7 +51,7 @@ struct Update {
 /// Handles `BatchUpdateBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
     let meter = context.meter(&request);
-    Wire::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES)
+    context
         .unary(request, async |message| {
             check_parts(parts::BATCH, &message)?;
             let batch = BatchUpdate::decode(message).map_err(undecodable)?;

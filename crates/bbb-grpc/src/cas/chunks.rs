@@ -53,7 +53,6 @@ impl Splitting {
 pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
     let Splitting { context, splitter } = &*state;
     context
-        .wire
         .unary(request, async |message| {
             let request = reapi::SplitBlobRequest::decode(message).map_err(undecodable)?;
             let function =
@@ -109,7 +108,6 @@ fn mapping((index, chunks): (usize, &[Digest])) -> Result<Message, Status> {
 /// Answers a call of `SpliceBlob`.
 pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Response {
     context
-        .wire
         .unary(request, async |message| {
             check_parts(parts::SPLICE, &message)?;
             let request = reapi::SpliceBlobRequest::decode(message).map_err(undecodable)?;
@@ -143,8 +141,8 @@ pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Requ
             while let Some(more) = next(&mut requests).await? {
                 splice.extend(&context, &more.chunk_digests).await?;
             }
-            splice.store(cas).await?;
-            let response = reapi::RegisterChunkMappingResponse::default();
+            let blob_digest = Some(splice.store(cas).await?.to_proto());
+            let response = reapi::RegisterChunkMappingResponse { blob_digest };
             Ok(unary(Message::encoded(response.encode_to_vec())))
         })
         .await

@@ -15,11 +15,14 @@ use crate::{
     wire::{Fields, Message, Request, Response, Value, WireError, digest_field, digest_len},
 };
 
+/// A digest without hash and size. Please sends one for each symlink among a rule's outputs. It
+/// names no blob, so nothing is missing.
+const UNSET: (&[u8], i64) = (&[], 0);
+
 /// Handles `FindMissingBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
     let meter = context.meter(&request);
     context
-        .wire
         .unary(request, async |message| {
             let (instance, digests) = parse(&message)?;
             drop(message);
@@ -55,7 +58,9 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
         match field.map_err(undecodable)? {
             (1, Value::Bytes(name)) => instance = name,
             (2, Value::Bytes(digest)) => {
-                first = first.or(Some(digest));
+                if first.is_none() && !matches!(hash_and_size(digest), Ok(UNSET)) {
+                    first = Some(digest);
+                }
                 count += 1;
             }
             // Enumerations are varints whose lower 32 bits count.
@@ -71,15 +76,18 @@ fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {
     let function =
         requested_function(function, example.as_ref()).map_err(|error| error.into_status())?;
     let mut digests = Vec::with_capacity(count);
+    let mut index = 0;
     for field in Fields::new(message) {
         if let Ok((2, Value::Bytes(digest))) = field {
             let (hash, size_bytes) =
-                hash_and_size(digest).map_err(|error| invalid_digest(digests.len(), error))?;
+                hash_and_size(digest).map_err(|error| invalid_digest(index, error))?;
             // `map_err` would copy each digest once more.
             match Digest::parse_bytes(function, hash, size_bytes) {
                 Ok(digest) => digests.push(digest),
-                Err(error) => return Err(invalid_digest(digests.len(), error)),
+                Err(_) if (hash, size_bytes) == UNSET => {}
+                Err(error) => return Err(invalid_digest(index, error)),
             }
+            index += 1;
         }
     }
     let instance = str::from_utf8(instance).map_err(undecodable)?.to_owned();
@@ -139,6 +147,21 @@ mod tests {
         let status = parse(&request.encode_to_vec().into()).unwrap_err();
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
         assert!(status.message().starts_with("blob_digests[1]"), "{}", status.message());
+    }
+
+    #[test]
+    fn skips_digests_without_hash_and_size() {
+        let blob = Digest::of(Function::Sha1, b"x");
+        let parse = |blob_digests| {
+            let request = reapi::FindMissingBlobsRequest { blob_digests, ..Default::default() };
+            parse(&request.encode_to_vec().into()).map(|(_, digests)| digests)
+        };
+        let unset = reapi::Digest::default;
+        assert_eq!(parse(vec![unset()]).unwrap(), []);
+        assert_eq!(parse(vec![unset(), blob.to_proto(), unset()]).unwrap(), [blob]);
+        let only_size = reapi::Digest { size_bytes: 1, ..unset() };
+        let status = parse(vec![unset(), blob.to_proto(), only_size]).unwrap_err();
+        assert!(status.message().starts_with("blob_digests[2]"), "{status}");
     }
 
     proptest! {

@@ -8,7 +8,8 @@ use axum::{Router, routing::any};
 
 use crate::{
     ServiceContext,
-    wire::{Request, Response},
+    limits::MAX_BATCH_MESSAGE_BYTES,
+    wire::{Request, Response, Wire},
 };
 
 mod batch_read;
@@ -16,6 +17,7 @@ mod batch_update;
 mod chunks;
 pub(crate) mod fastcdc;
 mod find_missing;
+mod page_token;
 mod splitter;
 mod tree;
 
@@ -27,11 +29,13 @@ const CONCURRENT_BLOBS: usize = 64;
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext) -> Router {
+    let wire = Wire::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES);
+    let updating = Arc::new(ServiceContext { wire, ..context.clone() });
     let context = Arc::new(context);
     let splitting = Arc::new(chunks::Splitting::new(Arc::clone(&context)));
     let router = Router::new();
     let router = method(router, "FindMissingBlobs", &context, find_missing::answer);
-    let router = method(router, "BatchUpdateBlobs", &context, batch_update::answer);
+    let router = method(router, "BatchUpdateBlobs", &updating, batch_update::answer);
     let router = method(router, "BatchReadBlobs", &context, batch_read::answer);
     let router = method(router, "GetTree", &context, tree::answer);
     let router = method(router, "SplitBlob", &splitting, chunks::split);

@@ -18,11 +18,12 @@ use prost::{
 };
 use tonic::Status;
 
+use super::page_token::{PageToken, PageTokens};
 use crate::{
     Budget, ServiceContext,
     context::undecodable,
     status::{IntoStatus as _, internal, not_found},
-    wire::{Message, Request, Response, digest_field, streaming},
+    wire::{Message, Request, Response, digest_field, spooled, streaming},
 };
 
 /// The maximum number of directories per page.
@@ -40,7 +41,7 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
         .one_message(request, async |message, deadline| {
             let request = GetTreeRequest::decode(message).map_err(undecodable)?;
             let pages = pages(&context, &request).await?;
-            Ok(streaming(pages, deadline))
+            Ok(spooled(streaming(pages, deadline), &context.replies))
         })
         .await
 }
@@ -52,6 +53,7 @@ struct Position {
     root: Digest,
     /// Holds its memory until the last page is sent.
     walk: Walk,
+    tokens: PageTokens,
     next: usize,
     page_size: usize,
     ended: bool,
@@ -69,9 +71,9 @@ async fn pages(
         Ok(size) => size.min(MAX_PAGE),
         Err(_) => return Err(Invalid::new("page_size", "is negative").into_status()),
     };
-    let next = position(root, &request.page_token).map_err(|error| error.into_status())?;
+    let token = PageToken::parse(root, &request.page_token).map_err(|error| error.into_status())?;
     let stores = context.stores(&request.instance_name)?;
-    let wants_all = next == 0 && page_size == MAX_PAGE;
+    let wants_all = token.is_none() && page_size == MAX_PAGE;
     if wants_all && let Some(kept) = stores.trees.kept_pages(root) {
         let missing = stores.cas.find_missing(&kept.directories).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
@@ -89,12 +91,15 @@ async fn pages(
         return Err(not_found(format!("root directory {root} is not stored here")));
     }
     let is_whole = wants_all && missing.is_empty();
+    let tokens = PageTokens::new(root, &walk.directories, &missing);
+    let next = token.map_or(0, |token| tokens.resume_at(token));
     walk.directories.retain(|(digest, _)| !missing.contains(digest));
     let position = Position {
         stores,
         replies: context.replies.clone(),
         root,
         walk,
+        tokens,
         next,
         page_size,
         ended: false,
@@ -127,20 +132,6 @@ fn root(request: &GetTreeRequest) -> Result<Digest, Invalid> {
     required_digest(function, "root_digest", root)
 }
 
-/// The token of the page that starts at directory `next`. Valid only for this root.
-fn token(root: Digest, next: usize) -> String {
-    format!("{}-{next}", &root.hex().as_str()[..16])
-}
-
-fn position(root: Digest, page_token: &str) -> Result<usize, Invalid> {
-    if page_token.is_empty() {
-        return Ok(0);
-    }
-    let next = page_token.rsplit_once('-').and_then(|(_, next)| next.parse().ok());
-    let next = next.filter(|next| token(root, *next) == page_token);
-    next.ok_or_else(|| Invalid::new("page_token", "was not issued for this root directory"))
-}
-
 impl Position {
     /// The next `GetTreeResponse`.
     async fn page(&mut self) -> Result<Message, Status> {
@@ -158,7 +149,7 @@ impl Position {
         self.next = start + taken;
         self.ended = self.next >= self.walk.directories.len();
         if !self.ended {
-            put_bytes(2, token(self.root, self.next).as_bytes(), &mut page);
+            put_bytes(2, self.tokens.of(self.next).text(self.root).as_bytes(), &mut page);
         }
         page.shrink_to_fit();
         let page = Bytes::from(page);

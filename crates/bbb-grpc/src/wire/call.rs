@@ -1,24 +1,15 @@
 //! Reads gRPC requests for the cache services, enforcing deadlines, size limits and memory budgets.
 
-use std::{error::Error, future::Future, iter, time::Duration};
+use std::{future::Future, time::Duration};
 
 use axum::body::Body;
-use bbb_reapi::Invalid;
 use bytes::Bytes;
-use http::{Extensions, HeaderMap, Method, StatusCode, header};
-use http_body_util::BodyExt as _;
-use tokio::time::{Instant, timeout, timeout_at};
+use http::{HeaderMap, Method, StatusCode, header};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{FrameError, Frames, Message, Response, Rope, refuse, reply};
-use crate::{
-    Budget, Reservation,
-    limits::{WaitBudget, memory_exhausted},
-    status::{self, IntoStatus as _},
-};
-
-/// How long a client may pause within a message.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+use super::{FrameError, Frames, Message, Requests, Response, refuse, reply};
+use crate::{Budget, status};
 
 /// A request as the router gives it.
 pub type Request = http::Request<Body>;
@@ -57,7 +48,7 @@ impl Wire {
         answer: impl AsyncFnOnce(Bytes, Option<Instant>) -> Result<Response, Status>,
     ) -> Response {
         self.stream(request, async |mut requests, deadline| {
-            let Some(message) = requests.next_message().await? else {
+            let Some(message) = requests.only_message().await? else {
                 return Err(status::internal("request has no message"));
             };
             answer(message.into_bytes(), deadline).await
@@ -106,7 +97,7 @@ impl Wire {
 }
 
 /// UNIMPLEMENTED with the accepted encodings, as gRPC's compression specification requires.
-fn unsupported_encoding() -> Status {
+pub(super) fn unsupported_encoding() -> Status {
     let mut status = status::unimplemented(FrameError::Compressed.to_string());
     let accepted = tonic::metadata::MetadataValue::from_static("identity,gzip");
     status.metadata_mut().insert("grpc-accept-encoding", accepted);
@@ -154,117 +145,6 @@ fn parse_timeout(text: &str) -> Option<Duration> {
         "u" => Some(Duration::from_micros(count)),
         "n" => Some(Duration::from_nanos(count)),
         _ => None,
-    }
-}
-
-/// The stream of a call's request messages.
-#[derive(Debug)]
-pub struct Requests {
-    body: Body,
-    frames: Frames,
-    budget: Budget,
-    /// The connection's budget of waiting calls. `None` if the request did not come through a port.
-    wait_budget: Option<WaitBudget>,
-    /// The reservation for the current message.
-    reserved: Option<Reservation>,
-    ended: bool,
-}
-
-impl Requests {
-    pub(super) fn new(extensions: &Extensions, body: Body, frames: Frames, budget: Budget) -> Self {
-        Self {
-            body,
-            frames,
-            budget,
-            wait_budget: extensions.get().cloned(),
-            reserved: None,
-            ended: false,
-        }
-    }
-
-    /// Whether the last message had the compressed flag.
-    pub(super) fn was_compressed(&self) -> bool {
-        self.frames.was_compressed()
-    }
-
-    /// Returns the memory of the last message to the budget.
-    pub(super) fn release_message(&mut self) {
-        self.reserved = None;
-    }
-
-    /// Reserves memory for a message, waiting if necessary.
-    async fn reserve(&mut self, bytes: u64) -> Result<Reservation, Status> {
-        if let Some(reservation) = self.budget.try_reserve(bytes) {
-            return Ok(reservation);
-        }
-        let permit = self.admit_waiter(bytes);
-        let reservation = self.budget.reserve(bytes).await?;
-        permit.map(|_| reservation).ok_or_else(memory_exhausted)
-    }
-
-    /// Reserves `bytes` of the connection's window for a call that waits for memory. On failure the
-    /// request body is discarded, and the caller must fail the call after its wait.
-    pub(crate) fn admit_waiter(&mut self, bytes: u64) -> Option<Reservation> {
-        let Some(wait_budget) = &self.wait_budget else { return Some(Reservation::default()) };
-        let permit = wait_budget.admit(bytes);
-        if permit.is_none() {
-            self.body = Body::empty();
-        }
-        permit
-    }
-
-    /// Returns the next message, or `None` at the end. Releases the previous message's memory.
-    ///
-    /// Cancel safe.
-    ///
-    /// # Errors
-    /// If the body is malformed or interrupted, or no memory becomes free in time.
-    pub async fn next_message(&mut self) -> Result<Option<Rope>, Status> {
-        self.reserved = None;
-        loop {
-            if let Some(len) = self.frames.awaited().map_err(frame_status)?
-                && self.reserved.is_none()
-            {
-                self.reserved = Some(self.reserve(len as u64).await?);
-            }
-            if let Some(message) = self.frames.next_message().map_err(frame_status)? {
-                return Ok(Some(message));
-            }
-            if self.ended {
-                return self.frames.ended().map(|()| None).map_err(frame_status);
-            }
-            let frame = match self.reserved {
-                None => self.body.frame().await,
-                // A stalled client must not hold a reservation that other calls may be waiting for.
-                Some(_) => timeout(MAX_PAUSE, self.body.frame()).await.map_err(|_| {
-                    status::deadline_exceeded("timed out waiting for the rest of a message")
-                })?,
-            };
-            match frame {
-                Some(Ok(frame)) => frame.into_data().into_iter().for_each(|data| {
-                    self.frames.push(data);
-                }),
-                Some(Err(error)) => return Err(body_status(&error)),
-                None => self.ended = true,
-            }
-        }
-    }
-}
-
-/// The status with which a layer failed the body, or else CANCELLED.
-fn body_status(error: &(dyn Error + 'static)) -> Status {
-    let mut causes = iter::successors(Some(error), |&error| error.source());
-    let status = causes.find_map(|cause| cause.downcast_ref::<Status>()).cloned();
-    status.unwrap_or_else(|| status::cancelled(format!("request was interrupted: {error}")))
-}
-
-fn frame_status(error: FrameError) -> Status {
-    match error {
-        FrameError::Compressed => unsupported_encoding(),
-        // REAPI uses INVALID_ARGUMENT for oversized requests, whereas gRPC libraries use
-        // RESOURCE_EXHAUSTED.
-        FrameError::TooLong { .. } => Invalid::new("message", error).into_status(),
-        FrameError::Flag(_) | FrameError::Interrupted => status::internal(error.to_string()),
     }
 }
 

@@ -11,13 +11,16 @@ use futures::future::BoxFuture;
 use http_body::Frame;
 use tonic::Status;
 
-use super::{Response, body::trailers};
+use super::{Response, body::trailers, spooled};
 use crate::limits::{Budget, SMALL_REPLY_BYTES};
 
 /// Makes each large message of `response` wait for memory. If the wait times out, the call ends with
 /// RESOURCE_EXHAUSTED. tonic never splits a message over frames, so no partial message is sent.
 pub(crate) fn counted(response: Response, budget: &Budget) -> Response {
-    response.map(|body| Body::new(CountedBody { body, budget: budget.clone(), waiting: None }))
+    spooled(
+        response.map(|body| CountedBody { body, budget: budget.clone(), waiting: None }),
+        budget,
+    )
 }
 
 struct CountedBody {

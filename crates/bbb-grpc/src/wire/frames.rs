@@ -90,6 +90,24 @@ impl Frames {
         self.awaited
     }
 
+    /// Whether the rest of the next message has arrived.
+    pub(super) fn has_message(&self) -> bool {
+        matches!(self.awaited, Ok(Some(len)) if self.rope.len() >= len)
+    }
+
+    /// The bytes that have arrived of an incomplete message.
+    pub(super) fn partial(&self) -> &Rope {
+        &self.rope
+    }
+
+    /// Drops the bytes of [`Frames::partial`]. The next message is then only the rest.
+    pub(super) fn drop_partial(&mut self) {
+        debug_assert!(!self.has_message());
+        if let Ok(Some(len)) = &mut self.awaited {
+            *len -= std::mem::take(&mut self.rope).len();
+        }
+    }
+
     /// The next message, if it is complete.
     ///
     /// # Errors

@@ -12,10 +12,7 @@ use flate2::bufread::GzDecoder;
 use futures::stream;
 use tonic::Status;
 
-use super::{
-    call::{Request, Requests},
-    frames::Frames,
-};
+use super::{Request, Requests, frames::Frames};
 use crate::{
     limits::{Budget, MAX_BATCH_MESSAGE_BYTES},
     status::{IntoStatus as _, internal},

@@ -14,13 +14,17 @@ mod fields;
 mod frames;
 mod gzip;
 mod reply;
+mod requests;
 mod rope;
+mod spooled;
 
 pub(crate) use call::is_grpc;
-pub use call::{Request, Requests, Wire};
+pub use call::{Request, Wire};
 pub(crate) use counted::counted;
 pub use fields::{Fields, Value, WireError};
 pub use frames::{FrameError, Frames};
 pub use gzip::inflated;
 pub use reply::{Message, Response, digest_field, digest_len, refuse, streaming, unary};
+pub use requests::Requests;
 pub use rope::Rope;
+pub(crate) use spooled::spooled;

@@ -55,6 +55,11 @@ impl Message {
         })
     }
 
+    /// The size of the part that is not copied, in bytes.
+    pub(crate) fn payload_bytes(&self) -> u64 {
+        self.payload.len() as u64
+    }
+
     /// The message that begins with what `begin` writes and ends with `payload`.
     fn new(payload: Bytes, begin: impl FnOnce(&mut BytesMut)) -> Self {
         let copied = payload.len() <= COPIED_BYTES;

@@ -30,6 +30,12 @@ impl Rope {
         }
     }
 
+    /// Puts the pieces of `other` at the end.
+    pub(crate) fn append(&mut self, mut other: Self) {
+        self.len += other.len;
+        self.pieces.append(&mut other.pieces);
+    }
+
     /// Removes and returns up to `len` leading bytes, without copying.
     pub fn split_to(&mut self, len: usize) -> Self {
         let mut head = Self::default();

@@ -294,6 +294,41 @@ async fn trees_come_in_pages() {
     assert!(empty.is_ok_and(|pages| digests(&pages) == [Digest::empty(FUNCTION)]));
 }
 
+#[tokio::test]
+async fn a_page_token_skips_no_directory_after_an_eviction() {
+    let store = |memory: &Memory| {
+        let leaves: Vec<_> = (1..7).map(|files| directory(memory, &[], files)).collect();
+        let middles = leaves.chunks(2).map(|leaves| directory(memory, leaves, 0));
+        directory(memory, &middles.collect::<Vec<_>>(), 0)
+    };
+    let server = Server::start().await;
+    let root = store(&server.memory());
+    let pages = tree(&mut client(&server), root, 7, "").await.unwrap();
+    let all = digests(&pages);
+    assert_eq!(all.len(), 10);
+    let token = &pages[0].next_page_token;
+    for evicted in &all[1..] {
+        // The other server has no directory in memory, so it cannot see below the evicted one.
+        let other = Server::start().await;
+        for server in [&server, &other] {
+            store(&server.memory());
+            server.memory().blobs.lock().unwrap().remove(evicted);
+            let rest = digests(&tree(&mut client(server), root, 7, token).await.unwrap());
+            let left = digests(&tree(&mut client(server), root, 7, "").await.unwrap());
+            let unsent: Vec<_> = left.into_iter().filter(|one| all[7..].contains(one)).collect();
+            assert!(rest.ends_with(&unsent), "after the eviction of {evicted}");
+            let is_leaf = all[4..].contains(evicted);
+            assert!(!is_leaf || rest == unsent, "nothing is repeated");
+        }
+    }
+    let (of_earlier_release, _) = token.rsplit_once('-').unwrap();
+    store(&server.memory());
+    assert_eq!(
+        digests(&tree(&mut client(&server), root, 7, of_earlier_release).await.unwrap()),
+        all
+    );
+}
+
 async fn mapping(
     client: &mut Client,
     blob: Digest,
@@ -426,10 +461,12 @@ async fn splits_and_splices_blobs() {
         stream::iter([head, RegisterChunkMappingRequest::default(), tail])
     };
     assert_eq!(code(client.register_chunk_mapping(register(0)).await), Code::InvalidArgument);
-    client.register_chunk_mapping(register(SHA256)).await.unwrap();
+    let answer = client.register_chunk_mapping(register(SHA256)).await.unwrap();
+    assert_eq!(answer.into_inner().blob_digest, Some(blob.to_proto()));
     assert!(memory.blobs.lock().unwrap()[&blob] == data);
     // A blob that is there is left alone.
-    client.register_chunk_mapping(register(SHA256)).await.unwrap();
+    let answer = client.register_chunk_mapping(register(SHA256)).await.unwrap();
+    assert_eq!(answer.into_inner().blob_digest, Some(blob.to_proto()));
     assert_eq!(code(client.register_chunk_mapping(stream::iter([])).await), Code::InvalidArgument);
 }
 

@@ -17,5 +17,6 @@ mod one_port;
 mod port;
 mod replies;
 mod resume;
+mod slow;
 mod split;
 mod support;

@@ -60,6 +60,24 @@ async fn resumes_at_the_reported_offset_after_the_old_call_delivered_more() {
 }
 
 #[tokio::test]
+async fn a_compressed_upload_resumes_many_times_from_its_spools() {
+    let server = Server::start().await;
+    let mut client = client(&server);
+    let (data, digest, _) = blob();
+    let name = compressed_upload(digest);
+    let mut offset = 0;
+    while !server.memory().has(digest) {
+        let rest = zstd::encode_bytes(&data[offset as usize..]).unwrap();
+        let mut sent = messages_from(offset, &name, &rest);
+        sent.truncate(3);
+        write(&mut client, sent).await.unwrap();
+        let (reached, is_complete) = query(&mut client, &name).await.unwrap();
+        assert!(is_complete || reached > offset);
+        offset = reached;
+    }
+}
+
+#[tokio::test]
 async fn an_unfinished_upload_always_has_a_byte_left_to_send() {
     let server = Server::start().await;
     let mut client = client(&server);

@@ -17,12 +17,14 @@ use bbb_cas::{
     Source, SourceContent, Stores, TreeCache, Trees, Wanted, zstd,
 };
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
+use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::execution::{Execution, ExecutionSettings};
 use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{Scheduler, core::Limits};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use tempfile::TempDir;
 use tokio::{net::TcpListener, time::timeout};
 use tonic::{
     Code, Status,
@@ -167,6 +169,7 @@ pub(crate) struct Server {
     pub(crate) tasks: TaskGroup,
     instances: Memories,
     _known: Arc<Instances>,
+    _spools: Option<TempDir>,
 }
 
 pub(crate) fn settings() -> Settings {
@@ -232,20 +235,29 @@ impl Server {
     }
 
     pub(crate) async fn with(settings: Settings) -> Self {
-        Self::within(MemoryLimits::default(), settings).await
+        Self::open(MemoryLimits::default(), settings, Some(tempfile::tempdir().unwrap())).await
     }
 
+    /// A server without spools, as with a failing disk: its calls wait for memory.
     pub(crate) async fn within(room: MemoryLimits, settings: Settings) -> Self {
+        Self::open(room, settings, None).await
+    }
+
+    async fn open(room: MemoryLimits, settings: Settings, spools: Option<TempDir>) -> Self {
         let (memories, instances) = memories();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = TaskGroup::new("services");
-        let budgets = Budgets::new(room.requests, room.uploads).with_compressed_blobs(16 << 20);
+        let mut budgets = Budgets::new(room.requests, room.uploads).with_compressed_blobs(16 << 20);
+        if let Some(folder) = &spools {
+            let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
+            budgets = budgets.with_spools(disk);
+        }
         let served = Services::new(settings, &budgets, Arc::clone(&instances));
         Port::new(room.windows, served).serve(listener, &tasks);
         let channel = Endpoint::new(format!("http://{address}")).unwrap();
         let channel = channel.timeout(Duration::from_secs(30)).connect().await.unwrap();
-        Self { address, channel, tasks, instances: memories, _known: instances }
+        Self { address, channel, tasks, instances: memories, _known: instances, _spools: spools }
     }
 
     /// The stores of the instance without a name.

@@ -1,0 +1,72 @@
+//! The memory of uploads that feed the store: its write buffer and the zstd window.
+
+use bbb_reapi::{BlobResource, Compressor};
+
+use crate::{Budget, Reservation};
+
+/// The bytes of an upload that a store buffers before writing.
+const BUFFERED_BYTES: u64 = 1 << 20;
+
+/// The largest window of common zstd encoders, in bytes.
+const WINDOW_BYTES: u64 = 8 << 20;
+
+/// A complete blob up to this size, in bytes, is stored without a reservation.
+const SMALL_BLOB_BYTES: u64 = 64 << 10;
+
+/// A half of the memory. The two are separate, so that no client's pace can delay a complete upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Share {
+    /// For uploads whose data still arrives.
+    Streaming,
+    /// For uploads that wait for the store alone.
+    Storing,
+}
+
+/// The memory that all uploads share.
+#[derive(Clone, Debug)]
+pub(crate) struct UploadMemory {
+    streaming: Budget,
+    storing: Budget,
+}
+
+/// Memory of one share, until this is dropped.
+pub(super) struct Grant {
+    pub(super) share: Share,
+    pub(super) _memory: Reservation,
+}
+
+/// The memory that an upload of `blob` needs while it feeds the store.
+pub(super) fn working_bytes(blob: &BlobResource) -> u64 {
+    let most = match blob.compressor {
+        Compressor::Identity => BUFFERED_BYTES,
+        Compressor::Zstd => BUFFERED_BYTES + WINDOW_BYTES,
+    };
+    most.min(blob.digest.size_bytes())
+}
+
+impl UploadMemory {
+    pub(crate) fn new(bytes: u64) -> Self {
+        Self { streaming: Budget::new(bytes / 2), storing: Budget::new(bytes / 2) }
+    }
+
+    pub(super) fn budget(&self, share: Share) -> &Budget {
+        match share {
+            Share::Streaming => &self.streaming,
+            Share::Storing => &self.storing,
+        }
+    }
+
+    /// Reserves `bytes` of one share if that is possible without waiting.
+    pub(super) fn try_reserve(&self, share: Share, bytes: u64) -> Option<Grant> {
+        self.budget(share).try_reserve(bytes).map(|_memory| Grant { share, _memory })
+    }
+
+    /// As [`Self::try_reserve`], of either share, for work that does not depend on a client's pace.
+    pub(super) fn try_reserve_briefly(&self, bytes: u64) -> Option<Grant> {
+        if bytes <= SMALL_BLOB_BYTES {
+            return Some(Grant { share: Share::Storing, _memory: Reservation::default() });
+        }
+        self.try_reserve(Share::Storing, bytes)
+            .or_else(|| self.try_reserve(Share::Streaming, bytes))
+    }
+}
