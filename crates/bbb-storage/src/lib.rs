@@ -7,8 +7,8 @@ mod tiered;
 
 pub use bbb_bucket::{
     Bucket, BucketError, BucketLocation, BucketSettings, BucketStats, LocationError,
-    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_endpoint, aws_region,
-    inspection,
+    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_endpoint,
+    aws_region, inspection,
 };
 pub use bbb_cas::{
     ActionCache, ActionResult, Blob, Cas, CasExt, Complete, Content, Encoding, Error, Found,

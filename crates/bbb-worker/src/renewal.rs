@@ -309,8 +309,7 @@ mod tests {
         let path = |part: Part| folder.path().join(part.name());
         let empty = rustix::fs::XattrFlags::empty();
         if rustix::fs::lsetxattr(path(Part::Root), "user.x", b"x", empty).is_err() {
-            // This file system keeps no attributes.
-            return;
+            return bbb_skip::skip("needs extended attributes");
         }
         let stdout = File::options().write(true).open(path(Part::Stdout)).unwrap();
         let keep_size = rustix::fs::FallocateFlags::KEEP_SIZE;

@@ -136,7 +136,7 @@ async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
 async fn inputs_cannot_be_changed() {
     let rig = walled().await;
     if rig.sandbox.staging() == Staging::Plain {
-        return;
+        return bbb_skip::skip("needs overlays");
     }
     let staged = rig.stage();
     let lower = staged.lower();
@@ -239,7 +239,7 @@ async fn the_exec_root_may_be_the_whole_root() {
     copy("/bin/sh");
     for library in ["/lib/x86_64-linux-gnu/libc.so.6", "/lib64/ld-linux-x86-64.so.2"] {
         if fs::metadata(library).is_err() {
-            return;
+            return bbb_skip::skip(bbb_skip::NOT_X86_64);
         }
         copy(library);
     }

@@ -13,6 +13,7 @@ use crate::rig::{Rig, lives};
 async fn a_fork_bomb_is_bounded_and_dies() {
     for rig in Rig::all().await {
         if rig.sandbox.probe().limits.processes == Enforced::Not {
+            bbb_skip::skip("cannot limit processes");
             continue;
         }
         let staged = rig.stage();
@@ -35,6 +36,7 @@ async fn a_fork_bomb_is_bounded_and_dies() {
 async fn a_high_bound_on_processes_holds_too() {
     for rig in Rig::all().await {
         if rig.sandbox.probe().limits.processes == Enforced::Not {
+            bbb_skip::skip("cannot limit processes");
             continue;
         }
         let staged = rig.stage();
@@ -165,7 +167,7 @@ async fn consecutive_actions_can_bind_the_same_port() {
         let staged = rig.stage();
         let left = rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", serve])).await;
         if left.code() == 127 {
-            return;
+            return bbb_skip::skip("needs python3");
         }
         assert_eq!(left.stdout, "served\n", "{}", left.stderr);
     }

@@ -139,7 +139,7 @@ async fn a_32_bit_program_runs_behind_the_same_filter() {
     let script = "cc -E i386.c >i386.i && cc -m32 -static -nostdlib -fno-pie -fno-stack-protector i386.i && ./a.out";
     let left = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
     if left.stderr.contains("Exec format error") {
-        return eprintln!("skipped: this kernel runs no 32-bit programs");
+        return bbb_skip::skip(bbb_skip::NO_32_BIT_PROGRAMS);
     }
     assert_eq!((left.code(), &*left.stdout), (0, "32\n"), "{}", left.stderr);
 }

@@ -23,7 +23,12 @@ impl SmallMachine {
     /// Starts the launcher in a mount namespace that the shell command `mounts` has changed.
     async fn start(mounts: &str) -> Option<Self> {
         let Some(group) = create_group() else {
-            eprintln!("skipped: cannot create a v1 memory control group");
+            let has_v1 = fs::exists("/sys/fs/cgroup/memory").unwrap();
+            bbb_skip::skip(if has_v1 {
+                "cannot create a control group"
+            } else {
+                bbb_skip::NO_CGROUP_V1
+            });
             return None;
         };
         fs::write(group.join("memory.limit_in_bytes"), "64M").unwrap();

@@ -7,31 +7,20 @@ use bbb_sandbox::{Mode, Sandbox as _};
 
 use crate::rig::Rig;
 
-/// The exit code of the scripts below if the machine does not allow the mount.
-const CANNOT: i32 = 77;
-
-fn run(command: &mut Command) {
-    let output = command.env("RUST_BACKTRACE", "0").output().unwrap();
-    if output.status.code() == Some(CANNOT) {
-        return;
-    }
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
-    assert!(told.contains("test result: ok"), "{told}");
-}
-
 #[test]
 fn all_tests_pass_as_a_user_without_privileges() {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return bbb_skip::skip("needs root");
     }
     let folder = tempfile::tempdir().unwrap();
     std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
-    run(Command::new("setpriv")
-        .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
-        .arg(std::env::current_exe().unwrap())
-        .args(["--skip", "unprivileged::"])
-        .env("TMPDIR", folder.path()));
+    bbb_skip::rerun(
+        Command::new("setpriv")
+            .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--skip", "unprivileged::"])
+            .env("TMPDIR", folder.path()),
+    );
 }
 
 /// The worst case for a root node: an overlay supports neither id-mapped mounts nor a second
@@ -39,39 +28,43 @@ fn all_tests_pass_as_a_user_without_privileges() {
 #[test]
 fn isolation_holds_without_id_mapped_mounts() {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return bbb_skip::skip("needs root");
     }
     let folder = tempfile::tempdir().unwrap();
     for name in ["lower", "upper", "work", "merged"] {
         std::fs::create_dir(folder.path().join(name)).unwrap();
     }
-    let script = "cd $0 && mount -t overlay x -o lowerdir=lower,upperdir=upper,workdir=work merged || exit 77; \
+    let script = "cd $0 && mount -t overlay x -o lowerdir=lower,upperdir=upper,workdir=work merged && \
                   TMPDIR=$0/merged exec $1 isolation::";
-    run(Command::new("unshare")
-        .args(["--mount", "--propagation", "private", "sh", "-c", script])
-        .arg(folder.path())
-        .arg(std::env::current_exe().unwrap()));
+    bbb_skip::rerun(
+        Command::new("unshare")
+            .args(["--mount", "--propagation", "private", "sh", "-c", script])
+            .arg(folder.path())
+            .arg(std::env::current_exe().unwrap()),
+    );
 }
 
 /// Runs a script as root of new user, mount and pid namespaces, with `setgroups` denied.
 pub(crate) fn run_as_root_of_a_container(script: &str, test: &str) {
     let folder = tempfile::tempdir().unwrap();
-    run(Command::new("unshare")
-        .args([
-            "--user",
-            "--map-root-user",
-            "--mount",
-            "--pid",
-            "--fork",
-            "--mount-proc",
-            "sh",
-            "-c",
-            script,
-        ])
-        .arg(std::env::current_exe().unwrap())
-        .arg(test)
-        .env(INSIDE, "1")
-        .env("TMPDIR", folder.path()));
+    bbb_skip::rerun(
+        Command::new("unshare")
+            .args([
+                "--user",
+                "--map-root-user",
+                "--mount",
+                "--pid",
+                "--fork",
+                "--mount-proc",
+                "sh",
+                "-c",
+                script,
+            ])
+            .arg(std::env::current_exe().unwrap())
+            .arg(test)
+            .env(INSIDE, "1")
+            .env("TMPDIR", folder.path()),
+    );
 }
 
 /// Set for a test that has started itself again.
@@ -86,10 +79,9 @@ fn isolation_holds_for_container_root() {
 #[tokio::test]
 async fn where_a_container_has_no_proc_to_give_it_is_said() {
     if std::env::var_os(INSIDE).is_none() {
-        let cover =
-            "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys || exit 77";
+        let cover = "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys";
         let name = "where_a_container_has_no_proc_to_give_it_is_said";
-        return run_as_root_of_a_container(&format!("{cover}; exec $0 $1"), name);
+        return run_as_root_of_a_container(&format!("{cover} && exec $0 $1"), name);
     }
     let rig = Rig::new(Mode::Auto).await;
     let probe = rig.sandbox.probe();

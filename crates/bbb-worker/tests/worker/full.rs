@@ -166,8 +166,7 @@ fn run_on_small(child: &str, options: &str) {
         command
     };
     if !small("true").status().is_ok_and(|status| status.success()) {
-        eprintln!("not tried: no file system can be mounted here");
-        return;
+        return bbb_skip::skip("cannot mount a file system");
     }
     // Run as non-root: as root, the sandbox needs UIDs that this namespace does not map.
     let not_root = "exec unshare --user --map-user=1000 --map-group=1000";

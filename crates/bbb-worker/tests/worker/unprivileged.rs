@@ -2,24 +2,20 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
 
-/// Runs some tests of this binary as a user without privileges, unless this is one already.
+/// Runs some tests of this binary as a user without privileges.
 pub(crate) fn run_as_nobody(tests: &[&str]) {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return bbb_skip::skip("needs root");
     }
     let folder = tempfile::tempdir().unwrap();
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).unwrap();
-    let output = Command::new("setpriv")
-        .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
-        .arg(std::env::current_exe().unwrap())
-        .args(tests)
-        .env("TMPDIR", folder.path())
-        .env("RUST_BACKTRACE", "0")
-        .output()
-        .unwrap();
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
-    assert!(told.contains("test result: ok"), "{told}");
+    bbb_skip::rerun(
+        Command::new("setpriv")
+            .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
+            .arg(std::env::current_exe().unwrap())
+            .args(tests)
+            .env("TMPDIR", folder.path()),
+    );
 }
 
 #[test]

@@ -176,7 +176,7 @@ fn child_dir() -> Option<PathBuf> {
 /// Runs the current test in new namespaces, and prints its output if it fails.
 fn run_child(seed: u64) -> bool {
     if !rustix::process::geteuid().is_root() || !Path::new("/dev/loop-control").exists() {
-        eprintln!("skipped: needs root and loop devices");
+        bbb_skip::skip("needs root and loop devices");
         return true;
     }
     let dir = tempfile::tempdir().unwrap();

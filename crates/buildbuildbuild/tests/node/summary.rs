@@ -6,14 +6,6 @@ fn user() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
-/// Whether the test runs as root and so can switch users. Prints a note if not.
-fn is_root(test: &str) -> bool {
-    if user() != 0 {
-        println!("not tried, for it needs root: {test}");
-    }
-    user() == 0
-}
-
 /// The four summary lines about actions.
 fn action_lines(node: &Node) -> [&str; 4] {
     ["actions run ", "limits ", "inputs are ", "actions work in "].map(|begin| node.line(begin))
@@ -65,8 +57,8 @@ async fn reports_the_consequences_of_no_sandbox() {
 
 #[tokio::test]
 async fn a_user_without_privileges_is_named() {
-    if !is_root("a_user_without_privileges_is_named") {
-        return;
+    if user() != 0 {
+        return bbb_skip::skip("needs root");
     }
     let node = Node::start_as(User::Nobody, &[]).await;
     let [sandbox_line, limits, inputs, _] = action_lines(&node);
@@ -83,8 +75,8 @@ async fn a_user_without_privileges_is_named() {
 
 #[tokio::test]
 async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
-    if !is_root("where_namespaces_are_forbidden_auto_says_why_there_are_none") {
-        return;
+    if user() != 0 {
+        return bbb_skip::skip("needs root");
     }
     // A user namespace that forbids nested ones.
     let forbid = "echo 0 >/proc/sys/user/max_user_namespaces && exec \"$0\" \"$@\"";
@@ -109,8 +101,8 @@ async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
 
 #[tokio::test]
 async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies() {
-    if !is_root("on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies") {
-        return;
+    if user() != 0 {
+        return bbb_skip::skip("needs root");
     }
     let node =
         start_on("mkdir a b c; mount -t overlay -o lowerdir=a,upperdir=b,workdir=c overlay store")
@@ -132,8 +124,8 @@ async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies()
 /// ramfs can be an overlay's upper layer, but lacks extended attributes, whiteouts on rename, and id-mapped mounts.
 #[tokio::test]
 async fn overlays_that_mount_but_cannot_change_inputs_are_not_used() {
-    if !is_root("overlays_that_mount_but_cannot_change_inputs_are_not_used") {
-        return;
+    if user() != 0 {
+        return bbb_skip::skip("needs root");
     }
     let node = start_on("mount -t ramfs ramfs store").await;
     let [sandbox_line, _, inputs, _] = action_lines(&node);

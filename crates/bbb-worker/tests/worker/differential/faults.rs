@@ -49,7 +49,7 @@ enum Fault<'a> {
 #[tokio::test]
 async fn faults_never_change_a_result() {
     if !rustix::process::geteuid().is_root() {
-        return println!("not tried: needs root");
+        return bbb_skip::skip("needs root");
     }
     let folder = tempfile::tempdir().unwrap();
     let cgroup = make_memory_cgroup();
@@ -67,7 +67,7 @@ async fn faults_never_change_a_result() {
         .unwrap();
     match cgroup {
         Some(cgroup) => until(|| remove_cgroup(&cgroup)).await,
-        None => println!("memory faults not tried: no memory cgroup can be made"),
+        None => bbb_skip::skip("cannot create a memory control group"),
     }
     let [out, err] = [&child.stdout, &child.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(child.status.success() && out.contains("1 passed"), "{out}\n{err}");

@@ -107,7 +107,7 @@ fn over_inputs_that_share_their_blocks() {
     for make in ["mkfs.btrfs -q", "mkfs.xfs -q -m reflink=1"] {
         let program = make.split(' ').next().unwrap();
         if Command::new(program).arg("--version").output().is_err() {
-            println!("not tried: there is no {program}");
+            bbb_skip::skip(&format!("needs {program}"));
             continue;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -74,8 +74,7 @@ async fn downloads_evict_on_a_full_disk_or_are_resource_exhausted() {
     let mut line = vec!["unshare", "--user", "--map-root-user", "--mount", "sh", "-ec", mount];
     line.push(store.to_str().unwrap());
     if !Command::new(line[0]).args(&line[1..]).arg("true").status().is_ok_and(|end| end.success()) {
-        eprintln!("skipped: cannot mount a file system here");
-        return;
+        return bbb_skip::skip("cannot mount a file system");
     }
     line.push(env!("CARGO_BIN_EXE_buildbuildbuild"));
     let flags = [ALLOW_LOOPBACK, "--cache_size=1GiB", "--sandbox=none"];
