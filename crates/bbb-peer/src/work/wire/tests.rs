@@ -195,9 +195,12 @@ fn answers_round_trip() {
 #[test]
 fn rejects_malformed_messages() {
     let garbled = |message: proto::NodeSaying| read::<ToScheduler, _>(message).unwrap_err();
-    assert_eq!(garbled(proto::NodeSaying { saying: None }), Garbled("saying"));
+    assert_eq!(garbled(proto::NodeSaying::default()), Garbled("saying"));
     let short = proto::node_saying::Saying::Watch("short".into());
-    assert_eq!(garbled(proto::NodeSaying { saying: Some(short) }), Garbled("operation's name"));
+    assert_eq!(
+        garbled(proto::NodeSaying { saying: Some(short), has_left: false }),
+        Garbled("operation's name")
+    );
     let mut message = proto::Submission::from(&submission());
     message.instance_name = "a//b".into();
     assert_eq!(read::<Submission, _>(message), Err(Garbled("instance")));
