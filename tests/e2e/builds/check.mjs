@@ -116,7 +116,7 @@ await check("a group lists its builds in order", async () => {
 await check("the timeline has Bazel's profile, and the keyboard opens an action", async () => {
   const timing = await json(`${changed}/timing`);
   assert.equal(timing.critical_path_estimated, false);
-  assert.ok(column(timing.phases, "name").includes("Build artifacts"));
+  assert.ok(column(timing.phases, "name").includes("Load, analyze dependencies and build artifacts"));
   await page.goto(`${OPEN}${first}/timing`);
   await shows("Select a bar", ".readout");
   await page.getByLabel("Highlight").fill("//:add add.o");
