@@ -33,17 +33,17 @@ impl Inherited {
         let is_s3 = (settings.bucket.as_ref())
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
         let mut this = Self::default();
-        // As flags, so that they also cover what the profile says.
+        // The values in force, which may come from the profile. Unlike `--endpoint`, the variable may have a path or the bucket's name.
         for (name, flag, value) in [
-            ("BBB_ENDPOINT", &flags.endpoint, &machine.aws_endpoint),
+            ("AWS_ENDPOINT_URL", &flags.endpoint, &machine.aws_endpoint),
             ("BBB_REGION", &flags.region, &machine.aws_region),
         ] {
             let value = value.clone().filter(|_| is_s3 && flag.is_none());
             this.variables.extend(value.map(|value| (name.to_owned(), value)));
         }
         for given @ Given { name, value, .. } in all {
-            let is_flag = name.starts_with("AWS_ENDPOINT") || name.ends_with("_REGION");
-            if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_flag) {
+            let is_written = name.starts_with("AWS_ENDPOINT") || name.ends_with("_REGION");
+            if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;
             }
             let is_of_this_session = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))

@@ -96,7 +96,7 @@ fn the_service_gets_the_settings_with_which_init_ran() {
     fs::write(here.join(".aws/config"), "[default]\nregion = eu-central-1\n").unwrap();
     fs::write(here.join("key"), "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei").unwrap();
     let variables = [
-        ("AWS_ENDPOINT_URL", "http://127.0.0.1:9"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:9/s3"),
         ("AWS_ACCESS_KEY_ID", "hunter1"),
         ("AWS_SECRET_ACCESS_KEY", "hunter2"),
         ("https_proxy", "u:hunter3@127.0.0.1:8"),
@@ -116,7 +116,7 @@ fn the_service_gets_the_settings_with_which_init_ran() {
     let service = service_settings(&here.join("i/other-machines.env"));
     for text in [&own, &service] {
         for line in [
-            "\nendpoint=http://127.0.0.1:9\n",
+            "\nendpoint=http://127.0.0.1:9/s3\n",
             "\nregion=eu-central-1\n",
             "\nAWS_SECRET_ACCESS_KEY=<hidden>\n",
             "\nhttps_proxy=<hidden>@127.0.0.1:8\n",
