@@ -115,15 +115,26 @@ fn only_the_sandbox_may_be_unsafe() {
 fn one_crate_is_tested_with_the_features_of_the_workspace() {
     let workspace = crates_with_features(&["--workspace"]);
     let selected = crates_with_features(&["--package=bbb-features"]);
-    assert!(selected.len() > 200, "cargo tree was not understood: {selected:?}");
+    assert!(selected.len() > 100, "cargo tree was not understood: {selected:?}");
     let differing: Vec<_> = selected.difference(&workspace).collect();
     assert!(differing.is_empty(), "tests/features/Cargo.toml lacks features of {differing:#?}");
 }
 
-/// One line for each crate that the tests of the selected packages need.
+/// One line for each crate that the tests of the selected packages link. `cargo tree` does not tell the variants of build dependencies apart.
 fn crates_with_features(selection: &[&str]) -> BTreeSet<String> {
-    let tree =
-        cargo(&[&["tree", "--offline", "--prefix=none", "--format={p} {f}"], selection].concat());
+    let tree = cargo(
+        &[
+            &[
+                "tree",
+                "--offline",
+                "--prefix=none",
+                "--edges=normal,dev,no-proc-macro",
+                "--format={p} {f}",
+            ],
+            selection,
+        ]
+        .concat(),
+    );
     tree.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
 }
 
