@@ -26,10 +26,10 @@ shared() {
 }
 # ran_on NOTES: how many of these actions each worker ran.
 ran_on() { sed -nE 's/.* worker=([^ ]+) .*/\1/p' "$1" | sort | uniq -c | sed -E 's/^ +//'; }
-# break_node NODE HOW ROLE: injects a temporary fault into the node and records the time.
+# break_node NODE HOW ROLE: injects a temporary fault while the node runs a build's action, and records the time.
 break_node() {
   local name=$1
-  ! compiles_run "$name" || echo "$2" >>"$work/hit"
+  ! wait_until 60 compiles_run "$name" || echo "$2" >>"$work/hit"
   echo "$(now_ms) $2 of $3 $1" >>"$work/faults"
   case $2 in
     kill) node_signal "$name" KILL && sleep 3 && node "$name" ;;
