@@ -27,7 +27,7 @@ use crate::{
     EntryPath, Qualifiers, Sink, UnpackError, UnpackLimits,
     failure::{Failed, Failure},
     spool::{Spool, SpoolError, Spooled},
-    unpack::{LinkTree, check_links, unpack},
+    unpack::unpack,
 };
 
 /// Files up to this size are buffered in memory. Larger ones are spooled to disk.
@@ -191,20 +191,6 @@ struct Folder {
     symlinks: BTreeMap<FileName, String>,
 }
 
-impl LinkTree for Folder {
-    fn directory(&self, name: &FileName) -> Option<&Self> {
-        self.folders.get(name)
-    }
-
-    fn target(&self, name: &FileName) -> Option<&str> {
-        self.symlinks.get(name).map(String::as_str)
-    }
-
-    fn names(&self) -> impl Iterator<Item = &FileName> {
-        self.folders.keys().chain(self.symlinks.keys())
-    }
-}
-
 impl Sink for TreeSink {
     fn directory(&mut self, path: &EntryPath) -> io::Result<()> {
         let (folder, name) = self.root.parent_and_name(path)?;
@@ -255,9 +241,6 @@ impl TreeSink {
                 Some(below) => folder = below,
                 None => return Ok(None),
             }
-        }
-        if !part.names().is_empty() {
-            check_links(&folder, "the requested directory")?;
         }
         self.queue_folder(folder).map(Some).map_err(UnpackError::Sink)
     }

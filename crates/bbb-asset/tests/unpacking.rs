@@ -146,9 +146,6 @@ async fn directory_qualifier_selects_a_subdirectory() {
     assert_eq!(tree(&rig, found.content).await, "last = same\n.\n");
     let found = fetch(&rig, &url, &[("directory", "a/empty")]).await.unwrap();
     assert!(found.content.is_empty());
-    let (failed, what) = failure(&rig, &url, &[("directory", "a")]).await;
-    assert_eq!(failed, Failed::Aborted);
-    assert!(what.contains(r#""link" is a symbolic link that leaves the requested"#), "{what}");
     for (part, message) in [
         ("b", "no such directory"),
         ("a/run", "no such directory"),

@@ -73,7 +73,7 @@ impl<'a> Layout<'a> {
 
     /// Checks the symbolic links, after the last entry.
     pub(super) fn finish(self) -> Result<(), UnpackError> {
-        check_links(&self.root, "the archive")
+        check_links(&self.root)
     }
 
     pub(super) fn path_bytes(&self) -> usize {

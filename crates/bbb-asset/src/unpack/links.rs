@@ -17,7 +17,7 @@ const MAX_NESTED_LINKS: usize = 40;
 const MAX_SEGMENTS: u64 = 32 << 20;
 
 /// A directory of a finished tree.
-pub(crate) trait LinkTree {
+pub(super) trait LinkTree {
     /// The subdirectory called `name`.
     fn directory(&self, name: &FileName) -> Option<&Self>;
     /// The target of the symlink called `name`.
@@ -26,23 +26,19 @@ pub(crate) trait LinkTree {
     fn names(&self) -> impl Iterator<Item = &FileName>;
 }
 
-/// Checks all symlinks below `root`, which errors call `root_name`.
+/// Checks all symlinks below `root`.
 ///
 /// # Errors
 /// If a link leaves `root`, or a limit is exceeded.
-pub(crate) fn check_links(root: &impl LinkTree, root_name: &str) -> Result<(), UnpackError> {
-    check_within(root, root_name, MAX_SEGMENTS)
+pub(super) fn check_links(root: &impl LinkTree) -> Result<(), UnpackError> {
+    check_within(root, MAX_SEGMENTS)
 }
 
-fn check_within(
-    root: &impl LinkTree,
-    root_name: &str,
-    max_segments: u64,
-) -> Result<(), UnpackError> {
+fn check_within(root: &impl LinkTree, max_segments: u64) -> Result<(), UnpackError> {
     let mut resolver = Resolver { following: Vec::new(), segments_left: max_segments };
     let Err((path, stop)) = resolver.check(root, &mut Vec::new()) else { return Ok(()) };
     let what = match stop {
-        Unresolved::Leaves => format!("is a symbolic link that leaves {root_name}"),
+        Unresolved::Leaves => "is a symbolic link that leaves the archive".to_owned(),
         Unresolved::TooNested => {
             format!("starts a chain of over {MAX_NESTED_LINKS} symbolic links")
         }
@@ -187,7 +183,7 @@ mod tests {
                     .map(|at| (format!("l{at}"), target(at + 1)))
                     .chain([(format!("l{len}"), ".".into())]),
             );
-            check_within(&root, "the tree", 10_000).map_err(|error| error.to_string())
+            check_within(&root, 10_000).map_err(|error| error.to_string())
         };
         assert_eq!(chain(39, |next| format!("l{next}")), Ok(()));
         assert!(chain(40, |next| format!("l{next}")).unwrap_err().contains("chain of over 40"));
@@ -202,7 +198,7 @@ mod tests {
         ) {
             let paths = ["a/l", "a/m", "l"].map(str::to_owned);
             let links: Vec<_> = paths.into_iter().zip(targets.iter().map(|it| it.join("/"))).collect();
-            if check_links(&tree(links.clone()), "the tree").is_ok() {
+            if check_links(&tree(links.clone())).is_ok() {
                 let folder = tempfile::tempdir().unwrap();
                 let root = folder.path().canonicalize().unwrap();
                 fs::create_dir(root.join("a")).unwrap();

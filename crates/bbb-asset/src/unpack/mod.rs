@@ -29,7 +29,6 @@ use std::io::{Read, SeekFrom};
 
 pub use error::UnpackError;
 pub use limits::UnpackLimits;
-pub(crate) use links::{LinkTree, check_links};
 pub use path::EntryPath;
 pub use sink::Sink;
 pub use source::Archive;
