@@ -25,7 +25,9 @@ mod test_detail;
 mod test_list;
 #[cfg(test)]
 mod tests;
+mod time_spent;
 mod timing;
+mod why_ran;
 
 use self::invocation::Invocation;
 use crate::routes::{Handler, Routes};

@@ -8,6 +8,7 @@ mod action;
 mod analytics;
 mod build;
 mod cluster;
+mod conclusion;
 mod connect;
 mod diff;
 mod error;

@@ -17,7 +17,8 @@ use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
 use super::list::Paged;
 use super::repeat::Repeat;
-use super::{action_list, labels, log};
+use super::{action_list, labels, log, time_spent, why_ran};
+use crate::conclusion::{self, Conclusion};
 use crate::parts::{file_name, first_of};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
@@ -27,6 +28,7 @@ const LISTED_ACTIONS: usize = 8;
 
 #[derive(Serialize)]
 struct View {
+    conclusions: Vec<Conclusion>,
     failures: Paged<Failure>,
     targets: Counts,
     tests: Counts,
@@ -58,7 +60,10 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         let actions = build.actions(&visit.site).await?;
         latest_actions.extend(actions.all.iter().rev().take(LISTED_ACTIONS).cloned());
     }
+    let (time, causes) =
+        tokio::join!(time_spent::conclusions(&visit, &build), why_ran::conclusions(&visit, &build));
     let view = View {
+        conclusions: [time, causes].concat(),
         failures: failures::find(&visit, &build, &screen).await?,
         targets: Counts::of_targets(&build),
         tests: Counts::of_tests(&build),
@@ -135,6 +140,7 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
             (banner(Tone::Warn, "The events stopped before the result",
                 "The client was killed or lost its connection. This is what arrived until then."))
         }
+        (conclusion::draw(visit, &view.conclusions))
         (figures(build, view))
         @if !view.in_progress.is_empty() { (section("In progress", progress_table(visit, &view.in_progress))) }
         @if !view.log.text.is_empty() {

@@ -1,0 +1,84 @@
+//! The answers at the top of a page, each in one sentence.
+
+use std::fmt::{self, Display};
+
+use bbb_html::{Tone, Url, status_icon};
+use maud::{Markup, Render, html};
+use serde::{Serialize, Serializer};
+
+use crate::visit::Visit;
+
+/// What a page concludes from its data.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Conclusion {
+    /// A stable name for programs.
+    pub(crate) kind: &'static str,
+    #[serde(skip)]
+    pub(crate) tone: Tone,
+    pub(crate) text: Sentence,
+    /// The page with the evidence.
+    pub(crate) url: Option<Url>,
+}
+
+/// Our words and users' text, kept apart so that each format can quote the latter.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sentence(Vec<Part>);
+
+#[derive(Clone, Debug)]
+enum Part {
+    Words(String),
+    Name(String),
+}
+
+impl Sentence {
+    pub(crate) fn new(words: impl Display) -> Self {
+        Self::default().words(words)
+    }
+
+    /// Appends words of ours, with the spaces that they need.
+    pub(crate) fn words(mut self, words: impl Display) -> Self {
+        self.0.push(Part::Words(words.to_string()));
+        self
+    }
+
+    /// Appends a label, path, branch or other text that came from a user.
+    pub(crate) fn name(mut self, name: impl Display) -> Self {
+        self.0.push(Part::Name(name.to_string()));
+        self
+    }
+}
+
+impl Display for Sentence {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0
+            .iter()
+            .try_for_each(|(Part::Words(text) | Part::Name(text))| formatter.write_str(text))
+    }
+}
+
+impl Serialize for Sentence {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl Render for Sentence {
+    fn render(&self) -> Markup {
+        html! { @for part in &self.0 { @match part {
+            Part::Words(words) => (words),
+            Part::Name(name) => code { (name) },
+        } } }
+    }
+}
+
+pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
+    html! { @if !conclusions.is_empty() { ul.conclusions {
+        @for conclusion in conclusions { li {
+            (status_icon(conclusion.tone, "Finding"))
+            p {
+                (conclusion.text)
+                @if let Some(url) = &conclusion.url { " " (visit.link(url, "Details")) }
+            }
+        } }
+    } } }
+}
