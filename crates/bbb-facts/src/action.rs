@@ -87,6 +87,8 @@ table! {
         stderr_bytes: u64,
         /// For `executed`, when the command started, by the worker's clock.
         exec_started: Timestamp,
+        /// The one source file that the command compiles, if the action ran on this cluster and its arguments name the file.
+        source: String,
     }
 }
 

@@ -18,6 +18,7 @@ mod metadata;
 pub mod parts;
 mod path;
 mod resource;
+mod source_file;
 mod time;
 mod tree;
 

@@ -169,6 +169,7 @@ impl Executions {
         row.shape = shape(&row, paths.into_iter());
         row.output.clone_from(&description.output);
         row.pool.clone_from(&description.pool);
+        row.source.clone_from(&description.source);
         row.timeout_us = action.timeout.map_or(0, |timeout| timeout.as_micros() as u64);
         row.input_files = inputs.files;
         row.input_bytes = inputs.bytes;

@@ -17,7 +17,7 @@ mod tracker;
 mod transfers;
 
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
-pub use live::{LiveAction, LiveStage, describe, log_names, pools};
+pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use request::ActionRequest;
 pub use rows::PendingUpload;
 pub use tracker::Tracker;

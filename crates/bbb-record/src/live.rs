@@ -37,12 +37,17 @@ pub struct LiveAction {
     pub output: String,
     /// The pool that it asks for; empty for the default pool.
     pub pool: String,
+    /// The one source file that it compiles, if that is known.
+    pub source: String,
     /// When it was queued.
     pub queued: Timestamp,
     /// How far it is.
     pub stage: LiveStage,
     /// While it is queued, what it waits for.
     pub waiting: String,
+    /// Whether it is queued and no worker matches it.
+    #[serde(skip)]
+    pub has_no_worker: bool,
     /// The worker that has it.
     pub worker: String,
     /// The number of the attempt, from 1; 0 while it is queued.
@@ -68,6 +73,15 @@ pub enum LiveStage {
     Uploading,
 }
 
+/// The result of [`search_live`].
+#[derive(Clone, Debug, Default)]
+pub struct LiveActions {
+    /// Running before queued ones, older before newer ones.
+    pub actions: Vec<LiveAction>,
+    /// Whether these are all. They are not if a limit was reached or the scheduler did not answer.
+    pub complete: bool,
+}
+
 /// Names an action for people.
 pub fn describe(metadata: &RequestMetadata, action: &Action, command: &Command) -> Description {
     Description {
@@ -77,6 +91,7 @@ pub fn describe(metadata: &RequestMetadata, action: &Action, command: &Command) 
             command.outputs.iter().map(|output| &*output.declared).min().unwrap_or_default(),
         ),
         pool: pools(action.properties(command).iter()).next().unwrap_or_default().to_owned(),
+        source: command.source_file().unwrap_or_default().to_owned(),
     }
 }
 
@@ -99,37 +114,58 @@ pub fn log_names(instance: &InstanceName, worker: &str, attempt: AttemptId) -> [
     })
 }
 
+/// Up to `limit` unfinished actions of the whole cluster that `wanted` accepts.
+pub async fn search_live(
+    dispatch: &dyn Dispatch,
+    wanted: impl Fn(&OperationState) -> bool,
+    limit: usize,
+) -> LiveActions {
+    search(dispatch, None, wanted, limit).await
+}
+
 pub(crate) async fn list(
     dispatch: &dyn Dispatch,
     instance: Option<&InstanceName>,
     invocation: Option<&str>,
     limit: usize,
 ) -> Vec<LiveAction> {
+    let wanted = |state: &OperationState| invocation.is_none_or(|id| *id == *state.invocation);
+    search(dispatch, instance, wanted, limit).await.actions
+}
+
+async fn search(
+    dispatch: &dyn Dispatch,
+    instance: Option<&InstanceName>,
+    wanted: impl Fn(&OperationState) -> bool,
+    limit: usize,
+) -> LiveActions {
     let mut found = Vec::new();
+    let mut complete = true;
     for stage in [StageKind::Executing, StageKind::Queued] {
         let mut after = None;
         for _ in 0..MAX_PAGES {
             let filter = Filter { instance: instance.cloned(), stage: Some(stage) };
-            let listing =
-                dispatch.list(filter, Page { after, size: PAGE_SIZE }).await.unwrap_or_default();
-            found.extend(
-                listing
-                    .operations
-                    .into_iter()
-                    .filter(|state| invocation.is_none_or(|wanted| *wanted == *state.invocation)),
-            );
+            let listing = dispatch.list(filter, Page { after, size: PAGE_SIZE }).await;
+            complete &= listing.is_ok();
+            let listing = listing.unwrap_or_default();
+            found.extend(listing.operations.into_iter().filter(|state| wanted(state)));
             after = listing.next;
             if after.is_none() || found.len() >= limit {
                 break;
             }
         }
+        complete &= after.is_none();
     }
     found.sort_by_key(|state| (matches!(state.stage, Stage::Queued(_)), state.queued_at));
-    found.iter().take(limit).map(|state| live_action(state)).collect()
+    LiveActions {
+        actions: found.iter().take(limit).map(|state| live_action(state)).collect(),
+        complete: complete && found.len() <= limit,
+    }
 }
 
 fn live_action(state: &OperationState) -> LiveAction {
-    let Description { target, mnemonic, output, pool } = Description::clone(&state.description);
+    let Description { target, mnemonic, output, pool, source } =
+        Description::clone(&state.description);
     let mut live = LiveAction {
         operation: state.id.to_string(),
         instance: state.key.instance.as_str().to_owned(),
@@ -140,11 +176,17 @@ fn live_action(state: &OperationState) -> LiveAction {
         mnemonic,
         output,
         pool,
+        source,
         queued: state.queued_at.into(),
         ..LiveAction::default()
     };
     match &state.stage {
+        // A scheduler counts the operation itself as waiting.
+        Stage::Queued(QueuePosition { waiting: 0, .. }) => {
+            live.waiting = "Waits for the scheduler".into();
+        }
         Stage::Queued(QueuePosition { slots: 0, .. }) => {
+            live.has_no_worker = true;
             live.waiting = "No worker matches its pool and properties".into();
         }
         Stage::Queued(QueuePosition { ahead: 0, .. }) => {

@@ -63,6 +63,7 @@ fn fill_phases(row: &mut ActionRow, times: &reapi::ExecutedActionMetadata) {
     let exec_us = between(&times.execution_start_timestamp, &times.execution_completed_timestamp);
     if matches!(row.outcome, Outcome::Hit | Outcome::Merged) {
         row.saved_us = exec_us;
+        fill_source(row, &times.auxiliary_metadata);
         return;
     }
     row.exec_us = exec_us;
@@ -88,14 +89,26 @@ fn fill_phases(row: &mut ActionRow, times: &reapi::ExecutedActionMetadata) {
 
 /// Reads the numbers that `bbb-worker` attaches to its results.
 fn fill_usage(row: &mut ActionRow, entries: &[protobuf::Any]) {
-    let usage = entries.iter().find(|entry| entry.type_url.ends_with("/google.protobuf.Struct"));
-    let Some(usage) = usage.and_then(|entry| Struct::decode(&*entry.value).ok()) else { return };
+    let Some(usage) = worker_fields(entries) else { return };
     let number = |name| match usage.fields.get(name).and_then(|value| value.kind.as_ref()) {
         Some(Kind::NumberValue(number)) => *number,
         _ => 0.0,
     };
     row.cpu_us = ((number("user_cpu_ms") + number("system_cpu_ms")) * 1e3) as u64;
     row.max_rss_bytes = number("max_rss_bytes") as u64;
+}
+
+/// Reads the source file that `bbb-worker` names in its results.
+fn fill_source(row: &mut ActionRow, entries: &[protobuf::Any]) {
+    let source = worker_fields(entries).and_then(|mut all| all.fields.remove("source")?.kind);
+    if let Some(Kind::StringValue(path)) = source {
+        row.source = bounded(&path);
+    }
+}
+
+fn worker_fields(entries: &[protobuf::Any]) -> Option<Struct> {
+    let entry = entries.iter().find(|entry| entry.type_url.ends_with("/google.protobuf.Struct"))?;
+    Struct::decode(&*entry.value).ok()
 }
 
 fn between(start: &Option<protobuf::Timestamp>, end: &Option<protobuf::Timestamp>) -> u64 {

@@ -126,12 +126,15 @@ pub struct Description {
     pub output: String,
     /// The pool that the action asks for.
     pub pool: String,
+    /// The one source file that the command compiles.
+    pub source: String,
 }
 
 impl Description {
     /// The length of all parts.
     pub fn text_bytes(&self) -> usize {
-        self.target.len() + self.mnemonic.len() + self.output.len() + self.pool.len()
+        let Self { target, mnemonic, output, pool, source } = self;
+        target.len() + mnemonic.len() + output.len() + pool.len() + source.len()
     }
 }
 

@@ -292,6 +292,7 @@ fn metadata(
 ) -> reapi::ExecutedActionMetadata {
     let at = |time| Some(to_timestamp(time));
     let now = clock.now();
+    let source = ran.prepared.loaded.command.source_file();
     let ran_from = ran.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {
         worker: settings.worker.clone(),
@@ -305,7 +306,7 @@ fn metadata(
         output_upload_start_timestamp: at(uploads_from),
         output_upload_completed_timestamp: at(now),
         worker_completed_timestamp: at(now),
-        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage)],
+        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, source)],
     }
 }
 

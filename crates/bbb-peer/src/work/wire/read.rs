@@ -76,8 +76,8 @@ impl Read<bytes::Bytes> for AttemptId {
 
 impl Read<proto::Description> for Description {
     fn read(message: proto::Description) -> Result<Self, Garbled> {
-        let proto::Description { target, mnemonic, output, pool } = message;
-        Ok(Self { target, mnemonic, output, pool })
+        let proto::Description { target, mnemonic, output, pool, source } = message;
+        Ok(Self { target, mnemonic, output, pool, source })
     }
 }
 

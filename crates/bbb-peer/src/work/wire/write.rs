@@ -62,8 +62,8 @@ fn properties(platform: &Platform) -> Vec<proto::Property> {
 
 impl From<&Description> for proto::Description {
     fn from(description: &Description) -> Self {
-        let Description { target, mnemonic, output, pool } = description.clone();
-        Self { target, mnemonic, output, pool }
+        let Description { target, mnemonic, output, pool, source } = description.clone();
+        Self { target, mnemonic, output, pool, source }
     }
 }
 
