@@ -63,6 +63,18 @@ pub fn micros(us: impl TryInto<u64>) -> String {
     duration(Duration::from_micros(us.try_into().unwrap_or(0)))
 }
 
+/// `9 of 11 minutes`, `1.5 of 2.3 seconds`: a part of a duration and the whole, in microseconds.
+pub fn micros_of(part_us: u64, whole_us: u64) -> String {
+    let (unit_us, decimals, unit) = match whole_us {
+        0..1_000_000 => (1e3, 0, "milliseconds"),
+        1_000_000..10_000_000 => (1e6, 1, "seconds"),
+        10_000_000..300_000_000 => (1e6, 0, "seconds"),
+        _ => (6e7, 0, "minutes"),
+    };
+    let [part, whole] = [part_us.min(whole_us), whole_us].map(|us| us as f64 / unit_us);
+    format!("{part:.decimals$} of {whole:.decimals$} {unit}")
+}
+
 /// `512 B`, `1.5 KiB`, `230 MiB`.
 pub fn bytes(size: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -122,6 +134,12 @@ mod tests {
         assert_eq!([999, 1536, 1_048_575].map(bytes), ["999 B", "1.5 KiB", "1.0 MiB"]);
         assert_eq!(bytes(u64::MAX), "16.0 EiB");
         assert_eq!([-1, 59_999, 65_000].map(millis), ["0 ms", "59.9 s", "1 min 05 s"]);
+    }
+
+    #[test]
+    fn a_part_has_the_unit_of_its_whole_and_never_exceeds_it() {
+        assert_eq!(micros_of(545_000_000, 662_000_000), "9 of 11 minutes");
+        assert_eq!(micros_of(3_000_000, 2_340_000), "2.3 of 2.3 seconds");
     }
 
     #[test]

@@ -111,6 +111,7 @@ pub struct Page {
     meta: Vec<Markup>,
     actions: Vec<Markup>,
     tabs: Markup,
+    findings: Markup,
     body: Markup,
     assets: Vec<Asset>,
     live: bool,
@@ -143,6 +144,12 @@ impl Page {
     /// Sets the tabs below the heading.
     pub fn tabs(self, tabs: impl Render) -> Self {
         Self { tabs: tabs.render(), ..self }
+    }
+
+    /// Appends to the page's answer, which stands above all [`body`](Self::body) content, filters included.
+    pub fn findings(mut self, findings: impl Render) -> Self {
+        findings.render_to(&mut self.findings.0);
+        self
     }
 
     /// Appends content.
@@ -188,6 +195,7 @@ impl Page {
                     main #main data-live[self.live] {
                         div.stack { (frame.banners) }
                         (self.heading(frame))
+                        div.stack { (self.findings) }
                         (self.body)
                     }
                     (footer(frame))

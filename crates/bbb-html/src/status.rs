@@ -2,6 +2,8 @@
 
 use maud::{Markup, html};
 
+use crate::url::Url;
+
 /// What a state means to the reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
@@ -53,19 +55,29 @@ pub fn meter(part: u64, whole: u64) -> Markup {
 
 /// One bar of up to six named parts, with a legend whose values `show` formats.
 pub fn stacked_bar(parts: &[(&str, u64)], show: fn(u64) -> String) -> Markup {
+    linked_stacked_bar(parts, &[], show)
+}
+
+/// A [`stacked_bar`] whose parts open `urls`, in the same order.
+pub fn linked_stacked_bar(parts: &[(&str, u64)], urls: &[Url], show: fn(u64) -> String) -> Markup {
     let sum = |end: usize| parts[..end].iter().map(|part| part.1).fold(0, u64::saturating_add);
     let total = sum(parts.len());
     html! {
         div {
             svg.stacked aria-hidden="true" {
                 @for (index, (_, value)) in parts.iter().enumerate() {
-                    rect class={ "series-" (index + 1) } height="100%"
-                        x=(share(sum(index), total)) width=(share(*value, total)) {}
+                    a href=[urls.get(index)] tabindex="-1" {
+                        rect class={ "series-" (index + 1) } height="100%"
+                            x=(share(sum(index), total)) width=(share(*value, total)) {}
+                    }
                 }
             }
             ul.legend {
                 @for (index, (name, value)) in parts.iter().enumerate() {
-                    li class={ "series-" (index + 1) } { (name) " " b { (show(*value)) } }
+                    li class={ "series-" (index + 1) } {
+                        @if let Some(url) = urls.get(index) { a href=(url) { (name) } } @else { (name) }
+                        " " b { (show(*value)) }
+                    }
                 }
             }
         }
