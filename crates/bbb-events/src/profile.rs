@@ -54,6 +54,8 @@ pub struct Span {
     pub category: Arc<str>,
     /// The action's target, if the profile includes labels.
     pub target: String,
+    /// The kind of action, such as `CppCompile`, if the profile includes it.
+    pub mnemonic: Arc<str>,
     /// The start.
     pub start_us: i64,
     /// The length.
@@ -80,7 +82,8 @@ impl Profile {
 #[derive(Default)]
 struct Collector {
     profile: Profile,
-    categories: HashSet<Arc<str>>,
+    /// The categories and mnemonics.
+    words: HashSet<Arc<str>>,
     /// Shorter spans are left out.
     shortest_us: u64,
     end_us: i64,
@@ -111,15 +114,20 @@ impl Collector {
         }
     }
 
-    fn span(&mut self, event: &TraceEvent) -> Span {
-        let category = clipped(&event.cat);
-        if self.categories.len() < MAX_LISTED && !self.categories.contains(category) {
-            self.categories.insert(category.into());
+    fn intern(&mut self, word: &str) -> Arc<str> {
+        let word = clipped(word);
+        if self.words.len() < MAX_LISTED && !self.words.contains(word) {
+            self.words.insert(word.into());
         }
+        self.words.get(word).cloned().unwrap_or_default()
+    }
+
+    fn span(&mut self, event: &TraceEvent) -> Span {
         Span {
             thread: event.tid,
             name: clipped(&event.name).to_owned(),
-            category: self.categories.get(category).cloned().unwrap_or_default(),
+            category: self.intern(&event.cat),
+            mnemonic: self.intern(&event.args.mnemonic),
             target: clipped(&event.args.target).to_owned(),
             start_us: event.ts as i64,
             duration_us: event.dur as u64,

@@ -1,11 +1,14 @@
 //! The actions of one build, in a form small enough to keep hundreds of thousands in memory.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
 use bbb_facts::{ActionRow, MissReason, Outcome, QueueCause};
 use serde::{Serialize, Serializer};
+
+use crate::action_name::action_name;
 
 /// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
 #[derive(Clone, Debug, Serialize)]
@@ -18,6 +21,9 @@ pub struct Action {
     pub target: Arc<str>,
     pub mnemonic: Arc<str>,
     pub output: Box<str>,
+    pub source: Box<str>,
+    /// `None` once the request has ended. Until then, `total_us` is its age.
+    pub progress: Option<Progress>,
     pub outcome: Outcome,
     pub miss_reason: MissReason,
     pub failed: bool,
@@ -43,20 +49,36 @@ pub struct Action {
     pub logs: Box<[(&'static str, Digest)]>,
 }
 
+/// How far an unfinished action is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Progress {
+    /// No worker has it.
+    Queued,
+    /// A worker fetches its inputs, or has them and waits for a slot.
+    Preparing,
+    /// The command runs, or the worker stores its outputs.
+    Running,
+}
+
 impl Action {
-    /// The target, or else the first output, or else the start of the hash.
+    /// The target, or else the source, the first output, or the start of the hash.
     pub fn name(&self) -> String {
-        let known = [&*self.target, &*self.output].into_iter().find(|name| !name.is_empty());
+        let known =
+            [&*self.target, &*self.source, &*self.output].into_iter().find(|name| !name.is_empty());
         known.map_or_else(|| self.short_hash(), str::to_owned)
     }
 
-    /// The last segment of the first output's path, or the shard and run of a test.
-    pub fn output_name(&self) -> &str {
-        match self.output.rsplit('/').next().unwrap_or_default() {
-            // Every Bazel test declares this output, and its name would alarm readers.
-            "test.exited_prematurely" => self.shard().unwrap_or_default(),
-            name => name,
-        }
+    /// What [`name`](Self::name) leaves out of the [`action_name`]; empty if that is nothing.
+    pub fn detail(&self) -> String {
+        let name = action_name(&self.source, &self.output);
+        let is_repeated = self.target.rsplit([':', '/']).next() == Some(&name);
+        if self.target.is_empty() || is_repeated { String::new() } else { name }
+    }
+
+    /// The name and its detail: `//app:app main.c`.
+    pub fn title(&self) -> String {
+        format!("{} {}", self.name(), self.detail()).trim_end().to_owned()
     }
 
     /// The folder of a test's outputs if it has several, such as `shard_1_of_3`.
@@ -148,6 +170,8 @@ impl Converter {
             shape: row.shape,
             logs: logs.filter(|(_, digest)| row.failed() && !digest.is_empty()).collect(),
             output: row.output.into(),
+            source: row.source.into(),
+            progress: None,
         })
     }
 
@@ -182,9 +206,29 @@ impl ActionSet {
         Self { all, rows }
     }
 
+    /// The actions, without the lookups that led to one of `unfinished`, and then those.
+    pub fn and_unfinished<'a>(
+        &'a self,
+        unfinished: &'a [Action],
+    ) -> impl Iterator<Item = &'a Action> {
+        let digests: HashSet<_> = unfinished.iter().map(|action| action.digest).collect();
+        let is_replaced = move |action: &Action| {
+            action.outcome == Outcome::Miss && digests.contains(&action.digest)
+        };
+        self.all.iter().filter(move |action| !is_replaced(action)).chain(unfinished)
+    }
+
+    /// A copy that also has `unfinished`, with the oldest of them last.
+    pub fn with_unfinished(&self, unfinished: &[Action]) -> Self {
+        let mut all: Vec<_> = self.and_unfinished(unfinished).cloned().collect();
+        all.sort_by_key(|action| (action.end_us(), Reverse(action.start_us)));
+        Self { all, rows: self.rows }
+    }
+
     /// About the memory that the set takes.
     pub fn memory_bytes(&self) -> usize {
-        let text = |action: &Action| action.output.len() + action.target.len();
+        let text =
+            |action: &Action| action.output.len() + action.source.len() + action.target.len();
         size_of_val(&*self.all) + self.all.iter().map(text).sum::<usize>()
     }
 }

@@ -1,6 +1,7 @@
 //! Lays out a build in time: Bazel's phases, the critical path, the workers' slots, Bazel's threads.
 
 mod chart;
+mod palette;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -11,16 +12,15 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::chart::{Bar, Chart};
-use super::action_set::{Action, ActionSet};
+pub use self::palette::Colour;
+use self::palette::{BAZEL, CRITICAL, FAILED, ON_PATH, Palette, QUEUED};
+use super::action_set::{Action, ActionSet, Progress};
 use super::critical_path;
 use super::summary::Summary;
+use super::time_spent::{Evidence, TimeSpent};
 
-/// The colours of bars, as `.kind-N` in `build.css`. Lower numbers are the costliest mnemonics.
-const OTHER: u8 = 4;
-const FAILED: u8 = 5;
-const CRITICAL: u8 = 6;
-const BAZEL: u8 = 7;
-
+/// The category of the spans in which Bazel runs an action, or waits for the cluster to run it.
+pub(crate) const ACTION_CATEGORY: &str = "action processing";
 /// Actions that lie this far outside of their build show that the client's clock differs.
 const MAX_UNCORRECTED_SKEW_US: u64 = 250_000;
 
@@ -32,7 +32,7 @@ pub struct Timeline {
     /// The number of bars in the chart.
     pub bars: usize,
     /// The colours in use, and their meanings.
-    pub legend: Vec<(u8, String)>,
+    pub legend: Vec<Colour>,
     /// Bazel's phases.
     pub phases: Vec<Step>,
     /// The chain of steps that determined the duration.
@@ -43,12 +43,14 @@ pub struct Timeline {
     pub workers: Vec<WorkerUsage>,
     /// The work of each mnemonic, the longest first.
     pub mnemonics: Vec<Usage>,
+    /// Where the time went, if the build has ended and that is known.
+    pub time_spent: Option<TimeSpent>,
     /// What the chart lacks or has corrected, in sentences.
     pub notes: Vec<String>,
 }
 
 /// A phase, or a step of the critical path.
-#[derive(Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Step {
     /// Its name.
     pub name: String,
@@ -83,31 +85,50 @@ pub struct WorkerUsage {
 
 /// Where the two sources have the start of the build.
 #[derive(Clone, Copy)]
-struct Origins {
-    cluster_us: i64,
-    profile_us: i64,
+pub(crate) struct Origins {
+    pub(crate) cluster_us: i64,
+    pub(crate) profile_us: i64,
 }
 
 impl Timeline {
-    /// Lays out a build. Fails only if the chart cannot be compressed.
-    pub fn new(build: &Summary, actions: &ActionSet, profile: &Profile) -> std::io::Result<Self> {
+    /// Lays out a build. `analysis_ms` is from Bazel's metrics, or 0. Fails only if the chart cannot be compressed.
+    pub fn new(
+        build: &Summary,
+        actions: &ActionSet,
+        profile: &Profile,
+        analysis_ms: u64,
+    ) -> std::io::Result<Self> {
         let mut timeline = Self::default();
         let origins = timeline.align(build, actions, profile);
         timeline.phases = profile.phases.iter().map(|span| origins.step(span)).collect();
         timeline.find_critical_path(actions, profile, origins);
+        let has_ended = !matches!(build.status, BuildStatus::Running | BuildStatus::Disconnected);
+        if has_ended && actions.all.iter().all(|action| action.progress.is_none()) {
+            let evidence = Evidence {
+                duration_us: build.duration_ms.saturating_mul(1000),
+                analysis_us: analysis_ms.saturating_mul(1000),
+                actions,
+                profile: Some(profile).filter(|it| it.error.is_none() && !it.phases.is_empty()),
+                critical_path: &timeline.critical_path[..profile.critical_path.len()],
+                origins,
+            };
+            timeline.time_spent = evidence.time_spent();
+        }
+
+        let requests = actions.all.iter().filter(|action| action.outcome.ran());
+        let requests = requests.map(|action| (&*action.mnemonic, action.busy_us()));
+        let spans = profile.spans.iter().map(|span| (&*span.mnemonic, span.duration_us));
+        let palette = Palette::new(requests.chain(spans));
         let mut chart = Chart::default();
         chart.add("Phases", "phases", timeline.phases.iter().map(|step| step.bar(BAZEL)).collect());
         let path = timeline.critical_path.iter().map(|step| step.bar(CRITICAL));
         chart.add("Critical path", "path", path.collect());
-        timeline.add_workers(&mut chart, actions, origins);
-        add_threads(&mut chart, profile, origins);
+        add_unfinished(&mut chart, actions, origins, &palette);
+        timeline.add_workers(&mut chart, actions, origins, &palette);
+        add_threads(&mut chart, profile, origins, &palette);
+        let kinds = chart.kinds();
+        timeline.legend = palette.legend().filter(|it| kinds[usize::from(it.kind)]).collect();
 
-        let named = (0..OTHER).zip(timeline.mnemonics.iter().map(|usage| usage.name.as_str()));
-        let other = if timeline.mnemonics.is_empty() { "Action" } else { "Other" };
-        let fixed =
-            [(OTHER, other), (FAILED, "Failed"), (CRITICAL, "Critical path"), (BAZEL, "Bazel")];
-        let used = named.chain(fixed).filter(|(kind, _)| chart.has_kind(*kind));
-        timeline.legend = used.map(|(kind, name)| (kind, name.to_owned())).collect();
         if let Some(error) = &profile.error {
             timeline.notes.push(format!("The profile was read only in part: {error}."));
         }
@@ -132,7 +153,8 @@ impl Timeline {
         let end_us = build.end_ms().saturating_mul(1000);
         let first_us = actions.all.iter().map(|action| action.start_us).min().unwrap_or(start_us);
         // The client does not wait for an action that it has cancelled.
-        let awaited = actions.all.iter().rfind(|action| !action.cancelled());
+        let awaited =
+            actions.all.iter().rfind(|action| !action.cancelled() && action.progress.is_none());
         let last_us = awaited.map_or(start_us, Action::end_us);
         // The smallest shift after which all requests lie within the build.
         let mut skew_us =
@@ -155,28 +177,22 @@ impl Timeline {
     }
 
     fn find_critical_path(&mut self, actions: &ActionSet, profile: &Profile, origins: Origins) {
-        for span in &profile.critical_path {
-            let step = origins.step(span);
-            let start_us = step.start_us.saturating_add(origins.cluster_us);
-            let action = critical_path::action_of(span, start_us, actions);
-            self.critical_path
-                .push(Step { action: action.map(|index| actions.all[index].clone()), ..step });
-        }
-        if self.critical_path.is_empty() {
-            self.critical_path_estimated = true;
-            for index in critical_path::estimate(actions) {
-                let action = &actions.all[index];
-                self.critical_path.push(Step {
-                    name: describe(action),
-                    start_us: action.start_us.saturating_sub(origins.cluster_us),
-                    duration_us: action.total_us,
-                    action: Some(action.clone()),
-                });
-            }
-        }
+        self.critical_path_estimated = profile.critical_path.is_empty();
+        self.critical_path = if self.critical_path_estimated {
+            let path = critical_path::estimate(actions);
+            path.into_iter().map(|action| origins.request_step(action)).collect()
+        } else {
+            profile.critical_path.iter().map(|span| origins.linked_step(span, actions)).collect()
+        };
     }
 
-    fn add_workers(&mut self, chart: &mut Chart, actions: &ActionSet, origins: Origins) {
+    fn add_workers(
+        &mut self,
+        chart: &mut Chart,
+        actions: &ActionSet,
+        origins: Origins,
+        palette: &Palette,
+    ) {
         let ran =
             || actions.all.iter().filter(|action| action.outcome.ran() && action.busy_us() > 0);
         let by_mnemonic = group_by(ran().filter(|action| !action.mnemonic.is_empty()), |action| {
@@ -188,16 +204,12 @@ impl Timeline {
         let on_path = self.critical_path.iter().filter_map(|step| step.action.as_ref());
         let on_path: HashSet<_> = on_path.map(|action| (action.digest, action.start_us)).collect();
         let kind = |action: &Action| {
-            if action.failed {
-                return FAILED;
-            }
+            let colour = if action.failed { FAILED } else { palette.kind(&action.mnemonic) };
             if on_path.contains(&(action.digest, action.start_us)) {
-                return CRITICAL;
+                colour | ON_PATH
+            } else {
+                colour
             }
-            let mut costliest = (0..OTHER).zip(&self.mnemonics);
-            costliest
-                .find(|(_, usage)| usage.name == *action.mnemonic)
-                .map_or(OTHER, |found| found.0)
         };
         let by_worker = group_by(ran(), |action| {
             (action.outcome != Outcome::Uploaded).then_some(&*action.worker)
@@ -207,7 +219,7 @@ impl Timeline {
                 start_us: action.exec_start_us.saturating_sub(origins.cluster_us),
                 duration_us: action.busy_us(),
                 kind: kind(action),
-                name: describe(action),
+                name: action.title(),
                 hash: action.short_hash(),
             });
             let slots = chart.add(worker.unwrap_or("Client"), "worker", bars.collect());
@@ -221,6 +233,22 @@ impl Origins {
     fn step(self, span: &Span) -> Step {
         let start_us = span.start_us.saturating_sub(self.profile_us);
         Step { name: span.name.clone(), start_us, duration_us: span.duration_us, action: None }
+    }
+
+    /// The step of a span, with the action that it waited for.
+    pub(crate) fn linked_step(self, span: &Span, actions: &ActionSet) -> Step {
+        let step = self.step(span);
+        let start_us = step.start_us.saturating_add(self.cluster_us);
+        Step { action: critical_path::action_of(span, start_us, actions).cloned(), ..step }
+    }
+
+    pub(crate) fn request_step(self, action: &Action) -> Step {
+        Step {
+            name: action.title(),
+            start_us: action.start_us.saturating_sub(self.cluster_us),
+            duration_us: action.total_us,
+            action: Some(action.clone()),
+        }
     }
 }
 
@@ -244,7 +272,19 @@ impl Usage {
     }
 }
 
-fn add_threads(chart: &mut Chart, profile: &Profile, origins: Origins) {
+/// The scheduler does not know when a command began, so these bars begin with their requests.
+fn add_unfinished(chart: &mut Chart, actions: &ActionSet, origins: Origins, palette: &Palette) {
+    let bars = actions.all.iter().filter_map(|action| {
+        let is_running = action.progress? == Progress::Running;
+        let kind = if is_running { palette.kind(&action.mnemonic) } else { QUEUED };
+        Some(origins.request_step(action).bar(kind))
+    });
+    chart.add("In progress", "worker", bars.collect());
+}
+
+fn add_threads(chart: &mut Chart, profile: &Profile, origins: Origins, palette: &Palette) {
+    let kind =
+        |span: &Span| if span.mnemonic.is_empty() { BAZEL } else { palette.kind(&span.mnemonic) };
     let mut threads = Vec::from_iter(group_by(&profile.spans, |span| span.thread));
     // Bazel starts hundreds of threads, most of them nearly idle.
     threads
@@ -255,14 +295,9 @@ fn add_threads(chart: &mut Chart, profile: &Profile, origins: Origins) {
         chart.add(
             &name,
             "thread",
-            spans.iter().map(|span| origins.step(span).bar(BAZEL)).collect(),
+            spans.iter().map(|span| origins.step(span).bar(kind(span))).collect(),
         );
     }
-}
-
-fn describe(action: &Action) -> String {
-    let output = if action.target.is_empty() { "" } else { action.output_name() };
-    format!("{} {output}", action.name()).trim_end().to_owned()
 }
 
 fn group_by<T: Copy, K: Ord>(

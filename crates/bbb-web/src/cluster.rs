@@ -1,5 +1,6 @@
 //! The cluster now: overview, queue and nodes.
 
+mod answers;
 mod attention;
 mod nodes;
 mod overview;

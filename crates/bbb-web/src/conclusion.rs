@@ -6,6 +6,7 @@ use bbb_html::{Tone, Url, status_icon};
 use maud::{Markup, Render, html};
 use serde::{Serialize, Serializer};
 
+use crate::urls;
 use crate::visit::Visit;
 
 /// What a page concludes from its data.
@@ -71,14 +72,34 @@ impl Render for Sentence {
     }
 }
 
+/// Give the result to `Page::findings`, which puts it above the filters.
 pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
-    html! { @if !conclusions.is_empty() { ul.conclusions {
+    html! { @if !conclusions.is_empty() { ul.conclusions aria-label="Findings" {
         @for conclusion in conclusions { li {
-            (status_icon(conclusion.tone, "Finding"))
+            (status_icon(conclusion.tone, icon_label(conclusion.tone)))
             p {
                 (conclusion.text)
-                @if let Some(url) = &conclusion.url { " " (visit.link(url, "Details")) }
+                @if let Some(url) = conclusion.url.as_ref().filter(|url| leads_on(visit, url)) {
+                    " " a href=(url) aria-label={ "Details: " (conclusion.text.to_string()) } { "Details" }
+                }
             }
         } }
     } } }
+}
+
+/// Whether `url` is another page, which the reader may open.
+fn leads_on(visit: &Visit, url: &Url) -> bool {
+    let page = url.path().strip_prefix(urls::build(visit.param("id")).path());
+    let is_shared = page.is_some_and(|page| page.starts_with('/') && !page.starts_with("/vs"));
+    *url != visit.url && (is_shared || !visit.is_guest())
+}
+
+fn icon_label(tone: Tone) -> &'static str {
+    match tone {
+        Tone::Good => "Good",
+        Tone::Bad => "Problem",
+        Tone::Warn => "Warning",
+        Tone::Running | Tone::Waiting => "In progress",
+        Tone::Neutral | Tone::Info => "Finding",
+    }
 }

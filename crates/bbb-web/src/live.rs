@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bbb_facts::Timestamp;
 use bbb_html::{Column, Table, Tone, Url, format, status_icon};
-use bbb_record::{LiveAction, LiveStage};
-use maud::html;
+use bbb_record::{LiveAction, LiveActions, LiveStage, search_live};
+use bbb_scheduler::OperationState;
+use bbb_timeline::action_name;
+use maud::{Markup, html};
 
-use crate::parts::{build_link, first_of, output_name};
+use crate::parts::{build_link, first_of};
 use crate::site::Site;
 use crate::stored::{Stored, digest_text};
 use crate::urls;
@@ -19,6 +21,16 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Running actions, then queued ones; nothing if the scheduler does not answer.
 pub(crate) async fn list(site: &Site, limit: usize) -> Vec<LiveAction> {
     tokio::time::timeout(MAX_WAIT, site.tracker.live(None, None, limit)).await.unwrap_or_default()
+}
+
+/// Like [`list`], for the actions that `wanted` accepts.
+pub(crate) async fn search(
+    site: &Site,
+    wanted: impl Fn(&OperationState) -> bool,
+    limit: usize,
+) -> LiveActions {
+    let found = search_live(&*site.dispatch, wanted, limit);
+    tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
 }
 
 pub(crate) async fn find(site: &Site, stored: &Stored) -> Option<LiveAction> {
@@ -46,6 +58,16 @@ pub(crate) fn age(action: &LiveAction) -> String {
     format::micros(Timestamp::now().micros_since(action.queued))
 }
 
+/// An action's stage and its name, which `link` gets, then its kind and file.
+pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Markup) -> Markup {
+    let (tone, label) = stage(action);
+    let file = action_name(&action.source, &action.output);
+    html! {
+        (status_icon(tone, label)) (link(first_of([&action.target, &file, format::short(&action.action)])))
+        " " span.muted { (action.mnemonic) @if !action.target.is_empty() { " " (file) } }
+    }
+}
+
 pub(crate) fn table(actions: &[LiveAction]) -> Table {
     let columns = [
         Column::main("Action"),
@@ -55,17 +77,13 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
     ];
     let mut table = Table::new("Actions in progress", columns);
     for action in actions {
-        let (tone, label) = stage(action);
-        let name =
-            first_of([&action.target, output_name(&action.output), format::short(&action.action)]);
-        let title = html! {
-            (status_icon(tone, label)) a href=[url(action)] { (name) } " " span.muted { (action.mnemonic) }
-        };
+        let (_, label) = stage(action);
+        let title = title(action, |name| html! { a href=[url(action)] { (name) } });
         let state = html! {
             @if action.worker.is_empty() {
                 span.muted { (first_of([&action.waiting, label])) }
             } @else {
-                (label) " on " span.nowrap { (action.worker) }
+                (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
                 @if action.attempt > 1 { ", attempt " (action.attempt) }
             }
         };

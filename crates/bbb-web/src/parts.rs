@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use bbb_facts::{ActionRow, BuildStatus, MissReason, Outcome, Row, Timestamp, Value};
 use bbb_html::{Column, Table, Tone, Url, format, status, status_icon};
+use bbb_timeline::action_name;
 use maud::{Markup, html};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
@@ -136,18 +137,24 @@ pub(crate) fn builds_table(builds: &[BuildSummary]) -> Table {
         let title = html! {
             (status_icon(tone, label)) a href=(build.url) { (build.title()) }
             @if build.tests_failed > 0 {
-                span.sub { (format::plural(build.tests_failed, "test")) " failed" }
+                span.sub { a.quiet href=(build.url.join("tests")) { (format::plural(build.tests_failed, "test")) " failed" } }
             }
         };
         let branch = html! {
-            (filter_link("branch", &build.branch)) " " code.muted { (format::short(&build.commit)) }
+            (filter_link("branch", &build.branch)) " "
+            @if !build.commit.is_empty() {
+                a.quiet href=(urls::history().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
+            }
         };
         table.row(&[
             &title,
             &filter_link("user", &build.user),
             &branch,
-            &format::percent(build.cache_hits, build.cache_hits + build.cache_misses),
-            &format::millis(build.duration_ms),
+            &quiet_link(
+                &build.url.join("cache"),
+                format::percent(build.cache_hits, build.cache_hits + build.cache_misses),
+            ),
+            &quiet_link(&build.url.join("timing"), format::millis(build.duration_ms)),
             &html! { span.muted { (format::ago(build.started_ms)) } },
         ]);
     }
@@ -158,7 +165,13 @@ fn filter_link(name: &str, value: &str) -> Markup {
     if value.is_empty() {
         return html! { span.muted { (format::NONE) } };
     }
-    html! { a.quiet href=(urls::history().with(name, value)) { (format::clip(value, 28)) } }
+    quiet_link(&urls::history().with(name, value), format::clip(value, 28))
+}
+
+/// A number or a word that opens what is behind it. A dash or an empty text has nothing behind it.
+pub(crate) fn quiet_link(url: &Url, text: impl AsRef<str>) -> Markup {
+    let text = text.as_ref();
+    html! { @if text.is_empty() || text == format::NONE { (text) } @else { a.quiet href=(url) { (text) } } }
 }
 
 pub(crate) fn actions_table(rows: &[AllColumns<ActionRow>]) -> Table {
@@ -175,7 +188,8 @@ pub(crate) fn actions_table(rows: &[AllColumns<ActionRow>]) -> Table {
     for AllColumns(row) in rows {
         let Some(url) = run_url(row) else { continue };
         let (tone, label) = action_status(row);
-        let name = first_of([output_name(&row.output), &row.target, format::short(&row.action)]);
+        let file = action_name(&row.source, &row.output);
+        let name = first_of([&file, &row.target, format::short(&row.action)]);
         table.row(&[
             &html! { a href=(url) { (name) } " " span.muted { (row.mnemonic) } },
             &status(tone, label),
@@ -205,12 +219,6 @@ pub(crate) fn when(time: Timestamp) -> Markup {
 /// The first text that is not empty.
 pub(crate) fn first_of<const N: usize>(texts: [&str; N]) -> &str {
     texts.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
-}
-
-/// Names an action by its first output. That of every Bazel test has the same, alarming name, so
-/// the test's folder stands for it.
-pub(crate) fn output_name(path: &str) -> &str {
-    file_name(path.strip_suffix("/test.exited_prematurely").unwrap_or(path))
 }
 
 pub(crate) fn file_name(path: &str) -> &str {

@@ -25,6 +25,11 @@ pub(crate) fn node(name: &str) -> Url {
     Url::new("/nodes").join(name)
 }
 
+/// The actions in a stage, `running` or `queued`.
+pub(crate) fn queue(stage: &str) -> Url {
+    Url::new("/queue").with("stage", stage)
+}
+
 /// An action. The parameter `build` selects its run in that build.
 pub(crate) fn action(instance: &str, digest: &Digest) -> Url {
     stored("/a", instance, digest)

@@ -34,6 +34,7 @@ pub(super) struct TraceEvent {
 pub(super) struct Arguments {
     pub name: String,
     pub target: String,
+    pub mnemonic: String,
     pub tid: Option<u64>,
 }
 

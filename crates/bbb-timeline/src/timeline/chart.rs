@@ -8,7 +8,7 @@
 //! | the number of bars | `u32` |
 //! | starts, then durations, in units of `unit_us` | a column of `u32` each |
 //! | lanes | a column of `u16` |
-//! | kinds | a column of `u8` |
+//! | kinds; the highest bit marks the critical path | a column of `u8` |
 //! | `unit_us`, `groups`, and each bar's name and hash | JSON |
 
 use std::cmp::Reverse;
@@ -18,6 +18,8 @@ use std::io::Write;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
+
+use super::palette::ON_PATH;
 
 const MAX_LANES: usize = u16::MAX as usize;
 
@@ -78,8 +80,11 @@ impl Chart {
         self.lanes.iter().map(Vec::len).sum()
     }
 
-    pub(super) fn has_kind(&self, kind: u8) -> bool {
-        self.bars().any(|bar| bar.kind == kind)
+    /// For each colour, whether a bar has it.
+    pub(super) fn kinds(&self) -> [bool; ON_PATH as usize] {
+        let mut kinds = [false; ON_PATH as usize];
+        self.bars().for_each(|bar| kinds[usize::from(bar.kind & !ON_PATH)] = true);
+        kinds
     }
 
     /// The encoding, compressed with gzip. Time before the start of the build is cut off.

@@ -10,7 +10,7 @@ use bbb_record::LiveAction;
 use maud::html;
 
 use crate::error::Result;
-use crate::parts::{action_status, first_of, output_name};
+use crate::parts::{action_status, first_of};
 use crate::stored::{Stored, digest_text};
 use crate::visit::Visit;
 use crate::{live, urls};
@@ -87,7 +87,10 @@ impl Subject {
         };
         let digest = digest_text(&self.stored.digest);
         let output = self.action.as_ref().and_then(|action| action.outputs.first());
-        let name = first_of([output.map_or("", |path| output_name(path)), format::short(&digest)]);
+        let source =
+            self.live.as_ref().map(|it| &*it.source).or(self.run.as_ref().map(|it| &*it.source));
+        let name = bbb_timeline::action_name(source.unwrap_or(""), output.map_or("", |path| path));
+        let name = first_of([&name, format::short(&digest)]);
         let mut tabs = Tabs::new().tab("Overview", &self.url, current.is_empty());
         for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")]
         {

@@ -1,29 +1,32 @@
 //! The actions of a build as a table that is filtered, sorted and paged.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bbb_facts::{MissReason, Outcome};
-use bbb_html::{Column, Filters, Table, format};
+use bbb_html::{Column, Filters, Table, Tone, format};
 use bbb_timeline::{Action, ActionSet};
-use maud::html;
+use maud::{Markup, html};
 use serde::Serialize;
 
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Search, Window, choice};
+use super::{progress, time_spent};
+use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
-use crate::parts::miss_label;
+use crate::parts::{miss_label, quiet_link};
 use crate::visit::{Answer, Visit};
 
 /// The most mnemonics that the filter offers.
 const MAX_MNEMONICS: usize = 100;
 
-const OUTCOMES: [(&str, &str); 7] = [
+const OUTCOMES: [(&str, &str); 8] = [
     ("", "Any"),
     ("failed", "Failed"),
+    ("unfinished", "In progress"),
     ("hit", "Cached"),
     ("miss", "Not cached"),
     ("executed", "Executed"),
@@ -44,11 +47,13 @@ const ORDERS: [(&str, &str); 8] = [
 #[derive(Serialize)]
 struct View {
     actions: Paged<Action>,
+    conclusions: Vec<Conclusion>,
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let actions = build.actions(&visit.site).await?;
-    blocking(move || show(&visit, &build, &actions)).await?
+    let unfinished = unfinished(&visit, &build).await;
+    blocking(move || show(&visit, &build, &actions, &unfinished)).await?
 }
 
 /// Redirects from the start of a hash, which is all that the timeline has, to the action.
@@ -58,18 +63,25 @@ pub(super) async fn open(visit: Visit, build: Invocation) -> Answer {
         return visit.redirect(&build.url("actions").with("q", hash));
     }
     let actions = build.actions(&visit.site).await?;
+    let unfinished = unfinished(&visit, &build).await;
     let url = blocking(move || {
-        let action =
-            actions.all.iter().find(|action| action.digest.hex().as_str().starts_with(&hash))?;
+        let mut all = actions.and_unfinished(&unfinished);
+        let action = all.find(|action| action.digest.hex().as_str().starts_with(&hash))?;
         Some(labels::action_url(build.id(), action))
     });
     let unknown = || Error::not_found("No such action", "This build has no action with this hash.");
     visit.redirect(&url.await?.ok_or_else(unknown)?)
 }
 
-fn show(visit: &Visit, build: &Invocation, actions: &ActionSet) -> Answer {
+async fn unfinished(visit: &Visit, build: &Invocation) -> Vec<Action> {
+    progress::as_actions(&progress::read(&visit.site, build).await.actions)
+}
+
+fn show(visit: &Visit, build: &Invocation, actions: &ActionSet, unfinished: &[Action]) -> Answer {
+    let all: Vec<_> = actions.and_unfinished(unfinished).collect();
     let order = choice(visit, "sort", &ORDERS)?;
-    let mut chosen = filter(visit, actions)?;
+    let mut chosen = filter(visit, &all)?;
+    let conclusions = conclude(&chosen, all.len()).into_iter().collect();
     match order {
         "name" => chosen.sort_by_key(|action| (&action.target, &action.output)),
         "start" => chosen.sort_by_cached_key(|action| action.start_us),
@@ -84,15 +96,43 @@ fn show(visit: &Visit, build: &Invocation, actions: &ActionSet) -> Answer {
             })
         }),
     }
-    let view = View { actions: Window::of(visit)?.cut(chosen).map(Action::clone) };
+    let view = View { actions: Window::of(visit)?.cut(chosen).map(Action::clone), conclusions };
     frame::answer(visit, build, Tab::Actions, &view, |page| {
-        page.body(html! { @if !actions.all.is_empty() { (filters(visit, actions)) } })
+        page.findings(conclusion::draw(visit, &view.conclusions))
+            .body(html! { @if !all.is_empty() { (filters(visit, &all)) } })
             .body(
                 table(visit, build, &view.actions.items, Some(order))
                     .or(frame::no_actions(visit, build)),
             )
             .body(view.actions.links(&visit.url))
     })
+}
+
+/// What became of the `chosen` actions, which the filters left of `total`.
+fn conclude(chosen: &[&Action], total: usize) -> Option<Conclusion> {
+    let longest = chosen.iter().max_by_key(|action| action.total_us)?;
+    let mut counts = BTreeMap::new();
+    for action in chosen {
+        let label = labels::action(action);
+        *counts.entry((label.urgency(), label.1)).or_insert(0) += 1;
+    }
+    let counts = counts
+        .iter()
+        .map(|((_, word), count)| format!("{} {}", format::count(*count), word.to_lowercase()));
+    let counts = counts.collect::<Vec<_>>().join(", ");
+    let all = format::plural(total as u64, "action");
+    let mut text = Sentence::new(if chosen.len() == total {
+        format!("{all}: {counts}")
+    } else {
+        format!("The filters leave {} of {all}: {counts}", format::count(chosen.len() as u64))
+    });
+    if chosen.len() > 1 && longest.outcome.ran() {
+        let verb = if longest.progress.is_some() { "has taken" } else { "took" };
+        let took = format!(", {verb} {}", format::micros(longest.total_us));
+        text = time_spent::name_action(text.words("; the longest, "), longest).words(took);
+    }
+    let tone = if chosen.iter().any(|action| action.failed) { Tone::Bad } else { Tone::Info };
+    Some(Conclusion { kind: "actions", tone, text: text.words("."), url: None })
 }
 
 /// The value of the parameter `reason` that selects the misses with this reason.
@@ -108,7 +148,7 @@ fn reasons() -> Vec<(&'static str, &'static str)> {
         .collect()
 }
 
-fn filter<'a>(visit: &Visit, actions: &'a ActionSet) -> Result<Vec<&'a Action>> {
+fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> {
     let search = Search::of(visit)?;
     let outcome = choice(visit, "outcome", &OUTCOMES)?;
     let reason = choice(visit, "reason", &reasons())?;
@@ -121,29 +161,30 @@ fn filter<'a>(visit: &Visit, actions: &'a ActionSet) -> Result<Vec<&'a Action>> 
     let hash =
         visit.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
     let hash = hash.map(str::to_ascii_lowercase);
-    let chosen = actions.all.iter().filter(|action| {
+    let chosen = actions.iter().copied().filter(|action| {
         let missed = action.outcome != Outcome::Hit;
         let has_outcome = match outcome {
             "" => true,
             "failed" => action.failed,
+            "unfinished" => action.progress.is_some(),
             "miss" => missed,
-            other => action.outcome.as_str() == other,
+            other => action.outcome.as_str() == other && action.progress.is_none(),
         };
         has_outcome
             && (reason.is_empty() || missed && reason_key(action.miss_reason) == reason)
             && equals(mnemonic, &action.mnemonic)
             && equals(target, &action.target)
             && equals(worker, &action.worker)
-            && (search.matches(&[&action.target, &action.output, &action.mnemonic])
+            && (search.matches(&[&action.target, &action.source, &action.output, &action.mnemonic])
                 || hash.as_ref().is_some_and(|hash| action.digest.hex().as_str().starts_with(hash)))
     });
     Ok(chosen.collect())
 }
 
-fn filters<'a>(visit: &'a Visit, actions: &ActionSet) -> Filters<'a> {
+fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
     let mut mnemonics = BTreeSet::new();
     mnemonics
-        .extend(actions.all.iter().map(|action| &*action.mnemonic).filter(|name| !name.is_empty()));
+        .extend(actions.iter().map(|action| &*action.mnemonic).filter(|name| !name.is_empty()));
     let mut kinds = vec![("", "Any")];
     kinds.extend(mnemonics.into_iter().take(MAX_MNEMONICS).map(|name| (name, name)));
     let mut filters = Filters::new(&visit.url).text("q", "Name or digest");
@@ -186,10 +227,11 @@ pub(super) fn table(
         [name, result, worker, start, queue, fetch, run, upload, memory, total],
     );
     for action in actions {
+        let worker = if action.outcome.ran() { &*action.worker } else { "" };
         table.row(&[
             &labels::action_cell(visit, build.id(), action),
-            &html! { (labels::action(action).1) span.sub { (labels::why_cell(visit, build.id(), action)) } },
-            &if action.outcome.ran() { &*action.worker } else { "" },
+            &result_cell(visit, build, action),
+            &quiet_link(&build.url("actions").with("worker", worker), worker),
             &format::millis((action.start_us / 1000).saturating_sub(build.summary.start_ms)),
             &or_dash(action.queue_us, format::micros),
             &or_dash(action.fetch_us, format::micros),
@@ -200,4 +242,11 @@ pub(super) fn table(
         ]);
     }
     table
+}
+
+fn result_cell(visit: &Visit, build: &Invocation, action: &Action) -> Markup {
+    html! {
+        (labels::action(action).1)
+        @if action.progress.is_none() { span.sub { (labels::why_cell(visit, build.id(), action)) } }
+    }
 }

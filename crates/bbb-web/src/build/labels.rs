@@ -3,7 +3,7 @@
 use bbb_events::{TargetStatus, TestStatus};
 use bbb_facts::{BuildStatus, Outcome};
 use bbb_html::{Tone, Url, format, status, status_icon};
-use bbb_timeline::{Action, Summary};
+use bbb_timeline::{Action, Progress, Summary};
 use maud::{Markup, Render, html};
 
 use crate::parts::{build_status, miss_label};
@@ -74,6 +74,9 @@ pub(super) fn test(status: TestStatus) -> Label {
 pub(super) fn action(action: &Action) -> Label {
     const DEADLINE_EXCEEDED: u64 = 4;
     match action.outcome {
+        _ if action.progress == Some(Progress::Queued) => Label(Tone::Waiting, "Queued"),
+        _ if action.progress == Some(Progress::Preparing) => Label(Tone::Running, "Preparing"),
+        _ if action.progress == Some(Progress::Running) => Label(Tone::Running, "Running"),
         _ if action.cancelled() => Label(Tone::Neutral, "Cancelled"),
         _ if action.status == DEADLINE_EXCEEDED => Label(Tone::Bad, "Timed out"),
         _ if action.failed => Label(Tone::Bad, "Failed"),
@@ -99,7 +102,6 @@ pub(super) fn why_url(build: &str, action: &Action) -> Url {
 
 /// An action's state and name, above its kind and output.
 pub(super) fn action_cell(visit: &Visit, build: &str, row: &Action) -> Markup {
-    let output = if row.target.is_empty() { "" } else { row.output_name() };
     html! {
         (action(row).icon())
         @if row.outcome == Outcome::Miss {
@@ -107,7 +109,7 @@ pub(super) fn action_cell(visit: &Visit, build: &str, row: &Action) -> Markup {
         } @else {
             (visit.link(&action_url(build, row), row.name()))
         }
-        span.sub { (joined(&[&row.mnemonic, output])) }
+        span.sub { (joined(&[&row.mnemonic, &row.detail()])) }
     }
 }
 

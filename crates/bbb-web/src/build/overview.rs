@@ -2,10 +2,7 @@
 
 use bbb_events::{TargetStatus, TestStatus};
 use bbb_facts::BuildStatus;
-use bbb_html::{
-    Column, Figures, KeyValues, Table, Tone, Url, banner, command, format, section, section_with,
-    status_icon,
-};
+use bbb_html::{Figures, KeyValues, Tone, Url, banner, command, format, section, section_with};
 use bbb_record::LiveAction;
 use bbb_timeline::Action;
 use maud::{Markup, html};
@@ -17,11 +14,10 @@ use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
 use super::list::Paged;
 use super::repeat::Repeat;
-use super::{action_list, labels, log, time_spent, why_ran};
+use super::{action_list, labels, log, progress, time_spent, why_ran};
 use crate::conclusion::{self, Conclusion};
-use crate::parts::{file_name, first_of};
+use crate::urls;
 use crate::visit::{Answer, Visit};
-use crate::{live, urls};
 
 const LOG_LINES: usize = 14;
 const LISTED_ACTIONS: usize = 8;
@@ -70,20 +66,12 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
         log: Excerpt::of_screen("log", Some(build.url("log")), &screen, LOG_LINES),
         repeat: Repeat::new(events, &events.command, &events.patterns),
-        in_progress: in_progress(&visit, &build).await,
+        in_progress: progress::first_actions(&visit.site, &build).await,
         latest_actions,
     };
     frame::answer(&visit, &build, Tab::Overview, &view, |page| {
         page.body(draw(&visit, &build, &view))
     })
-}
-
-async fn in_progress(visit: &Visit, build: &Invocation) -> Vec<LiveAction> {
-    if !build.live || build.events.complete {
-        return Vec::new();
-    }
-    let actions = visit.site.tracker.live(None, Some(build.id()), LISTED_ACTIONS);
-    tokio::time::timeout(live::MAX_WAIT, actions).await.unwrap_or_default()
 }
 
 impl Counts {
@@ -142,7 +130,7 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
         }
         (conclusion::draw(visit, &view.conclusions))
         (figures(build, view))
-        @if !view.in_progress.is_empty() { (section("In progress", progress_table(visit, &view.in_progress))) }
+        @if !view.in_progress.is_empty() { (section("In progress", progress::table(visit, &view.in_progress))) }
         @if !view.log.text.is_empty() {
             (section_with("Log", html! { a href=(build.url("log")) { "Full log" } }, &view.log))
         }
@@ -204,24 +192,6 @@ fn figures(build: &Invocation, view: &View) -> Figures {
             link("timing", labels::or_dash(totals.exec_us, format::micros)),
             time_note(totals.cpu_us, "of CPU"),
         )
-}
-
-fn progress_table(visit: &Visit, actions: &[LiveAction]) -> Table {
-    let columns =
-        [Column::main("Action"), Column::prose("State").wide_only(), Column::number("Age")];
-    let mut table = Table::new("Actions in progress", columns);
-    for action in actions {
-        let Some(url) = live::url(action) else { continue };
-        let (tone, stage) = live::stage(action);
-        let name =
-            first_of([&action.target, file_name(&action.output), format::short(&action.action)]);
-        table.row(&[
-            &html! { (status_icon(tone, stage)) (visit.link(&url, name)) " " span.muted { (action.mnemonic) } },
-            &labels::joined(&[stage, first_of([&action.worker, &action.waiting])]),
-            &live::age(action),
-        ]);
-    }
-    table
 }
 
 fn about(visit: &Visit, build: &Invocation) -> KeyValues {

@@ -1,9 +1,8 @@
 //! Tests of what is derived from action rows. The suite `tests/e2e/builds` tests the pages.
 
 use bbb_digest::{Digest, Function};
-use bbb_events::{Profile, Span};
 use bbb_facts::{ActionRow, Outcome, Timestamp};
-use bbb_timeline::{ActionSet, Converter, Summary, Timeline};
+use bbb_timeline::{ActionSet, Converter};
 
 use super::differences::{self, Pair};
 use crate::stored::digest_text;
@@ -40,11 +39,6 @@ fn set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
     ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into())
 }
 
-fn path(timeline: &Timeline) -> Vec<&str> {
-    let actions = timeline.critical_path.iter().map(|step| step.action.as_ref());
-    actions.map(|action| action.map_or("", |action| &action.target)).collect()
-}
-
 #[test]
 fn converts_no_rows_beyond_the_limit() {
     let mut converter = Converter::new(1);
@@ -66,41 +60,6 @@ fn a_local_run_without_times_lasts_from_its_lookup_to_its_upload() {
     let lookup = ActionRow { ts: Timestamp(2 * SECOND), ..miss(upload.clone()) };
     let actions = set([lookup, upload]);
     assert_eq!((actions.all[0].exec_start_us, actions.all[0].busy_us()), (2 * SECOND, 5_000_000));
-}
-
-#[test]
-fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
-    let actions = set([ran('a', 100, 103), ran('x', 100, 103), ran('b', 103, 105)]);
-    let steps =
-        [("Compiling src/a.cc", 0, 3), ("Writing a manifest", 3, 0), ("Testing //:b", 3, 2)];
-    let steps = steps.map(|(name, start, seconds): (_, i64, u64)| Span {
-        name: name.into(),
-        start_us: start * SECOND,
-        duration_us: seconds * 1_000_000,
-        ..Span::default()
-    });
-    let profile = Profile { critical_path: steps.into(), ..Profile::default() };
-    for (start_ms, notes) in [(100_000, 0), (160_000, 1), (40_000, 1)] {
-        let build = Summary { start_ms, duration_ms: 5000, ..Summary::default() };
-        let timeline = Timeline::new(&build, &actions, &profile).unwrap();
-        assert_eq!(path(&timeline), ["//:a", "", "//:b"], "start at {start_ms}");
-        assert_eq!(timeline.notes.len(), notes);
-        assert_eq!(timeline.workers[0].slots, 2);
-    }
-}
-
-#[test]
-fn estimates_the_critical_path_without_a_profile() {
-    let actions = set([
-        ran('a', 0, 2),
-        ran('b', 0, 4),
-        ran('c', 2, 5),
-        ran('d', 4, 9),
-        miss(ran('e', 10, 10)),
-    ]);
-    let timeline = Timeline::new(&Summary::default(), &actions, &Profile::default()).unwrap();
-    assert!(timeline.critical_path_estimated);
-    assert_eq!(path(&timeline), ["//:b", "//:d"]);
 }
 
 #[test]

@@ -1,13 +1,17 @@
 //! Where a build's time went: the timeline, and the same content as tables.
 
+use std::collections::HashMap;
 use std::io::Read;
 use std::sync::Arc;
 
 use axum::response::IntoResponse;
-use bbb_events::Profile;
+use bbb_events::{Profile, Redaction};
+use bbb_facts::Timestamp;
 use bbb_html::{
-    Asset, Column, Table, asset, empty, format, meter, section, section_with, stacked_bar,
+    Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section,
+    section_with,
 };
+use bbb_record::LiveAction;
 use bbb_timeline::{Step, Timeline, Usage, WorkerUsage};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
@@ -18,8 +22,11 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
+use super::{progress, time_spent};
+use crate::conclusion::{self, Conclusion};
 use crate::error::{Error, Result};
-use crate::memo::blocking;
+use crate::memo::{Version, blocking};
+use crate::parts::quiet_link;
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
 
@@ -38,10 +45,17 @@ struct View<'a> {
     workers: Paged<&'a WorkerUsage>,
     mnemonics: Paged<&'a Usage>,
     notes: &'a [String],
+    conclusions: Vec<Conclusion>,
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let timeline = load(&visit.site, &build).await?;
+    let unfinished = progress::read(&visit.site, &build).await;
+    let timeline = load(&visit.site, &build, &unfinished.actions).await?;
+    let conclusions = if build.is_running() || !unfinished.actions.is_empty() {
+        progress::conclusions(&visit, &build, &unfinished).await
+    } else {
+        time_spent::of_timeline(&visit, &build, &timeline).into_iter().collect()
+    };
     let window = |name| Window::named(&visit, name, PAGE_ROWS);
     let view = View {
         critical_path: window("critical_path")?.cut(&timeline.critical_path),
@@ -50,14 +64,15 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         workers: window("workers")?.cut(&timeline.workers),
         mnemonics: window("mnemonics")?.cut(&timeline.mnemonics),
         notes: &timeline.notes,
+        conclusions,
     };
     frame::answer(&visit, &build, Tab::Timing, &view, |page| {
         let page = if timeline.bars > 0 { page.asset(SCRIPT) } else { page };
-        page.body(html! { section {
+        page.findings(conclusion::draw(&visit, &view.conclusions)).body(html! { section {
             @if timeline.bars > 0 {
                 (chart(&build, &timeline))
             } @else if build.summary.action_count() > 0 {
-                (empty("No action has run", "The timeline shows finished runs. Cache hits take no slot."))
+                (empty("No action has run", "The timeline shows actions that run. Cache hits take no slot."))
             } @else {
                 (frame::no_actions(&visit, &build))
             }
@@ -72,7 +87,8 @@ pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
     if visit.wants_json {
         return visit.redirect(&build.url("timing"));
     }
-    let gzip = load(&visit.site, &build).await?.columns.clone();
+    let unfinished = progress::read(&visit.site, &build).await;
+    let gzip = load(&visit.site, &build, &unfinished.actions).await?.columns.clone();
     let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
         return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());
@@ -85,11 +101,26 @@ pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
     .await?
 }
 
-async fn load(site: &Site, build: &Invocation) -> Result<Arc<Timeline>> {
+/// The timeline of the recorded actions and of those that are `unfinished`.
+pub(super) async fn load(
+    site: &Site,
+    build: &Invocation,
+    unfinished: &[LiveAction],
+) -> Result<Arc<Timeline>> {
     let actions = build.actions(site).await?;
     let file = build.events.profile();
     // Each term only grows, so the sum changes whenever one of them does.
-    let version = actions.rows + u64::from(file.is_some()) + u64::from(build.events.complete);
+    let facts = [
+        file.is_some(),
+        !build.is_running(),
+        build.events.metrics.is_some(),
+        build.events.complete,
+    ];
+    let mut version = build.version(actions.rows + facts.map(u64::from).iter().sum::<u64>());
+    if !unfinished.is_empty() {
+        // The bars of unfinished actions grow. The time in microseconds exceeds every count of rows.
+        version = Version { number: Timestamp::now().0.unsigned_abs(), growing: true };
+    }
     let lay_out = async {
         let mut note = None;
         let mut bytes = None;
@@ -103,21 +134,48 @@ async fn load(site: &Site, build: &Invocation) -> Result<Arc<Timeline>> {
             note = Some("Bazel sent no profile. Add --profile=/tmp/bazel.profile.gz to see its phases and threads.".into());
         }
         let summary = build.summary.clone();
+        let redaction = Arc::clone(&site.redaction);
+        let unfinished = progress::as_actions(unfinished);
+        let analysis_ms = build.events.metrics.as_ref().map_or(0, |metrics| metrics.analysis_ms);
         blocking(move || {
-            let profile = bytes.map(|bytes| Profile::read(&*bytes)).unwrap_or_default();
-            let mut timeline =
-                Timeline::new(&summary, &actions, &profile).map_err(Error::unavailable)?;
+            let actions = if unfinished.is_empty() {
+                actions
+            } else {
+                Arc::new(actions.with_unfinished(&unfinished))
+            };
+            let mut profile = bytes.map(|bytes| Profile::read(&*bytes)).unwrap_or_default();
+            redact(&mut profile, &redaction);
+            let mut timeline = Timeline::new(&summary, &actions, &profile, analysis_ms)
+                .map_err(Error::unavailable)?;
             timeline.notes.extend(note);
             Ok(timeline)
         })
         .await?
     };
-    site.build_memos.timelines.get(build.id(), build.version(version), lay_out).await
+    site.build_memos.timelines.get(build.id(), version, lay_out).await
+}
+
+/// Spans quote the commands and addresses of repository rules. Most names occur many times.
+fn redact(profile: &mut Profile, redaction: &Arc<Redaction>) {
+    let mut known = HashMap::new();
+    for span in profile.spans.iter_mut().chain(&mut profile.critical_path) {
+        let redacted = known.entry(span.name.clone()).or_insert_with(|| redaction.text(&span.name));
+        if let Some(redacted) = redacted {
+            span.name.clone_from(redacted);
+        }
+    }
 }
 
 fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
+    // The script loads the data again when this address changes.
+    let end_us = timeline
+        .critical_path
+        .last()
+        .map(|step| step.start_us.saturating_add_unsigned(step.duration_us));
+    let columns =
+        build.url("timeline").with("bars", timeline.bars).with("end", end_us.unwrap_or(0));
     html! {
-        div #timeline .needs-script data-columns=(build.url("timeline").with("bars", timeline.bars))
+        div #timeline .needs-script data-columns=(columns)
             data-actions=(build.url("actions")) data-canvas=(CANVAS_SCRIPT.url()) {
             div.toolbar data-static {
                 div.filters {
@@ -140,7 +198,13 @@ fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
                 }
                 div.readout role="status" { "Loading the timeline…" }
             }
-            ul.legend { @for (kind, name) in &timeline.legend { li class={ "kind-" (kind) } { (name) } } }
+            ul.legend { @for colour in &timeline.legend { li class={ "kind-" (colour.kind) } {
+                @if colour.is_mnemonic && timeline.mnemonics.iter().any(|usage| usage.name == colour.name) {
+                    (quiet_link(&build.url("actions").with("mnemonic", &colour.name), &colour.name))
+                } @else {
+                    (colour.name)
+                }
+            } } }
         }
         div.toolbar.small.muted {
             span #timeline-keys .needs-script.wide {
@@ -159,6 +223,8 @@ fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
         ("Run", totals.exec_us),
         ("Upload", totals.upload_us),
     ];
+    let sorted =
+        ["queue", "fetch", "run", "upload"].map(|order| build.url("actions").with("sort", order));
     let source = if view.critical_path_estimated {
         "Estimated from the order of requests"
     } else {
@@ -167,7 +233,7 @@ fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
     let url = &visit.url;
     html! {
         @if totals.exec_us > 0 {
-            (section_with("Time in actions", "Summed over all actions", stacked_bar(&stages, format::micros)))
+            (section_with("Time in actions", "Summed over all finished actions", linked_stacked_bar(&stages, &sorted, format::micros)))
         }
         @if view.critical_path.total > 0 {
             (section_with("Critical path", source, html! {
@@ -190,6 +256,15 @@ fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
 
 fn share(part_us: u64, whole_us: u64) -> Markup {
     html! { (format::micros(part_us)) (meter(part_us, whole_us)) }
+}
+
+/// The number and the run time of the actions at `url`.
+fn usage_cells(build: &Invocation, usage: &Usage, url: &Url) -> [Markup; 2] {
+    let time = quiet_link(&url.with("sort", "run"), format::micros(usage.exec_us));
+    [
+        quiet_link(url, format::count(usage.actions)),
+        html! { (time) (meter(usage.exec_us, build.summary.actions.exec_us)) },
+    ]
 }
 
 fn path_table(visit: &Visit, build: &Invocation, steps: &[&Step]) -> Table {
@@ -232,11 +307,9 @@ fn mnemonic_table(build: &Invocation, mnemonics: &[&Usage]) -> Table {
     let columns = [Column::main("Kind"), Column::number("Actions"), Column::number("Run time")];
     let mut table = Table::new("Kinds of action", columns);
     for usage in mnemonics {
-        table.row(&[
-            &html! { a href=(build.url("actions").with("mnemonic", &usage.name)) { (usage.name) } },
-            &format::count(usage.actions),
-            &share(usage.exec_us, build.summary.actions.exec_us),
-        ]);
+        let url = build.url("actions").with("mnemonic", &usage.name).with("outcome", "miss");
+        let [count, time] = usage_cells(build, usage, &url);
+        table.row(&[&html! { a href=(url) { (usage.name) } }, &count, &time]);
     }
     table
 }
@@ -248,12 +321,29 @@ fn worker_table(build: &Invocation, workers: &[&WorkerUsage]) -> Table {
         [Column::main("Worker"), slots, Column::number("Actions"), Column::number("Run time")],
     );
     for WorkerUsage { usage, slots } in workers {
-        table.row(&[
-            &html! { a href=(build.url("actions").with("worker", &usage.name)) { (usage.name) } },
-            slots,
-            &format::count(usage.actions),
-            &share(usage.exec_us, build.summary.actions.exec_us),
-        ]);
+        let url = build.url("actions").with("worker", &usage.name).with("outcome", "executed");
+        let [count, time] = usage_cells(build, usage, &url);
+        table.row(&[&html! { a href=(url) { (usage.name) } }, slots, &count, &time]);
     }
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_events::Span;
+
+    use super::*;
+
+    #[test]
+    fn a_password_in_a_profile_is_not_shown() {
+        let span = Span {
+            name: "local: git clone https://ci:hunter2@git.example/a".into(),
+            ..Span::default()
+        };
+        let mut profile = Profile { spans: vec![span; 2], ..Profile::default() };
+        redact(&mut profile, &Arc::default());
+        assert!(
+            profile.spans.iter().all(|span| span.name == "local: git clone https://git.example/a")
+        );
+    }
 }

@@ -5,15 +5,26 @@ use bbb_html::{
     status_icon,
 };
 use bbb_record::LiveAction;
-use maud::html;
+use bbb_scheduler::{OperationState, Stage};
+use maud::{Markup, html};
 use serde::Serialize;
 
+use super::answers;
 use super::attention::{self, MIN_BUCKET_FAULTS};
 use super::state::State;
+use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
+use crate::parts::quiet_link;
 use crate::site::{Finding, Node};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
+
+#[derive(Serialize)]
+struct ListView {
+    #[serde(flatten)]
+    state: State,
+    conclusions: Vec<Conclusion>,
+}
 
 #[derive(Serialize)]
 struct NodeView {
@@ -24,11 +35,15 @@ struct NodeView {
 }
 
 pub(super) async fn list(visit: Visit) -> Answer {
-    visit.answer(&State::read(&visit.site).await, |state| {
-        state.page("/nodes").body(html! {
-            div.stack { @for notice in attention::of_nodes(&state.nodes, &state.findings) { (notice) } }
-            (table(&state.nodes, &state.findings))
-        })
+    let state = State::read(&visit.site).await;
+    let view = ListView { conclusions: vec![answers::of_nodes(&state)], state };
+    visit.answer(&view, |ListView { state, conclusions }| {
+        let notices = attention::of_nodes(&state.nodes, &state.findings);
+        state
+            .page("/nodes")
+            .findings(conclusion::draw(&visit, conclusions))
+            .findings(html! { @for notice in notices { (notice) } })
+            .body(table(&state.nodes, &state.findings))
     })
 }
 
@@ -40,8 +55,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
             format!("{name} has left the cluster or was never in it. /nodes lists the members.");
         Error::not_found("No such node", detail)
     })?;
-    let mut actions = live::list(&visit.site, live::MAX_SEARCHED).await;
-    actions.retain(|action| action.worker == name);
+    let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
+    let actions = live::search(&visit.site, is_here, live::MAX_SEARCHED).await.actions;
     visit.answer(&NodeView { node, findings, actions }, draw)
 }
 
@@ -65,7 +80,8 @@ pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
             @if node.slots == 0 {
                 span.muted { "no slots" }
             } @else {
-                (node.busy_slots) " of " (node.slots) (meter(node.busy_slots.into(), node.slots.into()))
+                (quiet_link(&urls::node(&node.name), format!("{} of {}", node.busy_slots, node.slots)))
+                (meter(node.busy_slots.into(), node.slots.into()))
             }
         };
         table.row(&[
@@ -73,10 +89,15 @@ pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
             &node.address,
             &node.version,
             &slots,
-            &html! { (format::bytes(node.cache_bytes)) (meter(node.cache_bytes, node.cache_limit_bytes)) },
+            &html! { (cache_size(node)) (meter(node.cache_bytes, node.cache_limit_bytes)) },
         ]);
     }
     table
+}
+
+/// The size of a node's disk cache, linked to the page that says whether it is enough.
+fn cache_size(node: &Node) -> Markup {
+    quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
 }
 
 fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
@@ -86,7 +107,7 @@ fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
     let figures = Figures::new()
         .figure("Busy slots", node.busy_slots, format!("of {}", node.slots))
         .figure("Load", format!("{:.2}", node.load), "per processor")
-        .figure("Disk cache", format::bytes(node.cache_bytes), limit);
+        .figure("Disk cache", cache_size(node), limit);
     let details = KeyValues::new()
         .row("Address", &node.address)
         .row("Version", &node.version)
@@ -108,7 +129,7 @@ fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
         .live(true)
 }
 
-fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
+pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
     if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
         let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
         return (attention::tone(finding), initial.to_uppercase() + rest);

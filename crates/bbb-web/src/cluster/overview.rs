@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bbb_facts::{BuildStatus, Timestamp};
-use bbb_html::{Figures, Page, command, empty, format, section, section_with};
+use bbb_html::{Figures, Page, Url, command, empty, format, section, section_with};
 use bbb_index::BuildFilter;
 use bbb_record::LiveAction;
 use maud::{Markup, html};
@@ -12,11 +12,12 @@ use tokio::time::timeout;
 
 use super::refusals::Refusals;
 use super::state::{MAX_WAIT, State};
-use super::{attention, nodes};
-use crate::parts::{BuildSummary, builds_table};
+use super::{answers, attention, nodes};
+use crate::conclusion::{self, Conclusion};
+use crate::parts::{BuildSummary, builds_table, quiet_link};
 use crate::site::{Notice, Site};
 use crate::visit::{Answer, Visit};
-use crate::{connect, live};
+use crate::{connect, live, urls};
 
 /// The rows of each table. Each links to the whole list.
 const MAX_ROWS: usize = 8;
@@ -35,6 +36,7 @@ struct Overview {
     history: Option<History>,
     has_bucket: bool,
     bazelrc: String,
+    conclusions: Vec<Conclusion>,
 }
 
 #[derive(Serialize)]
@@ -63,13 +65,14 @@ pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
     let overview = Overview {
         attention: attention::of_cluster(&state, refused.unwrap_or_default()),
         notices: site.notices(),
+        conclusions: vec![answers::of_cluster(&state)],
         state,
         actions,
         history: history.ok().and_then(Result::ok),
         has_bucket: site.cluster.has_bucket(),
         bazelrc: connect::bazelrc(&visit),
     };
-    visit.answer(&overview, draw)
+    visit.answer(&overview, |view| draw(view).findings(conclusion::draw(&visit, &view.conclusions)))
 }
 
 async fn history(site: &Site) -> Result<History, bbb_index::Error> {
@@ -91,8 +94,7 @@ fn draw(view: &Overview) -> Page {
     let state = &view.state;
     let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
     let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
-    state.page("/").body(html! {
-        div.stack { @for notice in &view.attention { (notice) } }
+    state.page("/").findings(html! { @for notice in &view.attention { (notice) } }).body(html! {
         @if is_new {
             (section("Run your first build", first_build(view)))
         } @else {
@@ -117,26 +119,37 @@ fn figures(view: &Overview) -> Figures {
     let busy = state.total(|node| node.busy_slots.into());
     let slots = format::plural(state.total(|node| node.slots.into()), "slot");
     let ahead = state.running.saturating_sub(busy);
-    let slots =
-        html! { "on " (slots) @if ahead > 0 { ", " (format::count(ahead)) " more preparing" } };
+    let slots = html! { "on " (quiet_link(&Url::new("/nodes"), slots)) @if ahead > 0 { ", " (format::count(ahead)) " more preparing" } };
     let wait = match state.pools.iter().map(|pool| pool.oldest_wait_ms).max() {
         Some(ms) if state.queued > 0 => format!("for up to {}", format::millis(ms)),
         _ if state.scheduler_answers => "no wait".to_owned(),
         _ => "not known".to_owned(),
     };
-    let figures = Figures::new().figure("Running actions", format::count(busy), slots).figure(
+    let count = |stage, count| {
+        let text = if state.scheduler_answers { format::count(count) } else { format::NONE.into() };
+        quiet_link(&urls::queue(stage), text)
+    };
+    let figures = Figures::new().figure("Running actions", count("running", busy), slots).figure(
         "Queued actions",
-        format::count(state.queued),
+        count("queued", state.queued),
         wait,
     );
     let Some(History { last_hour: hour, .. }) = &view.history else { return figures };
     let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
+    let failed = format!("{} failed", format::count(hour.failed));
     let lookups = hour.cache_hits + hour.cache_misses;
     figures
-        .figure("Builds, last hour", builds, format!("{} failed", format::count(hour.failed)))
+        .figure(
+            "Builds, last hour",
+            quiet_link(&urls::history(), builds),
+            quiet_link(&urls::history().with("status", "failed"), failed),
+        )
         .figure(
             "Cache hits, last hour",
-            format::percent(hour.cache_hits, lookups),
+            quiet_link(
+                &Url::new("/cache").with("days", 1),
+                format::percent(hour.cache_hits, lookups),
+            ),
             format!("of {}", format::plural(lookups, "action")),
         )
 }

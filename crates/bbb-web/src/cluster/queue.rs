@@ -1,46 +1,83 @@
 //! What runs, what waits, and why.
 
-use bbb_html::{Column, Page, Table, empty, format, section, section_with};
+use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_record::LiveAction;
-use maud::html;
+use bbb_scheduler::{OperationState, Stage};
+use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attention;
 use super::state::{Pool, State};
-use crate::live;
+use super::{answers, attention};
+use crate::conclusion::{self, Conclusion};
+use crate::error::Error;
+use crate::parts::{first_of, quiet_link};
 use crate::visit::{Answer, Visit};
+use crate::{live, urls};
 
 const MAX_ROWS: usize = 200;
+/// The values of the parameter `stage`, and their labels.
+const STAGES: [(&str, &str); 3] = [("", "All"), ("running", "On workers"), ("queued", "Queued")];
+/// The value of the parameter `pool` for actions that name none.
+const DEFAULT_POOL: &str = "default";
 
 #[derive(Serialize)]
 struct Queue {
     #[serde(flatten)]
     state: State,
     actions: Vec<LiveAction>,
+    conclusions: Vec<Conclusion>,
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let (state, actions) =
-        tokio::join!(State::read(&visit.site), live::list(&visit.site, MAX_ROWS));
-    visit.answer(&Queue { state, actions }, draw)
+    let stage = visit.url.get("stage").unwrap_or_default().to_ascii_lowercase();
+    if STAGES.iter().all(|known| known.0 != stage) {
+        return Err(Error::bad_request("stage must be one of: running, queued."));
+    }
+    let pool = visit.url.get("pool");
+    let wanted = |operation: &OperationState| {
+        let has_pool = first_of([&operation.description.pool, DEFAULT_POOL]);
+        (stage.is_empty() || (stage == "queued") == matches!(operation.stage, Stage::Queued(_)))
+            && pool.is_none_or(|pool| pool.eq_ignore_ascii_case(has_pool))
+    };
+    let (state, found) =
+        tokio::join!(State::read(&visit.site), live::search(&visit.site, wanted, MAX_ROWS));
+    let conclusions = answers::of_queue(&state).into_iter().collect();
+    visit.answer(&Queue { state, actions: found.actions, conclusions }, |view| {
+        draw(&visit, view, &stage)
+    })
 }
 
-fn draw(Queue { state, actions }: &Queue) -> Page {
-    let total = state.running + state.queued;
-    let shown =
-        html! { @if actions.len() == MAX_ROWS { (MAX_ROWS) " of " (format::count(total)) } };
-    state.page("/queue").body(html! {
-        div.stack { @for notice in attention::of_queue(state) { (notice) } }
-        @if total > 0 {
+fn draw(visit: &Visit, Queue { state, actions, conclusions }: &Queue, stage: &str) -> Page {
+    let title = visit
+        .url
+        .get("pool")
+        .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
+    let page = state.page("/queue").findings(conclusion::draw(visit, conclusions));
+    page.findings(html! { @for notice in attention::of_queue(state) { (notice) } }).body(html! {
+        @if state.running + state.queued > 0 {
             (section("Pools", pools_table(&state.pools)))
-            (section_with("Actions", shown, live::table(actions)))
+            (section_with(&title, stage_switch(stage), html! {
+                (live::table(actions).or(html! { p.muted { "There are none now." } }))
+                @if actions.len() == MAX_ROWS { p.muted { "These are the first " (MAX_ROWS) "." } }
+            }))
         } @else if state.scheduler_answers {
-            (empty("Nothing is running or queued", html! {
+            (empty("Nothing to list", html! {
                 "Actions appear here as builds send them. Past queue times are under "
                 a href="/capacity" { "Capacity" } "."
             }))
         }
     })
+}
+
+fn stage_switch(current: &str) -> Markup {
+    let add = |tabs: Tabs, (stage, label)| tabs.tab(label, &urls::queue(stage), stage == current);
+    STAGES.into_iter().fold(Tabs::new(), add).segmented("Stage")
+}
+
+/// The actions in a stage that name the same pool. They may differ in other properties.
+fn actions_of(pool: &Pool, stage: &str) -> Url {
+    let properties = pool.asks_for.iter().filter_map(|property| property.split_once('='));
+    urls::queue(stage).with("pool", bbb_record::pools(properties).next().unwrap_or(DEFAULT_POOL))
 }
 
 fn pools_table(pools: &[Pool]) -> Table {
@@ -59,10 +96,10 @@ fn pools_table(pools: &[Pool]) -> Table {
             _ => "The matching workers are busy",
         };
         table.row(&[
-            &html! { (pool.name()) @if pool.queued > 0 { span.sub { (cause) } } },
-            &format::count(pool.slots),
-            &format::count(pool.running),
-            &format::count(pool.queued),
+            &html! { a href=(actions_of(pool, "")) { (pool.name()) } @if pool.queued > 0 { span.sub { (cause) } } },
+            &quiet_link(&Url::new("/nodes"), format::count(pool.slots)),
+            &quiet_link(&actions_of(pool, "running"), format::count(pool.running)),
+            &quiet_link(&actions_of(pool, "queued"), format::count(pool.queued)),
             &html! { @if pool.queued > 0 { (format::millis(pool.oldest_wait_ms)) } @else { (format::NONE) } },
         ]);
     }

@@ -1,0 +1,241 @@
+//! Searches for false conclusions in simulated builds.
+//!
+//! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build, simulated again without the
+//! named cause, is not noticeably shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::simulation::{Job, Plan};
+use super::{Cause, Delay, TimeSpent};
+use crate::Step;
+use crate::rig::SECOND;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Planted {
+    Nothing,
+    LongAction,
+    LongLocalAction,
+    OneWaits,
+    OneFetches,
+    Shards,
+    FewSlots,
+    OtherBuilds,
+    Fetching,
+    Uploading,
+    Chain,
+    Analysis,
+    Repositories,
+    Startup,
+    /// A long action that ends while as much other work goes on.
+    Decoy,
+    /// Analysis and a long action of about the same length.
+    TwoCauses,
+}
+
+const ALL: [Planted; 16] = {
+    use Planted::*;
+    [
+        Nothing,
+        LongAction,
+        LongLocalAction,
+        OneWaits,
+        OneFetches,
+        Shards,
+        FewSlots,
+        OtherBuilds,
+        Fetching,
+        Uploading,
+        Chain,
+        Analysis,
+        Repositories,
+        Startup,
+        Decoy,
+        TwoCauses,
+    ]
+};
+
+/// A wide build whose actions differ in length by a factor of up to 20, on enough slots.
+fn ordinary(random: &mut StdRng) -> Plan {
+    let threads = random.random_range(3..=8);
+    let count = threads * random.random_range(12..30);
+    let unit = random.random_range(SECOND / 5..5 * SECOND);
+    let job = |index: usize| Job {
+        needs: (0..random.random_range(0..3))
+            .filter(|_| index >= count / 2)
+            .map(|_| random.random_range(0..count / 2))
+            .collect(),
+        run: (unit as f64 * random.random_range(-1.5..1.5_f64).exp()) as i64,
+        fetch: random.random_range(0..unit / 10),
+        upload: random.random_range(0..unit / 20),
+        ..Job::default()
+    };
+    let jobs = (0..count).map(job).collect();
+    let [startup, repositories, analysis] = [(); 3].map(|()| random.random_range(0..2 * unit));
+    Plan { startup, repositories, analysis, jobs, threads, slots: threads }
+}
+
+/// Adds the cause, at 1.3 to 6 times the length of the rest. Returns the job that a single cause is in.
+fn plant(plan: &mut Plan, planted: Planted, random: &mut StdRng) -> usize {
+    let base = plan.duration();
+    let extra = (base as f64 * random.random_range(1.3..6.0)) as i64;
+    let count = plan.jobs.len();
+    let each = extra * plan.threads as i64 / count as i64;
+    let chosen = random.random_range(0..count);
+    let mut varied = |time: i64| random.random_range(time / 2..=time * 3 / 2);
+    match planted {
+        Planted::Nothing => {}
+        Planted::LongAction => plan.jobs[chosen].run += extra,
+        Planted::LongLocalAction => {
+            plan.jobs[chosen].run += extra;
+            plan.jobs[chosen].is_local = true;
+        }
+        Planted::OneWaits => plan.jobs[chosen].wait += extra,
+        Planted::OneFetches => plan.jobs[chosen].fetch += extra,
+        Planted::Shards => {
+            let shard = |_| Job { run: extra + varied(extra / 40), ..Job::default() };
+            plan.jobs.extend((0..plan.threads).map(shard));
+            plan.jobs[count..].iter_mut().for_each(|job| job.needs = vec![count - 1]);
+        }
+        Planted::FewSlots => {
+            plan.slots = (plan.threads / 3).max(1);
+            plan.threads *= 1 + chosen % 20;
+        }
+        Planted::OtherBuilds => plan.jobs.iter_mut().for_each(|job| job.wait += varied(each)),
+        Planted::Fetching => plan.jobs.iter_mut().for_each(|job| job.fetch += varied(each)),
+        Planted::Uploading => plan.jobs.iter_mut().for_each(|job| job.upload += varied(each)),
+        Planted::Chain => {
+            let links = 5 + chosen % 30;
+            for link in 0..links {
+                let needs = vec![if link == 0 { chosen } else { count + link - 1 }];
+                plan.jobs.push(Job { needs, run: varied(extra / links as i64), ..Job::default() });
+            }
+        }
+        Planted::Analysis => plan.analysis += extra,
+        Planted::Repositories => plan.repositories += extra,
+        Planted::Startup => plan.startup += extra,
+        Planted::Decoy => {
+            plan.jobs[0].run = base * 6 / 10;
+            plan.jobs.iter_mut().for_each(|job| job.needs.retain(|need| *need != 0));
+        }
+        Planted::TwoCauses => {
+            plan.analysis += varied(extra);
+            plan.jobs[chosen].run += varied(extra);
+        }
+    }
+    chosen
+}
+
+fn job_of(step: &Step) -> usize {
+    let digits = step.name.split("//:j").nth(1).unwrap().split(' ').next().unwrap();
+    digits.parse().unwrap()
+}
+
+fn is_hit(planted: Planted, chosen: usize, found: &TimeSpent) -> bool {
+    match (planted, &found.cause) {
+        (Planted::Nothing | Planted::Decoy, Cause::Spread(_))
+        | (Planted::Shards, Cause::Parallel(..))
+        | (Planted::FewSlots | Planted::OtherBuilds, Cause::Delay(Delay::Queue(_)))
+        | (Planted::Fetching, Cause::Delay(Delay::Fetch))
+        | (Planted::Uploading, Cause::Delay(Delay::Upload))
+        | (Planted::Chain, Cause::Chain(..) | Cause::Serial(_))
+        | (Planted::Analysis | Planted::TwoCauses, Cause::Analysis)
+        | (Planted::Repositories, Cause::Repositories(_))
+        | (Planted::Startup, Cause::Startup) => true,
+        (
+            Planted::LongAction | Planted::LongLocalAction | Planted::TwoCauses,
+            Cause::Step(step, None),
+        )
+        | (Planted::OneWaits, Cause::Step(step, Some((Delay::Queue(_), _))))
+        | (Planted::OneFetches, Cause::Step(step, Some((Delay::Fetch, _))))
+        | (Planted::TwoCauses, Cause::Spread(step)) => job_of(step) == chosen,
+        // Without a profile, the most that can be known is that the time passed outside of the cluster.
+        (Planted::LongLocalAction | Planted::Repositories | Planted::Startup, Cause::Idle) => {
+            !found.has_profile
+        }
+        _ => false,
+    }
+}
+
+fn without_delay(job: &mut Job, delay: Delay) {
+    match delay {
+        Delay::Queue(_) => job.wait = 0,
+        Delay::Fetch => job.fetch = 0,
+        Delay::Upload => job.upload = 0,
+        Delay::Client => {}
+    }
+}
+
+/// The plan without what the conclusion blames.
+fn cured(mut plan: Plan, cause: &Cause) -> Plan {
+    let half = plan.duration() / 2;
+    match cause {
+        Cause::Startup => plan.startup = 0,
+        Cause::Repositories(_) => plan.repositories = 0,
+        Cause::Analysis => plan.analysis = 0,
+        Cause::Preparation => [plan.startup, plan.repositories, plan.analysis] = [0; 3],
+        Cause::Idle => {
+            [plan.startup, plan.repositories, plan.analysis] = [0; 3];
+            plan.jobs.iter_mut().filter(|job| job.is_local).for_each(|job| job.run = 0);
+        }
+        Cause::Step(step, Some((delay, _))) => without_delay(&mut plan.jobs[job_of(step)], *delay),
+        Cause::Step(step, None) => plan.jobs[job_of(step)].run = 0,
+        Cause::Parallel(..) => {
+            plan.jobs.iter_mut().filter(|job| job.run > half).for_each(|job| job.run = 0);
+        }
+        Cause::Chain(..) | Cause::Serial(_) => {
+            plan.jobs.iter_mut().for_each(|job| job.needs.clear());
+        }
+        Cause::Delay(delay) => {
+            plan.jobs.iter_mut().for_each(|job| without_delay(job, *delay));
+            if matches!(delay, Delay::Queue(_)) {
+                plan.slots = usize::MAX;
+            }
+        }
+        Cause::Spread(_) => {}
+    }
+    plan
+}
+
+fn is_false(plan: &Plan, found: &TimeSpent) -> bool {
+    let duration = plan.duration();
+    if let Cause::Spread(_) = found.cause {
+        // "No single step dominates" is false if the build takes half the time without its longest step.
+        let times = plan.run();
+        let visible = (0..times.len()).filter(|it| found.has_profile || !plan.jobs[*it].is_local);
+        let longest = visible.max_by_key(|index| times[*index].end - times[*index].start).unwrap();
+        let mut shorter = plan.clone();
+        shorter.jobs[longest] = Job { needs: plan.jobs[longest].needs.clone(), ..Job::default() };
+        return shorter.duration() < duration / 2;
+    }
+    cured(plan.clone(), &found.cause).duration() > duration / 10 * 9
+}
+
+#[test]
+fn names_the_planted_cause_and_no_other() {
+    let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let rounds = if std::env::var("BBB_LONG").is_ok_and(|long| long == "yes") { 200 } else { 10 };
+    let mut random = StdRng::seed_from_u64(seed);
+    let [mut builds, mut hits, mut falsehoods] = [0_u32; 3];
+    for planted in ALL.repeat(rounds) {
+        let mut plan = ordinary(&mut random);
+        let chosen = plant(&mut plan, planted, &mut random);
+        let skew = if random.random_bool(0.2) { random.random_range(-60..60) * SECOND } else { 0 };
+        for has_profile in [true, false] {
+            let found = plan.timeline(has_profile, skew).time_spent.unwrap();
+            let hit = is_hit(planted, chosen, &found);
+            let falsehood = is_false(&plan, &found);
+            if !hit || falsehood {
+                let cause = format!("{:?}", found.cause);
+                println!(
+                    "{planted:?}, profile: {has_profile}, skew: {skew}, false: {falsehood}: {cause:.60}"
+                );
+            }
+            builds += 1;
+            hits += u32::from(hit);
+            falsehoods += u32::from(falsehood);
+        }
+    }
+    println!("seed {seed}: {builds} builds, {hits} hits, {falsehoods} false");
+    assert!(hits * 10 >= builds * 9 && falsehoods * 100 <= builds);
+}

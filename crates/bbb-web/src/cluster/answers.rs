@@ -1,0 +1,159 @@
+//! The sentence at the top of each of the cluster's pages.
+
+use bbb_html::{Tone, format};
+
+use super::nodes::health;
+use super::state::State;
+use crate::conclusion::{Conclusion, Sentence};
+
+/// How many nodes a sentence names.
+const MAX_NAMED: usize = 3;
+
+/// `All 3 nodes are healthy; 5 of 16 slots are busy, and no action is queued.`
+pub(super) fn of_cluster(state: &State) -> Conclusion {
+    let (tone, nodes) = healthy_nodes(state);
+    match load(state) {
+        Some((load_tone, load)) => {
+            let tone = if tone == Tone::Good && state.queued > 0 { load_tone } else { tone };
+            conclusion("cluster", tone, Sentence::new(format!("{nodes}; {load}.")))
+        }
+        None => conclusion(
+            "cluster",
+            Tone::Warn,
+            Sentence::new(format!("{nodes}; the queue is not known.")),
+        ),
+    }
+}
+
+/// `None` while the scheduler does not answer, which a notice says.
+pub(super) fn of_queue(state: &State) -> Option<Conclusion> {
+    let (tone, load) = load(state)?;
+    let (initial, rest) = load.split_at_checked(1)?;
+    Some(conclusion("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
+}
+
+/// `2 of 3 nodes are healthy; see a (disk full).`
+pub(super) fn of_nodes(state: &State) -> Conclusion {
+    let (tone, nodes) = healthy_nodes(state);
+    let mut text = Sentence::new(nodes);
+    let states = state.nodes.iter().map(|node| (node, health(node, &state.findings)));
+    let mut others = states.filter(|(_, (tone, _))| *tone != Tone::Good);
+    for (index, (node, (_, label))) in others.by_ref().take(MAX_NAMED).enumerate() {
+        let separator = if index == 0 { "; see " } else { ", " };
+        text = text.words(separator).name(&node.name).words(format!(" ({})", label.to_lowercase()));
+    }
+    let end = match others.count() {
+        0 => ".".to_owned(),
+        more => format!(" and {more} more."),
+    };
+    conclusion("nodes", tone, text.words(end))
+}
+
+fn conclusion(kind: &'static str, tone: Tone, text: Sentence) -> Conclusion {
+    Conclusion { kind, tone, text, url: None }
+}
+
+fn healthy_nodes(state: &State) -> (Tone, String) {
+    let tones: Vec<_> = state.nodes.iter().map(|node| health(node, &state.findings).0).collect();
+    let worst =
+        [Tone::Bad, Tone::Warn, Tone::Neutral].into_iter().find(|tone| tones.contains(tone));
+    let healthy = tones.iter().filter(|tone| **tone == Tone::Good).count();
+    let text = match (healthy, tones.len()) {
+        (1, 1) => "The only node is healthy".to_owned(),
+        (0, _) => "No node is healthy".to_owned(),
+        (2, 2) => "Both nodes are healthy".to_owned(),
+        (_, all) if healthy == all => format!("All {all} nodes are healthy"),
+        (_, all) => format!("{healthy} of {all} nodes {} healthy", verb(healthy as u64)),
+    };
+    (worst.unwrap_or(Tone::Good), text)
+}
+
+/// How busy the slots are and what waits, as a clause.
+fn load(state: &State) -> Option<(Tone, String)> {
+    if !state.scheduler_answers {
+        return None;
+    }
+    let slots = state.total(|node| node.slots.into());
+    let busy = state.total(|node| node.busy_slots.into());
+    let mut text = match (busy, slots) {
+        (_, 0) => "no node has worker slots".to_owned(),
+        _ => format!(
+            "{} of {} {} busy",
+            format::count(busy),
+            format::plural(slots, "slot"),
+            verb(busy)
+        ),
+    };
+    // Workers take actions ahead of a free slot, so an empty queue does not mean that nothing waits.
+    let preparing = state.running.saturating_sub(busy);
+    if preparing > 0 {
+        text += &format!(", workers hold {}", format::plural(preparing, "more action"));
+    }
+    if state.queued == 0 {
+        let tone = if state.running > 0 { Tone::Running } else { Tone::Good };
+        return Some((tone, text + ", and no action is queued"));
+    }
+    let wait_ms = state.pools.iter().map(|pool| pool.oldest_wait_ms).max().unwrap_or(0);
+    let queued = format::plural(state.queued, "action");
+    text += &format!(
+        ", and {queued} {} queued, for up to {}",
+        verb(state.queued),
+        format::millis(wait_ms)
+    );
+    let unmatched: u64 =
+        state.pools.iter().filter(|pool| pool.slots == 0).map(|pool| pool.queued).sum();
+    if unmatched > 0 {
+        return Some((
+            Tone::Bad,
+            format!("{text}; no worker matches {} of them", format::count(unmatched)),
+        ));
+    }
+    Some((Tone::Running, text))
+}
+
+fn verb(count: u64) -> &'static str {
+    if count == 1 { "is" } else { "are" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::state::Pool;
+    use super::*;
+    use crate::site::Node;
+
+    fn state() -> State {
+        let node =
+            |name: &str| Node { name: name.into(), slots: 4, busy_slots: 2, ..Node::default() };
+        let nodes = ["a", "b", "c"].map(node).into();
+        State { nodes, running: 6, scheduler_answers: true, ..State::default() }
+    }
+
+    #[test]
+    fn counts_slots_and_what_waits() {
+        let mut state = state();
+        let text = "All 3 nodes are healthy; 6 of 12 slots are busy, and no action is queued.";
+        assert_eq!(of_cluster(&state).text.to_string(), text);
+        state.running = 7;
+        state.queued = 2;
+        state.pools = vec![Pool { queued: 2, oldest_wait_ms: 5000, ..Pool::default() }];
+        let text = "6 of 12 slots are busy, workers hold 1 more action, \
+                    and 2 actions are queued, for up to 5.0 s; no worker matches 2 of them.";
+        assert_eq!(of_queue(&state).unwrap().text.to_string(), text);
+        assert_eq!(of_cluster(&state).tone, Tone::Bad);
+    }
+
+    #[test]
+    fn does_not_call_the_queue_empty_without_a_scheduler() {
+        let state = State { scheduler_answers: false, ..state() };
+        assert!(of_queue(&state).is_none());
+        assert!(of_cluster(&state).text.to_string().ends_with("the queue is not known."));
+    }
+
+    #[test]
+    fn names_the_nodes_that_are_not_healthy() {
+        let mut state = state();
+        state.nodes[1].bucket_faults = 50;
+        let text = "2 of 3 nodes are healthy; see b (bucket requests fail).";
+        assert_eq!(of_nodes(&state).text.to_string(), text);
+    }
+}
