@@ -119,11 +119,21 @@ await check("the timeline has Bazel's profile, and the keyboard opens an action"
   assert.ok(column(timing.phases, "name").includes("Load, analyze dependencies and build artifacts"));
   await page.goto(`${OPEN}${first}/timing`);
   await shows("Select a bar", ".readout");
-  await page.getByLabel("Highlight").fill("//:add add.o");
+  await page.getByLabel("Highlight").fill("//:add add.c");
   await page.locator(".viewport").press("n");
   await shows("node-1", ".readout");
   await page.keyboard.press("Enter");
   await page.waitForURL(/\/a\/sha256\//);
+});
+
+await check("an action has the name of its source, also as a cache hit", async () => {
+  for (const build of [first, cached]) assert.deepEqual(column((await json(`${build}/actions?q=add.c`)).actions, "source"), ["add.c"]);
+});
+
+await check("the overview and the timing page give the same answer about time", async () => {
+  const [answer] = (await json(`${first}/timing`)).conclusions;
+  assert.match(answer.kind, /^time_/);
+  assert.deepEqual((await json(first)).conclusions[0], answer);
 });
 
 await check("without JavaScript the timeline is a table", async () => {

@@ -41,15 +41,15 @@ export async function newTab(browser, options = {}) {
   return page;
 }
 
-// The serious and critical findings of axe-core, for all of its rules or only those named.
-export async function accessibilityProblems(page, runOnly) {
+// The serious and critical findings of axe-core, with these options of its own, within the elements that match `scope`.
+export async function accessibilityProblems(page, options = {}, scope = undefined) {
   if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
-  return page.evaluate(async (runOnly) => {
-    const { violations } = await axe.run({ runOnly, preload: false, resultTypes: ["violations"] });
+  return page.evaluate(async ([options, scope]) => {
+    const { violations } = await axe.run(scope ?? document, { ...options, preload: false, resultTypes: ["violations"] });
     return violations
       .filter(({ impact }) => impact === "serious" || impact === "critical")
       .map(({ id, nodes }) => `axe ${id}: ${nodes[0].html.slice(0, 200)}`);
-  }, runOnly);
+  }, [options, scope]);
 }
 
 export async function overflowProblems(page) {

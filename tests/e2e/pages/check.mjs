@@ -4,17 +4,18 @@ import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { checkAccess } from "./access.mjs";
 import { launch, newTab } from "./browser.mjs";
-import { crawl, inspect, routeOf } from "./crawl.mjs";
+import { crawl, routeOf } from "./crawl.mjs";
+import { inspect } from "./inspect.mjs";
 import { brokenPromises, noteKeys } from "./keys.mjs";
 import { GATES, GUARDED, MARKUP, OPEN, REPORT, UNUSED, actionPath, check, get, ids, json, targetPath, until } from "./site.mjs";
 
 const browser = await launch();
 const page = await newTab(browser, { timezoneId: "Asia/Kolkata", permissions: ["clipboard-read", "clipboard-write"] });
 const shows = (text, selector = "main") => page.locator(selector, { hasText: text }).first().waitFor();
+const passesInspection = async (...urls) => assert.deepEqual([...(await inspect(page, urls)).values()].flat(), []);
 
 await check("a newcomer gets flags to copy", async () => {
-  await inspect(page, `${UNUSED}/`);
-  await page.goto(UNUSED);
+  await passesInspection(UNUSED);
   await shows("Run your first build");
   await page.getByRole("button", { name: "Copy" }).first().click();
   const flags = await until(() => page.evaluate(() => navigator.clipboard.readText()));
@@ -25,7 +26,18 @@ await check("the overview shows the nodes, what runs, and what waits", async () 
   await page.goto(OPEN);
   for (const text of ["node-2", "Running on node-1", "for a slot", "build //pages:slow"]) await shows(text);
   for (const path of ["/", "/queue", "/nodes/node-1"]) noteKeys(routeOf(path), await json(path));
-  for (const path of ["/queue", `/i/${ids.slow}`]) await inspect(page, OPEN + path);
+  await passesInspection(`${OPEN}/queue`, `${OPEN}/i/${ids.slow}`);
+});
+
+await check("a running build says what it waits for, and its timing and actions include that", async () => {
+  const build = `/i/${ids.slow}`;
+  const { conclusions, critical_path } = await json(`${build}/timing`);
+  assert.match(conclusions[0].text, /^The build waits for .*running.*\/\/pages:slow_\d.* is running on node-1\.$/);
+  assert.equal(critical_path.items.at(-1).action.worker, "node-1");
+  const { items } = (await json(`${build}/actions?outcome=unfinished`)).actions;
+  assert.ok(items.some(({ progress }) => progress === "running"));
+  const { actions } = await json("/queue?stage=queued&pool=default");
+  assert.deepEqual([...new Set(actions.map(({ stage }) => stage))], ["queued"]);
 });
 
 await check("an action's output and its end appear without a reload", async () => {
@@ -178,10 +190,10 @@ await check("every page without an id also works without data", async () => {
     assert.equal((await get(UNUSED + path)).status, 200, path);
   }
 });
-for (const path of [...pages, "/nothing"]) {
-  await check(`${routeOf(path)} is accessible, fits a phone and logs no error`, () => inspect(page, OPEN + path));
+for (const [url, found] of await inspect(page, [...pages, "/nothing"].map((path) => OPEN + path))) {
+  await check(`${routeOf(url.slice(OPEN.length))} is accessible, fits a phone and logs no error`, () => assert.deepEqual(found, []));
 }
-await check("so does the sign-in form", () => inspect(page, GUARDED));
+await check("so does the sign-in form", () => passesInspection(GUARDED));
 await page.close();
 await checkAccess(browser, pages, files["page.txt"].digest.split("/")[0]);
 await browser.close();

@@ -1,12 +1,11 @@
 // Follows the links of the pages, and holds each kind of page to the rules that all must meet.
 
 import assert from "node:assert/strict";
-import { accessibilityProblems, overflowProblems } from "./browser.mjs";
 import { noteKeys } from "./keys.mjs";
 import { OPEN, get, jsonPath } from "./site.mjs";
 
-// How many addresses are fetched for each route and set of parameter names.
-const SAMPLES = Number(process.env.BBB_SAMPLES ?? 7);
+// How many addresses are fetched for each route and set of parameter names. The manual of keys needs many.
+const SAMPLES = process.env.BBB_LONG === "yes" || process.env.BBB_WRITE_KEYS ? 7 : 3;
 
 export const routeOf = (path) =>
   path
@@ -52,23 +51,9 @@ async function fetchPage(path) {
   assert.ok(!/<script>|<img src=x/.test(html), "a user's markup is not escaped");
   assert.ok(!html.includes("planted-token"), "a secret is shown");
   assert.ok(/<\/h1>.*?<\/header>.*>[^<]+<.*<\/main>/s.test(html), "there is no content without JavaScript");
+  assert.ok(!/<form class="filters".*class="conclusions"/s.test(html), "filters stand above the findings");
   const twin = await get(OPEN + jsonPath(path));
   assert.equal(twin.status, 200);
   noteKeys(routeOf(path), await twin.json());
   return html;
-}
-
-// Opens a page light and wide, then dark and narrow.
-export async function inspect(page, url) {
-  await page.goto(url);
-  // A refresh in the middle of the analysis would remove elements that axe is looking at.
-  await page.evaluate(() => (document.querySelector("main").dataset.static = ""));
-  const problems = [...(await accessibilityProblems(page)), ...(await overflowProblems(page))];
-  await page.setViewportSize({ width: 360, height: 800 });
-  await page.emulateMedia({ colorScheme: "dark" });
-  problems.push(...(await overflowProblems(page)));
-  problems.push(...(await accessibilityProblems(page, ["color-contrast", "scrollable-region-focusable"])));
-  await page.setViewportSize({ width: 1280, height: 800 });
-  await page.emulateMedia({ colorScheme: "light" });
-  assert.deepEqual([...problems, ...page.problems.splice(0)], []);
 }
