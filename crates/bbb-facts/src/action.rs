@@ -87,6 +87,8 @@ table! {
         stderr_bytes: u64,
         /// For `executed`, when the command started, by the worker's clock.
         exec_started: Timestamp,
+        /// For a failed execution, what the cluster told the client about it, such as that no worker matches.
+        message: String,
     }
 }
 

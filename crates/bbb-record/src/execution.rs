@@ -279,6 +279,9 @@ impl Executions {
         }
         let outputs =
             ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
+        if row.failed() {
+            row.message = bounded(&ending.message);
+        }
         if row.outcome == Outcome::Merged {
             row.attempts = 0;
             return self.rows.record_run(key, row, &client, MissReason::Concurrent.into());
@@ -352,6 +355,8 @@ impl Execution {
 /// How an operation ended.
 struct Ending {
     status: i32,
+    /// The cause of a failure, for people.
+    message: String,
     result: Option<ActionResult>,
     /// A retry found the result of another operation in the action cache.
     is_cached: bool,
@@ -361,9 +366,10 @@ impl Ending {
     fn of(end: &End) -> Self {
         let code = match end {
             End::Decided(response) => match ExecuteResponse::decode(&**response) {
-                Ok(ExecuteResponse { status, result, cached_result, .. }) => {
-                    let status = status.map_or(0, |status| status.code);
-                    return Self { status, result, is_cached: cached_result };
+                Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
+                    let status = status.unwrap_or_default();
+                    let message = crate::result::explanation(status.message, message);
+                    return Self { status: status.code, message, result, is_cached: cached_result };
                 }
                 Err(_) => Code::Internal,
             },
@@ -372,7 +378,8 @@ impl Ending {
             End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
             End::Failed(Failure::Starved(_)) => Code::Unavailable,
         };
-        Self::without_result(code as i32)
+        let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
+        Self { message, ..Self::without_result(code as i32) }
     }
 
     fn cancelled() -> Self {
@@ -380,6 +387,6 @@ impl Ending {
     }
 
     fn without_result(status: i32) -> Self {
-        Self { status, result: None, is_cached: false }
+        Self { status, message: String::new(), result: None, is_cached: false }
     }
 }

@@ -38,6 +38,11 @@ pub(crate) fn fill(
     outputs
 }
 
+/// Joins the message of a response's status with the response's notes, which may repeat it.
+pub(crate) fn explanation(status: String, notes: String) -> String {
+    if notes.contains(&status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
+}
+
 fn fill_outputs(row: &mut ActionRow, outputs: &[TreeEntry]) {
     let mut all = Fingerprint::default();
     for TreeEntry { name, node } in outputs {

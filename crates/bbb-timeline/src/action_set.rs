@@ -41,6 +41,9 @@ pub struct Action {
     /// The standard output and error of a failed action, unless they are empty.
     #[serde(skip)]
     pub logs: Box<[(&'static str, Digest)]>,
+    /// Not redacted.
+    #[serde(skip)]
+    pub message: Box<str>,
 }
 
 impl Action {
@@ -148,6 +151,7 @@ impl Converter {
             shape: row.shape,
             logs: logs.filter(|(_, digest)| row.failed() && !digest.is_empty()).collect(),
             output: row.output.into(),
+            message: row.message.into(),
         })
     }
 
