@@ -6,13 +6,14 @@
 //!    the object store, so any node can continue or show any build.
 //! 3. [`Upkeep`] records the rows of ended builds, renews the blobs they name and deletes old ones.
 //!
-//! [`Profile`] and [`TestReport`] read files that a build names. This crate does not know gRPC or
+//! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does not know gRPC or
 //! where blobs are stored.
 
 mod builds;
 mod chunk;
 mod error;
 mod filter;
+mod first_error;
 mod fold;
 mod ingest;
 mod keys;
@@ -31,12 +32,14 @@ mod upkeep;
 
 pub use builds::Builds;
 pub use error::Error;
+pub use first_error::FirstError;
 pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
 pub use model::{
     Build, BuildOption, Configuration, FailedAction, File, FileSet, Log, Metrics, MnemonicCount,
     Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target, TargetStatus, Test,
     TestAttempt, TestStatus,
 };
+pub use origin::reads as describes_origin;
 pub use profile::{Profile, Span};
 pub use redact::{REDACTED, Redaction, SecretPattern};
 pub use store::{Backlog, Spool};

@@ -42,8 +42,8 @@ const CI: &[&str] = &["CI"];
 /// The longest value. Every row of a test repeats some of them.
 const MAX_VALUE_BYTES: usize = 512;
 
-/// Whether [`of`] reads the environment variable `name`.
-pub(crate) fn reads(name: &str) -> bool {
+/// Whether the variable or metadata key `name` sets a part of the [`Origin`].
+pub fn reads(name: &str) -> bool {
     [USER, HOST, REPO, BRANCH, COMMIT, GROUP, ROLE, CI].iter().any(|names| names.contains(&name))
 }
 

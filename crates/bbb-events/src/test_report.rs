@@ -3,7 +3,7 @@
 //! The format has no specification. This reader takes every `testcase` element at any depth, and
 //! expands only character references and the five predefined entities.
 
-use std::io::BufRead;
+use std::borrow::Cow;
 
 use quick_xml::{
     Reader,
@@ -13,11 +13,15 @@ use quick_xml::{
 use serde::Serialize;
 
 /// How much of a report is read.
-const MAX_REPORT_BYTES: u64 = 32 << 20;
+const MAX_REPORT_BYTES: usize = 32 << 20;
 /// How many cases are listed that failed, and how many that did not.
 const MAX_CASES: usize = 10_000;
-/// The longest name, message or stack trace.
+/// The longest name, message or stack trace. A longer one loses its middle.
 const MAX_TEXT_BYTES: usize = 16 << 10;
+/// The longest name of a suite, which every case copies.
+const MAX_SUITE_BYTES: usize = 256;
+/// The name of the case that stands for an error outside of any case, such as a failed import.
+const SUITE_ERROR: &str = "(suite)";
 
 /// The cases of one test attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -58,28 +62,35 @@ pub enum CaseStatus {
     Failed,
     /// Skipped or disabled.
     Skipped,
+    /// Failed, then passed when the test framework ran it again.
+    Flaky,
 }
 
 impl TestReport {
     /// Reads a report. This blocks, for a time linear in the size of `xml`.
-    pub fn read(xml: impl BufRead) -> Self {
-        let mut reader = Reader::from_reader(xml.take(MAX_REPORT_BYTES));
+    pub fn read(xml: &[u8]) -> Self {
+        let text = decoded(&xml[..xml.len().min(MAX_REPORT_BYTES)]);
+        let mut reader = Reader::from_str(&text);
         reader.config_mut().expand_empty_elements = true;
         reader.config_mut().allow_dangling_amp = true;
         let mut parser = Parser::default();
-        let mut buffer = Vec::new();
         let mut error = loop {
-            buffer.clear();
-            match reader.read_event_into(&mut buffer) {
+            match reader.read_event() {
                 Ok(Event::Eof) => break (parser.depth > 0).then(|| "the file ends early".into()),
                 Ok(event) => parser.accept(event),
-                Err(error) => break Some(clipped(&error.to_string())),
+                Err(error) => break Some(clipped(error.to_string())),
             }
         };
-        if reader.get_ref().limit() == 0 {
+        if xml.len() > MAX_REPORT_BYTES {
             error = Some(format!("only the first {} MiB are read", MAX_REPORT_BYTES >> 20));
         }
         Self { error, ..parser.report }
+    }
+
+    /// The only case of a report that Bazel wrote for a test without one. Its message has the exit code.
+    pub fn placeholder(&self) -> Option<&TestCase> {
+        let [case] = &self.cases[..] else { return None };
+        (case.name == case.suite && case.details.is_empty()).then_some(case)
     }
 }
 
@@ -89,9 +100,12 @@ struct Parser {
     failed: usize,
     others: usize,
     depth: usize,
-    suite: String,
-    case: Option<TestCase>,
-    in_details: bool,
+    /// The names of the open suites.
+    suites: Vec<String>,
+    /// The open case, and the depth of its element.
+    case: Option<(TestCase, usize)>,
+    /// The depth of the open element whose text belongs to the details.
+    details_depth: Option<usize>,
 }
 
 impl Parser {
@@ -108,33 +122,52 @@ impl Parser {
 
     fn start(&mut self, element: &BytesStart<'_>) {
         self.depth += 1;
-        match (element.local_name().as_ref(), &mut self.case) {
-            (b"testsuite", _) => {
-                self.suite = attribute(element, "name");
-                // Every case holds a copy.
-                self.suite.truncate(self.suite.floor_char_boundary(256));
+        let suite = self.suites.last().map_or("", String::as_str);
+        match element.local_name().as_ref() {
+            b"testsuite" => {
+                let name = attribute(element, "name");
+                self.suites.push(name[..name.floor_char_boundary(MAX_SUITE_BYTES)].to_owned());
             }
-            (b"testcase", _) => self.case = Some(case(element, &self.suite)),
-            (kind @ (b"failure" | b"error" | b"skipped"), Some(case)) => {
-                let failed = kind != b"skipped" || case.status == CaseStatus::Failed;
-                case.status = if failed { CaseStatus::Failed } else { CaseStatus::Skipped };
-                if case.message.is_empty() {
-                    case.message = attribute(element, "message");
-                }
-                self.in_details = true;
-                if !case.details.is_empty() {
-                    self.text("\n");
-                }
+            b"testcase" => self.case = Some((case(element, suite), self.depth)),
+            b"failure" | b"error" => {
+                self.case.get_or_insert_with(|| {
+                    let name = SUITE_ERROR.to_owned();
+                    (TestCase { suite: suite.to_owned(), name, ..TestCase::default() }, self.depth)
+                });
+                self.result(element, CaseStatus::Failed);
             }
+            // Maven Surefire and Gradle write these for a case that passed in the end.
+            b"flakyFailure" | b"flakyError" => self.result(element, CaseStatus::Flaky),
+            b"skipped" => self.result(element, CaseStatus::Skipped),
+            b"system-out" | b"system-err" => self.details_depth = None,
             _ => {}
         }
     }
 
+    fn result(&mut self, element: &BytesStart<'_>, status: CaseStatus) {
+        let Some((case, _)) = &mut self.case else { return };
+        if case.status != CaseStatus::Failed {
+            case.status = status;
+        }
+        if case.message.is_empty() {
+            case.message = attribute(element, "message");
+        }
+        if !case.details.is_empty() {
+            case.details.push('\n');
+        }
+        self.details_depth = Some(self.depth);
+    }
+
     fn end(&mut self, name: &[u8]) {
-        self.depth = self.depth.saturating_sub(1);
-        self.in_details = false;
-        let Some(case) = self.case.take_if(|_| name == b"testcase") else { return };
-        let failed = case.status == CaseStatus::Failed;
+        let depth = self.depth;
+        self.depth = depth.saturating_sub(1);
+        self.details_depth.take_if(|opened| *opened == depth);
+        if name == b"testsuite" {
+            self.suites.pop();
+        }
+        let Some((mut case, _)) = self.case.take_if(|(_, opened)| *opened == depth) else { return };
+        case.details = clipped(case.details);
+        let failed = matches!(case.status, CaseStatus::Failed | CaseStatus::Flaky);
         let listed = if failed { &mut self.failed } else { &mut self.others };
         if *listed < MAX_CASES {
             *listed += 1;
@@ -145,40 +178,89 @@ impl Parser {
     }
 
     fn text(&mut self, text: &str) {
-        if let Some(case) = self.case.as_mut().filter(|_| self.in_details) {
-            let fits = text.floor_char_boundary(MAX_TEXT_BYTES - case.details.len());
-            case.details.push_str(&text[..fits]);
+        if let Some((case, _)) = self.case.as_mut().filter(|_| self.details_depth.is_some()) {
+            case.details.push_str(text);
         }
     }
 }
 
 fn case(element: &BytesStart<'_>, suite: &str) -> TestCase {
     let class = attribute(element, "classname");
-    let seconds: f64 = attribute(element, "time").trim().parse().unwrap_or(0.0);
-    // GoogleTest marks disabled and skipped cases with attributes.
-    let skipped =
-        attribute(element, "status") == "notrun" || attribute(element, "result") == "skipped";
+    // GoogleTest and CTest state a result in attributes.
+    let status = match (&*attribute(element, "status"), &*attribute(element, "result")) {
+        ("notrun" | "disabled" | "skipped", _) | (_, "skipped" | "suppressed") => {
+            CaseStatus::Skipped
+        }
+        ("fail" | "failed", _) => CaseStatus::Failed,
+        _ => CaseStatus::Passed,
+    };
     TestCase {
         suite: if class.is_empty() { suite.to_owned() } else { class },
         name: attribute(element, "name"),
-        status: if skipped { CaseStatus::Skipped } else { CaseStatus::Passed },
-        duration_ms: (seconds * 1e3).round() as u64,
+        status,
+        duration_ms: (seconds(&attribute(element, "time")) * 1e3).round() as u64,
         ..TestCase::default()
+    }
+}
+
+/// Some frameworks write times in their locale. The last mark is taken as the decimal one.
+fn seconds(text: &str) -> f64 {
+    let (whole, fraction) = text.trim().rsplit_once(['.', ',']).unwrap_or((text.trim(), ""));
+    let whole = whole.replace(['.', ','], "");
+    let number = if fraction.is_empty() { whole } else { format!("{whole}.{fraction}") };
+    number.parse().unwrap_or(0.0)
+}
+
+/// Reads UTF-16 by its byte order mark, ISO 8859-1 by the declaration, and all else as UTF-8.
+fn decoded(xml: &[u8]) -> Cow<'_, str> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+        String::from_utf16_lossy(&units).into()
+    };
+    let declaration = xml.split(|&byte| byte == b'>').next().unwrap_or_default();
+    let declares = |name: &&str| {
+        declaration.starts_with(b"<?xml")
+            && declaration
+                .windows(name.len())
+                .any(|part| part.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    match xml {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ if ["8859-1", "latin1", "1252"].iter().any(declares) => {
+            xml.iter().copied().map(char::from).collect()
+        }
+        _ => String::from_utf8_lossy(xml),
     }
 }
 
 fn attribute(element: &BytesStart<'_>, name: &str) -> String {
     let found = element.try_get_attribute(name).ok().flatten();
-    found.map(|attribute| unescaped(&attribute.value)).unwrap_or_default()
+    found.map(|attribute| clipped(unescaped(&attribute.value))).unwrap_or_default()
 }
 
+/// Expands each reference by itself, so that an invalid one stays as text and spoils no other.
 fn unescaped(raw: &[u8]) -> String {
-    let text = String::from_utf8_lossy(raw);
-    clipped(unescape(&text).as_deref().unwrap_or(&text))
+    let mut text = String::with_capacity(raw.len());
+    for piece in String::from_utf8_lossy(raw).split_inclusive(';') {
+        let (plain, reference) = piece.split_at(piece.rfind('&').unwrap_or(0));
+        text.push_str(plain);
+        text.push_str(unescape(reference).as_deref().unwrap_or(reference));
+    }
+    text
 }
 
-fn clipped(text: &str) -> String {
-    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
+/// Keeps both ends: Python puts the exception last, and Java the root cause.
+fn clipped(text: String) -> String {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text;
+    }
+    let head = &text[..text.floor_char_boundary(MAX_TEXT_BYTES / 2)];
+    let tail = &text[text.ceil_char_boundary(text.len() - MAX_TEXT_BYTES / 2)..];
+    // Redaction would not recognize a part of a secret, so no word is cut.
+    let head = head.rsplit_once('\n').or(head.rsplit_once(' ')).map_or(head, |parts| parts.0);
+    let tail = tail.split_once('\n').or(tail.split_once(' ')).map_or(tail, |parts| parts.1);
+    format!("{head}\n…\n{tail}")
 }
 
 #[cfg(test)]
@@ -205,6 +287,52 @@ mod tests {
         assert_eq!((&*cases[0].suite, cases[0].duration_ms, &*cases[0].details), ("math", 250, ""));
         assert_eq!((&*cases[1].suite, &*cases[1].name), ("Order", "a < b"));
         assert_eq!((&*cases[1].message, &*cases[1].details), ("no\nway", "1 > <2> &own;\nmore"));
+    }
+
+    fn cases_of(body: &str) -> Vec<TestCase> {
+        TestReport::read(format!("<testsuite name='outer'>{body}</testsuite>").as_bytes()).cases
+    }
+
+    #[test]
+    fn keeps_suite_errors_and_flaky_and_disabled_cases() {
+        let cases = cases_of(
+            "<testsuite name='inner'><error message='no module'>ImportError</error></testsuite>\
+             <testcase name='a'><flakyFailure message='was true'><stackTrace>at A</stackTrace>\
+             <system-out>noise</system-out></flakyFailure></testcase>\
+             <testcase name='b' status='disabled'/>",
+        );
+        let found: Vec<_> = (cases.iter())
+            .map(|case| (&*case.suite, &*case.name, case.status, &*case.message, &*case.details))
+            .collect();
+        let expected = [
+            ("inner", SUITE_ERROR, CaseStatus::Failed, "no module", "ImportError"),
+            ("outer", "a", CaseStatus::Flaky, "was true", "at A"),
+            ("outer", "b", CaseStatus::Skipped, "", ""),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_long_trace_keeps_both_ends() {
+        let frames = "  at frame\n".repeat(MAX_TEXT_BYTES);
+        let cases = cases_of(&format!("<testcase><error>first\n{frames}last</error></testcase>"));
+        let details = &cases[0].details;
+        assert!(details.starts_with("first\n") && details.ends_with("\nlast"));
+        assert!(details.contains("frame\n…\n  at") && details.len() < MAX_TEXT_BYTES + 8);
+    }
+
+    #[test]
+    fn reads_local_times_encodings_and_invalid_references() {
+        assert_eq!(
+            ["1,024.5", "1.024,5", "0,25", "3", "1e-3", ""].map(seconds),
+            [1024.5, 1024.5, 0.25, 3.0, 0.001, 0.0]
+        );
+        assert_eq!(unescaped(b"&quot;a & b&#0;&quot;"), "\"a & b&#0;\"");
+        let latin = b"<?xml version='1.0' encoding='ISO-8859-1'?><testcase name='gr\xf6\xdfe'/>";
+        let utf16 = "\u{feff}<testcase name='größe'/>".encode_utf16().flat_map(u16::to_le_bytes);
+        for xml in [latin.to_vec(), utf16.collect()] {
+            assert_eq!(TestReport::read(&xml).cases[0].name, "größe");
+        }
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub use merge::{Max, Merge, Tally};
 pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
 pub use series::Series;
 pub use storage::{Conflict, Conflicts, Evictions};
-pub use test_runs::{Flake, MAX_FAILURES, Same, TestRun, TestTotals, flakes, log_of};
+pub use test_runs::{Flake, MAX_FAILURES, Same, TestRun, TestTotals, flakes, flakes_of, log_of};
 pub use usage::{BuildUsage, Usage, WorkerTimes};
 
 use series::Sums;

@@ -14,6 +14,7 @@ mod top;
 pub mod cache;
 pub mod capacity;
 pub mod cost;
+pub mod failed_test;
 pub mod flaky;
 pub mod savings;
 pub mod slowdown;

@@ -46,6 +46,14 @@ impl Sentence {
         self.0.push(Part::Name(name.to_string()));
         self
     }
+
+    pub(crate) fn markdown(&self) -> String {
+        let part = |part: &Part| match part {
+            Part::Words(words) => crate::markdown::words(words),
+            Part::Name(name) => crate::markdown::code(name),
+        };
+        self.0.iter().map(part).collect()
+    }
 }
 
 impl Display for Sentence {

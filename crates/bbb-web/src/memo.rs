@@ -31,6 +31,7 @@ pub struct BuildMemos {
     pub(crate) actions: Memo<ActionSet>,
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
+    pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::Finding>>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
 }
@@ -43,6 +44,8 @@ impl BuildMemos {
             actions: Memo::new(2 * quarter, ActionSet::memory_bytes),
             timelines: Memo::new(quarter, Timeline::memory_bytes),
             logs: Memo::new(quarter, Screen::memory_bytes),
+            // Each is a few names, so `MAX_ENTRIES` bounds them.
+            test_findings: Memo::new(0, |_| 0),
             max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),
         }
     }

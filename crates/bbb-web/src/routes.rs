@@ -1,5 +1,7 @@
 //! The table of routes, which says for each page who may open it.
 
+use std::cmp::Reverse;
+
 use bbb_html::Asset;
 use futures::future::BoxFuture;
 use http::Method;
@@ -34,7 +36,7 @@ where
 
 pub(crate) struct Route {
     pub(crate) method: Method,
-    /// A path in which `{name}` stands for one segment.
+    /// A path in which `{name}` stands for one segment, or for its start before an ending such as `.md`.
     pub(crate) pattern: &'static str,
     pub(crate) audience: Audience,
     /// Whether an operator needs it while the bucket is down and other pages hang.
@@ -42,7 +44,7 @@ pub(crate) struct Route {
     pub(crate) handler: Box<dyn Handler>,
 }
 
-/// All routes and assets. Of two routes that match, the one with fewer placeholders wins.
+/// All routes and assets. Of two routes that match, the one with fewer placeholders wins, then the longer.
 #[derive(Default)]
 pub(crate) struct Routes {
     routes: Vec<Route>,
@@ -101,7 +103,7 @@ impl Routes {
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let candidates = self.routes.iter().filter(|route| route.method == method);
         let matches = candidates.filter_map(|route| Some((route, params(route.pattern, path)?)));
-        matches.min_by_key(|(_, params)| params.len())
+        matches.min_by_key(|(route, params)| (params.len(), Reverse(route.pattern.len())))
     }
 }
 
@@ -110,12 +112,34 @@ fn params(pattern: &'static str, path: &str) -> Option<Params> {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     let mut params = Vec::new();
     for expected in pattern.split('/').filter(|segment| !segment.is_empty()) {
-        let segment = percent_decode_str(segments.next()?).decode_utf8_lossy();
-        match expected.strip_prefix('{') {
-            Some(name) => params.push((name.trim_end_matches('}'), segment.into_owned())),
-            None if segment == expected => {}
+        let segment = segments.next()?;
+        let decoded = |text| percent_decode_str(text).decode_utf8_lossy();
+        match expected.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
+            Some((name, ending)) => {
+                params.push((name, decoded(segment.strip_suffix(ending)?).into_owned()));
+            }
+            None if decoded(segment) == expected => {}
             None => return None,
         }
     }
     segments.next().is_none().then_some(params)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ending_selects_a_route_unless_its_dot_is_encoded() {
+        let mut routes = Routes::default();
+        for pattern in ["/i/{id}", "/i/{id}.md"] {
+            routes.get(pattern, |visit: Visit| async move { visit.redirect(&visit.url) });
+        }
+        let found = |path| {
+            let (route, mut params) = routes.find(&Method::GET, path).unwrap();
+            (route.pattern, params.remove(0).1)
+        };
+        assert_eq!(found("/i/a%2Eb.md"), ("/i/{id}.md", "a.b".into()));
+        assert_eq!(found("/i/a%2Emd"), ("/i/{id}", "a.md".into()));
+    }
 }

@@ -1,14 +1,21 @@
 //! The history of one target: its builds, test runs and actions.
 
+mod case;
+mod runs;
+
+use std::collections::BTreeMap;
+
 use bbb_facts::{ActionRow, TargetRow, TargetStatus, TestRow, TestStatus, Timestamp};
 use bbb_html::{
-    Column, Nav, Page, Table, Tabs, Tone, Url, copy_button, empty, format, paging, status,
+    Column, Nav, Page, Table, Tabs, Tone, Url, chart, copy_button, empty, format, paging, status,
 };
 use maud::html;
 use serde::Serialize;
 
+use self::runs::{Outcome, Run};
+use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::{AllColumns, Rows, actions_table, build_link, when};
+use crate::parts::{AllColumns, Rows, actions_table, build_link, run_url, when};
 use crate::routes::Routes;
 use crate::urls;
 use crate::visit::{Answer, Visit};
@@ -21,10 +28,14 @@ struct TargetHistory {
     tests: Rows<TestRow>,
     builds: Rows<TargetRow>,
     actions: Rows<ActionRow>,
+    /// The builds among `tests` that ran the test, or for another target the runs among `actions`.
+    runs: Vec<Run>,
+    conclusions: Vec<Conclusion>,
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/t", page);
+    routes.get("/t/case", case::page);
 }
 
 /// Expands the short forms of a Bazel label: `//a/b`, `a/b:b` and `@//a/b:b` are `//a/b:b`.
@@ -55,20 +66,68 @@ async fn page(visit: Visit) -> Answer {
     if tests.is_empty() && builds.is_empty() && actions.is_empty() && full_label(label) != label {
         return visit.redirect(&urls::target(&full_label(label)));
     }
+    let tests = Rows::new(tests, PAGE_ROWS, |row| row.ts);
+    let actions = Rows::of_actions(actions, PAGE_ROWS);
+    let (runs, noun) = if tests.rows.is_empty() {
+        (actions.rows.iter().filter_map(|row| action_run(&row.0)).collect(), "run")
+    } else {
+        (test_runs(&tests.rows), "build")
+    };
     let history = TargetHistory {
         label: label.to_owned(),
-        tests: Rows::new(tests, PAGE_ROWS, |row| row.ts),
+        tests,
         builds: Rows::new(builds, PAGE_ROWS, |row| row.ts),
-        actions: Rows::of_actions(actions, PAGE_ROWS),
+        actions,
+        conclusions: runs::conclusion(runs.iter(), noun).into_iter().collect(),
+        runs,
     };
     visit.answer(&history, |history| draw(&visit, history))
 }
 
+fn action_run(row: &ActionRow) -> Option<Run> {
+    let outcome = match crate::parts::action_status(row).0 {
+        Tone::Bad => Outcome::Failed,
+        _ if row.exit_code == Some(0) && !row.failed() => Outcome::Passed,
+        _ => return None,
+    };
+    let ran = matches!(row.outcome, bbb_facts::Outcome::Executed | bbb_facts::Outcome::Uploaded);
+    Some(Run { ts: row.ts, outcome, duration_us: row.exec_us, url: run_url(row).filter(|_| ran)? })
+}
+
+/// One run for each build and configuration, newest first. Its duration is that of all attempts.
+fn test_runs(rows: &[AllColumns<TestRow>]) -> Vec<Run> {
+    let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for AllColumns(row) in rows {
+        by_build.entry((row.ts, &row.invocation, &row.config)).or_default().push(row);
+    }
+    let run = |rows: Vec<&TestRow>| {
+        let failed =
+            |row: &&TestRow| matches!(row.status, TestStatus::Failed | TestStatus::Timeout);
+        let outcome = if !bbb_trends::failed_test::passed(&rows)? {
+            Outcome::Failed
+        } else if rows.iter().any(failed) {
+            Outcome::Flaky
+        } else {
+            Outcome::Passed
+        };
+        let row = rows.iter().find(|row| !row.cached)?;
+        let duration_us = rows.iter().map(|row| row.duration_us).fold(0, u64::saturating_add);
+        Some(Run { ts: row.ts, outcome, duration_us, url: test_url(row) })
+    };
+    by_build.into_values().rev().filter_map(run).collect()
+}
+
+fn test_url(row: &TestRow) -> Url {
+    urls::test(&row.invocation, &row.target, &row.config)
+}
+
 fn draw(visit: &Visit, history: &TargetHistory) -> Page {
-    let TargetHistory { label, tests, builds, actions } = history;
+    let TargetHistory { label, tests, builds, actions, runs, conclusions } = history;
     let page = Page::new(Nav::Builds, label)
         .crumb("Builds", &urls::history())
         .meta(builds.rows.first().map_or("", |row| &row.0.kind))
+        .asset(chart::CSS)
+        .action(html! { @if let Some(latest) = tests.rows.first() { a.button href=(test_url(&latest.0)) { "Cases" } } })
         .action(html! { @if !tests.rows.is_empty() { a.button href=(Url::new("/tests").with("q", label)) { "By day" } } })
         .action(html! { a.button href=(Url::new("/cost").with("target", label)) { "Cost" } })
         .action(copy_button("Copy label", label));
@@ -89,7 +148,17 @@ fn draw(visit: &Visit, history: &TargetHistory) -> Page {
         tabs = tabs.tab(title, &url(name), name == current);
     }
     let next = next.map(|before| url(current).with("before", before.0));
-    page.tabs(tabs).body(table).body(paging("Newest first", None, next))
+    let title = if tests.rows.is_empty() {
+        "Time of each action that ran"
+    } else {
+        "Duration in each build that ran it"
+    };
+    let mut page = page.tabs(tabs);
+    if tests.rows.is_empty() || *current == "tests" {
+        page =
+            page.body(conclusion::draw(visit, conclusions)).body(runs::chart(title, runs.iter()));
+    }
+    page.body(table).body(paging("Newest first", None, next))
 }
 
 fn builds_table(rows: &[AllColumns<TargetRow>]) -> Table {
@@ -133,7 +202,7 @@ fn tests_table(rows: &[AllColumns<TestRow>]) -> Table {
     for AllColumns(row) in rows {
         let (tone, label) = test_status(row.status);
         let result = html! {
-            (status(tone, label))
+            a href=(test_url(row)) { (status(tone, label)) }
             span.muted {
                 @if row.cached { " cached" }
                 @for (name, number) in [("run", row.run), ("shard", row.shard), ("attempt", row.attempt)] {

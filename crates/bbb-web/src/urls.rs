@@ -21,6 +21,14 @@ pub(crate) fn target(label: &str) -> Url {
     Url::new("/t").with("label", label)
 }
 
+/// A test in one build.
+pub(crate) fn test(build_id: &str, label: &str, config: &str) -> Url {
+    build(build_id)
+        .join("test")
+        .with("label", label)
+        .with("config", bbb_html::format::short(config))
+}
+
 pub(crate) fn node(name: &str) -> Url {
     Url::new("/nodes").join(name)
 }

@@ -13,7 +13,7 @@ use buildbuildbuild::{
     bench, distrust, doctor,
     flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
     follow, forget, init,
-    inspect::{replay, why},
+    inspect::{replay, report, why},
     log_writer::LossyWriter,
     node, process, status,
 };
@@ -111,6 +111,7 @@ fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
         Tool::Log(args) => block_on(follow::run(args, &mut io::stdout()))?,
         Tool::Distrust(args) => print(&block_on(distrust::run(args))?),
         Tool::Why(args) => print(&block_on(why::run(*args))?),
+        Tool::Report(args) => print(&block_on(report::run(args))?),
         Tool::Replay(args) => block_on(replay::run(*args))?,
         Tool::Forget(args) => print(&block_on(forget::run(args))?),
         Tool::Bench(args) => block_on(bench::run(*args))?,

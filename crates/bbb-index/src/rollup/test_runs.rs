@@ -91,15 +91,25 @@ pub enum Same {
 /// Visits the flakes of `days`, and returns whether all failures were examined.
 ///
 /// One failure is visited once for each of its keys under which a pass is found.
-pub fn flakes(db: &Connection, days: Range<i64>, mut visit: impl FnMut(Flake)) -> Result<bool> {
+pub fn flakes(db: &Connection, days: Range<i64>, visit: impl FnMut(Flake)) -> Result<bool> {
+    flakes_of(db, days, None, visit)
+}
+
+/// Like [`flakes`], for one test if a `label` is given.
+pub fn flakes_of(
+    db: &Connection,
+    days: Range<i64>,
+    label: Option<&str>,
+    mut visit: impl FnMut(Flake),
+) -> Result<bool> {
     let mut failures = db.prepare_cached(
         "SELECT ts, invocation, log, day, inputs, variant, target, runs, duration_us
-         FROM test_failures WHERE day >= ?1 AND day < ?2 ORDER BY day DESC LIMIT ?3",
+         FROM test_failures WHERE day >= ?1 AND day < ?2 AND target = coalesce(?4, target) ORDER BY day DESC LIMIT ?3",
     )?;
     let mut pass = db.prepare_cached(
         "SELECT ts, invocation, log FROM test_passes WHERE day = ?1 AND inputs = ?2 AND variant = ?3",
     )?;
-    let mut rows = failures.query((days.start, days.end, MAX_FAILURES))?;
+    let mut rows = failures.query((days.start, days.end, MAX_FAILURES, label))?;
     let mut examined = 0;
     while let Some(row) = rows.next()? {
         examined += 1;

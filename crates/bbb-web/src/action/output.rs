@@ -12,6 +12,9 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::error::Result;
+use crate::excerpt::{self, Excerpt};
+use crate::memo::blocking;
+use crate::secrets::Secrets;
 use crate::stored::Stored;
 use crate::urls;
 
@@ -27,11 +30,13 @@ pub(super) struct Output {
     size_bytes: u64,
     /// The whole output, once the action has ended.
     url: Option<Url>,
+    /// For a failed command, the lines around its first error.
+    first_error: Option<Excerpt>,
 }
 
 impl Output {
     /// What the log with this resource name holds now; nothing if it cannot be read yet.
-    pub(super) async fn live(logs: &dyn Logs, resource: &str) -> Self {
+    pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         let Ok(Resource::Log(log)) = Resource::parse(resource) else { return Self::default() };
         let mut tail = Vec::new();
         let mut size_bytes = 0;
@@ -45,7 +50,7 @@ impl Output {
         };
         // An action that prints without a pause is shown as far as it was read.
         let _ = timeout(MAX_READ_TIME, read).await;
-        Self { size_bytes, ..Self::inline(&tail) }
+        Self::of_end(&tail, size_bytes, secrets)
     }
 
     /// The output of a result, which has a `digest`, `inline` bytes, or neither.
@@ -54,22 +59,47 @@ impl Output {
         digest: Option<Digest>,
         inline: &[u8],
         name: &str,
+        secrets: &Secrets,
+        failed: bool,
     ) -> Result<Self> {
-        let Some(digest) = digest else { return Ok(Self::inline(inline)) };
+        let Some(digest) = digest else {
+            return Ok(Self::of_end(inline, inline.len() as u64, secrets));
+        };
         let size_bytes = digest.size_bytes();
         let limit = TAIL_BYTES as u64;
-        match stored.read(digest, size_bytes.saturating_sub(limit), limit).await {
-            Err(bbb_cas::Error::Missing(_)) => Ok(Self { size_bytes, ..Self::default() }),
-            tail => {
-                let url = Some(urls::raw(&stored.instance, &digest, name));
-                Ok(Self { size_bytes, url, ..Self::inline(&tail?) })
-            }
-        }
+        let read = if failed {
+            excerpt::read_ends(&*stored.stores.cas, digest).await
+        } else {
+            stored.read(digest, size_bytes.saturating_sub(limit), limit).await
+        };
+        let bytes = match read {
+            Err(bbb_cas::Error::Missing(_)) => return Ok(Self { size_bytes, ..Self::default() }),
+            read => read?,
+        };
+        let url = Some(urls::raw(&stored.instance, &digest, name));
+        let (name, secrets) = (name.to_owned(), secrets.clone());
+        blocking(move || {
+            let screen = failed.then(|| secrets.screen(&bytes));
+            let first_error = screen.map(|screen| Excerpt::of_failure(&screen, 0..screen.len(), 0));
+            let first_error = first_error.filter(|excerpt| excerpt.first_error.is_some());
+            let first_error = first_error.map(|excerpt| excerpt.from(&name, url.clone()));
+            Self { url, first_error, ..Self::of_end(&bytes, size_bytes, &secrets) }
+        })
+        .await
     }
 
-    fn inline(bytes: &[u8]) -> Self {
-        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
-        Self { tail: tail.into_owned(), size_bytes: bytes.len() as u64, url: None }
+    /// `bytes` end where the output of `size_bytes` ends.
+    fn of_end(bytes: &[u8], size_bytes: u64, secrets: &Secrets) -> Self {
+        let mut tail = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
+        if size_bytes > tail.len() as u64 {
+            tail = excerpt::without_cut_line(tail);
+        }
+        Self { tail: secrets.output(tail), size_bytes, ..Self::default() }
+    }
+
+    /// The first error, unless the output is so short that its own section shows that at once.
+    pub(super) fn hidden_error(&self) -> Option<&Excerpt> {
+        self.first_error.as_ref().filter(|excerpt| excerpt.is_partial)
     }
 
     /// A section, or nothing if there is no output.

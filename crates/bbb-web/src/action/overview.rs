@@ -12,8 +12,10 @@ use serde::Serialize;
 
 use super::output::Output;
 use super::subject::Subject;
+use crate::cause::Ending;
 use crate::error::Result;
 use crate::parts::{AllColumns, first_of};
+use crate::secrets::Secrets;
 use crate::stored::digest_text;
 use crate::visit::{Answer, Visit};
 use crate::{connect, live, urls};
@@ -27,6 +29,8 @@ struct Overview<'a> {
     action: Option<&'a ActionView>,
     run: Option<AllColumns<ActionRow>>,
     live: Option<&'a LiveAction>,
+    /// Why the run failed.
+    failure: Option<String>,
     stdout: Output,
     stderr: Output,
     /// Those of the result that is cached now.
@@ -39,7 +43,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let subject = Subject::read(&visit).await?;
     let stored = &subject.stored;
     let digest = digest_text(&stored.digest);
-    let (stdout, stderr) = printed(&visit, &subject).await?;
+    let secrets = Secrets::of(&visit.site).and_of_action(&*stored.stores.cas, stored.digest).await;
+    let (stdout, stderr) = printed(&visit, &subject, &secrets).await?;
     let outputs = subject
         .result
         .as_ref()
@@ -51,6 +56,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
         action: subject.action.as_ref(),
         run: subject.run.clone().map(AllColumns),
         live: subject.live.as_ref(),
+        failure: subject.run.as_ref().and_then(cause).map(|cause| secrets.text(&cause)),
         stdout,
         stderr,
         outputs: outputs.unwrap_or_default(),
@@ -60,13 +66,20 @@ pub(super) async fn page(visit: Visit) -> Answer {
     visit.answer(&overview, |overview| draw(&subject, overview, offset))
 }
 
+fn cause(run: &ActionRow) -> Option<String> {
+    const CANCELLED: u64 = 1;
+    let ActionRow { mnemonic, status, exit_code, message: words, .. } = run;
+    let ending = Ending { mnemonic, status: *status, exit_code: *exit_code, words };
+    (run.failed() && run.status != CANCELLED).then(|| ending.sentence())
+}
+
 /// Standard output and standard error.
-async fn printed(visit: &Visit, subject: &Subject) -> Result<(Output, Output)> {
+async fn printed(visit: &Visit, subject: &Subject, secrets: &Secrets) -> Result<(Output, Output)> {
     if let Some(live) = &subject.live {
         let logs = &*visit.site.logs;
         return Ok(tokio::join!(
-            Output::live(logs, &live.stdout),
-            Output::live(logs, &live.stderr)
+            Output::live(logs, &live.stdout, secrets),
+            Output::live(logs, &live.stderr, secrets)
         ));
     }
     let stored = &subject.stored;
@@ -84,14 +97,19 @@ async fn printed(visit: &Visit, subject: &Subject) -> Result<(Output, Output)> {
         ],
         _ => Default::default(),
     };
+    let failed = subject.run.as_ref().is_some_and(ActionRow::failed);
     tokio::try_join!(
-        Output::stored(stored, stdout.0, stdout.1, "stdout"),
-        Output::stored(stored, stderr.0, stderr.1, "stderr"),
+        Output::stored(stored, stdout.0, stdout.1, "stdout", secrets, failed),
+        Output::stored(stored, stderr.0, stderr.1, "stderr", secrets, failed),
     )
 }
 
 fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
     subject.page("").live(subject.is_pending()).body(html! {
+        @if let Some(cause) = &view.failure { div.stack {
+            (banner(Tone::Bad, cause, ""))
+            @if let Some(error) = view.stderr.hidden_error().or(view.stdout.hidden_error()) { (error) }
+        } }
         @if view.conflict.is_some() {
             (banner(Tone::Warn, "This action is not deterministic", html! {
                 "Two runs gave different outputs. " a href=(subject.url.join("runs")) { "See the difference" }

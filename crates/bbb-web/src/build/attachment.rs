@@ -1,25 +1,22 @@
 //! Reads the files that a build names. A share link opens these blobs and no others.
 
+use std::sync::Arc;
+
 use bbb_cas::Wanted;
 use bbb_digest::Digest;
-use bbb_events::File;
+use bbb_events::{CaseStatus, File, TestAttempt, TestReport};
 use bbb_html::Url;
-use bbb_html::ansi::{self, Line, Screen};
+use bbb_html::ansi::Screen;
 use bbb_timeline::Action;
 use futures::TryStreamExt;
-use maud::{Markup, Render, html};
-use serde::Serialize;
 
 use super::invocation::Invocation;
 use crate::error::{Error, Result};
-use crate::memo::blocking;
+use crate::excerpt::{self, Excerpt};
+use crate::memo::{Version, blocking};
+use crate::secrets::Secrets;
 use crate::site::Site;
 use crate::visit::Visit;
-
-/// How much of the end of some output is read for an excerpt.
-const EXCERPT_BYTES: u64 = 64 << 10;
-/// The most text that an excerpt shows, unless its last line is longer.
-const MAX_EXCERPT_TEXT_BYTES: usize = 6 << 10;
 
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -125,68 +122,87 @@ pub(super) async fn requested(visit: &Visit, build: &Invocation) -> Result<File>
     log.ok_or_else(|| Error::not_found("No such file", "This build names no file with this hash."))
 }
 
-/// The last lines of some output.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct Excerpt {
-    pub(super) name: String,
-    pub(super) text: String,
-    /// The page with all of the output.
-    pub(super) url: Option<Url>,
-    /// Why the output cannot be shown.
-    pub(super) error: Option<String>,
-    #[serde(skip)]
-    styled: Markup,
+/// What to mask in the output of a command, which the cluster knows if it has a `run` of it.
+pub(super) async fn secrets(visit: &Visit, run: Option<&Action>) -> Secrets {
+    let secrets = Secrets::of(&visit.site);
+    match run.map(|run| (visit.stores(&run.instance), run.digest)) {
+        Some((Ok(stores), action)) => secrets.and_of_action(&*stores.cas, action).await,
+        _ => secrets,
+    }
 }
 
-impl Excerpt {
-    pub(super) async fn of_file(
-        site: &Site,
-        build: &Invocation,
-        file: &File,
-        lines: usize,
-    ) -> Self {
-        match read_end(site, file, EXCERPT_BYTES).await {
-            Ok(bytes) => {
-                let screen = blocking(move || ansi::parse(&bytes)).await.unwrap_or_default();
-                Self::of_screen(&file.name, url(build, file), &screen, lines)
-            }
-            Err(error) => Self {
-                name: file.name.clone(),
-                error: Some(error.sentence(file)),
-                ..Self::default()
-            },
+/// The first error of a file if its command `failed`, or else its last `lines` lines.
+pub(super) async fn excerpt(
+    visit: &Visit,
+    build: &Invocation,
+    file: &File,
+    secrets: &Secrets,
+    failed: bool,
+    lines: usize,
+) -> Excerpt {
+    let select = if failed { Excerpt::of_failure } else { Excerpt::of_end };
+    let selected = match ends(&visit.site, file, secrets).await {
+        Ok(screen) => {
+            blocking(move || select(&screen, test_log_header(&screen)..screen.len(), lines)).await
         }
+        Err(error) => Err(error),
+    };
+    let excerpt = match selected {
+        Ok(excerpt) => excerpt,
+        Err(error) => return Excerpt::unreadable(&file.name, error.detail),
+    };
+    let mut url = url(build, file);
+    if excerpt.first_error.is_some() && size_bytes(file).is_some_and(excerpt::is_read_whole) {
+        url = url.map(|url| url.with("line", excerpt.line + 1));
     }
+    excerpt.from(&file.name, url)
+}
 
-    pub(super) fn of_screen(name: &str, url: Option<Url>, screen: &Screen, lines: usize) -> Self {
-        Self::of_lines(name, url, screen.lines().skip(screen.len().saturating_sub(lines)).collect())
+/// Both ends of a file, redacted.
+async fn ends(site: &Site, file: &File, secrets: &Secrets) -> Result<Arc<Screen>> {
+    let unreadable = |why: Unreadable| Error::not_found("Not in the cache", why.sentence(file));
+    if let Some(text) = &file.contents {
+        return Ok(Arc::new(secrets.screen(text.as_bytes())));
     }
+    let (instance, digest) = file.blob().ok_or_else(|| unreadable(Unreadable::OnClient))?;
+    let bytes = excerpt::read_ends(&*site.instances.get(&instance).cas, digest).await;
+    let bytes = bytes.map_err(|error| unreadable(error.into()))?;
+    let owned = secrets.clone();
+    let parse = blocking(move || owned.screen(&bytes));
+    let version = Version { number: secrets.fingerprint(), growing: false };
+    site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
+}
 
-    pub(super) fn of_lines(name: &str, url: Option<Url>, mut lines: Vec<Line<'_>>) -> Self {
-        let mut bytes = 0;
-        let fitting = lines.iter().rev().take_while(|line| {
-            bytes += line.text().len();
-            bytes <= MAX_EXCERPT_TEXT_BYTES
+/// The number of lines that Bazel puts before the output of a test.
+fn test_log_header(screen: &Screen) -> usize {
+    let starts = ["exec ${PAGER", "Executing tests from ", "-----"];
+    let matching =
+        screen.lines().zip(starts).filter(|(line, start)| line.text().starts_with(start));
+    if matching.count() == starts.len() { starts.len() } else { 0 }
+}
+
+/// The cases of an attempt, failures first. They are not redacted. The error is a sentence.
+pub(super) async fn report(
+    site: &Site,
+    attempt: Option<&TestAttempt>,
+    limit_bytes: u64,
+) -> TestReport {
+    let Some(file) = attempt.and_then(TestAttempt::xml) else { return TestReport::default() };
+    let unread = |why| TestReport { error: Some(why), ..TestReport::default() };
+    let xml = match read(site, file, limit_bytes).await {
+        Ok(xml) => xml,
+        Err(error) => return unread(error.sentence(file)),
+    };
+    let parse = blocking(move || {
+        let mut report = TestReport::read(&xml);
+        report.cases.sort_by_key(|case| {
+            (case.status != CaseStatus::Failed, case.status != CaseStatus::Flaky)
         });
-        lines.drain(..lines.len().saturating_sub(fitting.count().max(1)));
-        Self {
-            name: name.to_owned(),
-            text: lines.iter().flat_map(|line| [line.text(), "\n"]).collect(),
-            url,
-            error: None,
-            styled: html! { @for line in lines { (line) "\n" } },
-        }
-    }
-}
-
-impl Render for Excerpt {
-    fn render(&self) -> Markup {
-        html! {
-            @if let Some(error) = &self.error {
-                p.muted { (error) }
-            } @else if !self.text.is_empty() {
-                pre.term { (self.styled) }
-            }
-        }
-    }
+        let omitted =
+            (report.omitted_cases > 0).then(|| format!("it has {} more", report.omitted_cases));
+        let cause = report.error.take().or(omitted);
+        report.error = cause.map(|cause| format!("Not all cases of test.xml are listed: {cause}."));
+        report
+    });
+    parse.await.unwrap_or_else(|error| unread(error.detail))
 }

@@ -1,9 +1,9 @@
-//! The first page of a build: the failure, the headline figures and the end of the log.
+//! The first page of a build: the failures or the end of the log, the findings and the headline figures.
 
 use bbb_events::{TargetStatus, TestStatus};
 use bbb_facts::BuildStatus;
 use bbb_html::{
-    Column, Figures, KeyValues, Table, Tone, Url, banner, command, format, section, section_with,
+    Column, Figures, KeyValues, Table, Tone, Url, banner, format, section, section_with,
     status_icon,
 };
 use bbb_record::LiveAction;
@@ -11,30 +11,34 @@ use bbb_timeline::Action;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attachment::Excerpt;
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
 use super::list::Paged;
+use super::next_steps::NextSteps;
 use super::repeat::Repeat;
-use super::{action_list, labels, log, time_spent, why_ran};
+use super::{action_list, labels, log, report, time_spent, why_ran};
 use crate::conclusion::{self, Conclusion};
+use crate::error::Result;
+use crate::excerpt::Excerpt;
 use crate::parts::{file_name, first_of};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
 
+const PAGE_FAILURES: usize = 3;
 const LOG_LINES: usize = 14;
 const LISTED_ACTIONS: usize = 8;
 
 #[derive(Serialize)]
-struct View {
-    conclusions: Vec<Conclusion>,
-    failures: Paged<Failure>,
+pub(super) struct View {
+    pub(super) conclusions: Vec<Conclusion>,
+    pub(super) failures: Paged<Failure>,
+    pub(super) next_steps: NextSteps,
     targets: Counts,
     tests: Counts,
     critical_path_ms: u64,
     log: Excerpt,
-    repeat: Option<Repeat>,
+    pub(super) repeat: Option<Repeat>,
     /// The first actions that are running or queued.
     in_progress: Vec<LiveAction>,
     /// Stands in for the log of a build without events.
@@ -53,29 +57,52 @@ struct Counts {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let view = view(&visit, &build, PAGE_FAILURES).await?;
+    frame::answer(&visit, &build, Tab::Overview, &view, |page| {
+        page.body(draw(&visit, &build, &view))
+    })
+}
+
+/// The content of the page and of its Markdown form, with `rows` failures by default.
+pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Result<View> {
     let events = &build.events;
-    let screen = log::console_screen(&visit.site, &build).await?;
+    let screen = log::console_screen(&visit.site, build).await?;
     let mut latest_actions = Vec::new();
     if !build.has_events() {
         let actions = build.actions(&visit.site).await?;
         latest_actions.extend(actions.all.iter().rev().take(LISTED_ACTIONS).cloned());
     }
-    let (time, causes) =
-        tokio::join!(time_spent::conclusions(&visit, &build), why_ran::conclusions(&visit, &build));
-    let view = View {
+    let (time, causes, failures, next_steps) = tokio::join!(
+        time_spent::conclusions(visit, build),
+        why_ran::conclusions(visit, build),
+        failures::find(visit, build, &screen, rows),
+        NextSteps::of(visit, build),
+    );
+    Ok(View {
         conclusions: [time, causes].concat(),
-        failures: failures::find(&visit, &build, &screen).await?,
-        targets: Counts::of_targets(&build),
-        tests: Counts::of_tests(&build),
+        failures: failures?,
+        next_steps,
+        targets: Counts::of_targets(build),
+        tests: Counts::of_tests(build),
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
-        log: Excerpt::of_screen("log", Some(build.url("log")), &screen, LOG_LINES),
-        repeat: Repeat::new(events, &events.command, &events.patterns),
-        in_progress: in_progress(&visit, &build).await,
+        log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
+            .from("log", Some(build.url("log"))),
+        repeat: Repeat::of_build(events),
+        in_progress: in_progress(visit, build).await,
         latest_actions,
-    };
-    frame::answer(&visit, &build, Tab::Overview, &view, |page| {
-        page.body(draw(&visit, &build, &view))
     })
+}
+
+impl View {
+    /// `3 tests (1 failed)`, and likewise the targets.
+    pub(super) fn counts(&self) -> Vec<String> {
+        let all = [(&self.targets, "target", "all built"), (&self.tests, "test", "all passed")];
+        let present = all.into_iter().filter(|(counts, ..)| counts.total > 0);
+        let text = |(counts, noun, all_good): (&Counts, _, _)| {
+            format!("{} ({})", format::plural(counts.total, noun), counts.note(all_good))
+        };
+        present.map(text).collect()
+    }
 }
 
 async fn in_progress(visit: &Visit, build: &Invocation) -> Vec<LiveAction> {
@@ -134,8 +161,11 @@ fn counted(parts: &[(u64, &str)]) -> String {
 }
 
 fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
+    // The log of a failed build ends with what the cards show.
+    let shows_log = view.failures.total == 0 || build.summary.status != BuildStatus::Failed;
     html! {
         (failures::draw(visit, &view.failures))
+        (view.next_steps.draw())
         @if build.summary.status == BuildStatus::Disconnected {
             (banner(Tone::Warn, "The events stopped before the result",
                 "The client was killed or lost its connection. This is what arrived until then."))
@@ -143,7 +173,7 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
         (conclusion::draw(visit, &view.conclusions))
         (figures(build, view))
         @if !view.in_progress.is_empty() { (section("In progress", progress_table(visit, &view.in_progress))) }
-        @if !view.log.text.is_empty() {
+        @if shows_log && !view.log.text.is_empty() {
             (section_with("Log", html! { a href=(build.url("log")) { "Full log" } }, &view.log))
         }
         @if !view.latest_actions.is_empty() {
@@ -153,7 +183,7 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
         div.columns {
             (section("About", about(visit, build)))
             @match (&view.repeat, build.source) {
-                (Some(repeat), _) => (section("Repeat this build", draw_repeat(repeat))),
+                (Some(repeat), _) => (section("Repeat this build", repeat)),
                 (None, Source::Requests) => (section("No build events", html! { p.muted {
                     "This page is made from the client's requests, so it has no log, targets or tests. "
                     "Bazel sends those when " code { "--bes_backend" } " names this cluster."
@@ -175,34 +205,49 @@ fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
 fn figures(build: &Invocation, view: &View) -> Figures {
     let summary = &build.summary;
     let totals = &summary.actions;
-    let link = |page, text: String| html! { a.quiet href=(build.url(page)) { (text) } };
-    let time_note = |us: u64, what| html! { @if us > 0 { (format::micros(us)) " " (what) } };
+    let link =
+        |url: &Url, text: String| html! { @if !text.is_empty() { a.quiet href=(url) { (text) } } };
+    let time = |us: u64, what| {
+        if us > 0 { format!("{} {what}", format::micros(us)) } else { String::new() }
+    };
+    let [timing, actions] = ["timing", "actions"].map(|page| build.url(page));
     let mut figures = Figures::new().figure(
         "Duration",
-        link("timing", format::millis(summary.duration_ms)),
-        time_note(view.critical_path_ms.saturating_mul(1000), "critical path"),
+        link(&timing, format::millis(summary.duration_ms)),
+        link(&timing, time(view.critical_path_ms.saturating_mul(1000), "critical path")),
     );
+    // These lists begin with what did not pass.
     if build.has_events() {
-        let count = link("targets", format::count(view.targets.total));
-        figures = figures.figure("Targets", count, view.targets.note("all built"));
+        let url = build.url("targets");
+        let count = link(&url, format::count(view.targets.total));
+        figures = figures.figure("Targets", count, link(&url, view.targets.note("all built")));
     }
     if view.tests.total > 0 {
-        let count = link("tests", format::count(view.tests.total));
-        figures = figures.figure("Tests", count, view.tests.note("all passed"));
+        let url = build.url("tests");
+        let count = link(&url, format::count(view.tests.total));
+        figures = figures.figure("Tests", count, link(&url, view.tests.note("all passed")));
     }
-    let ran =
-        counted(&[(totals.executed + totals.merged, "executed"), (totals.uploaded, "ran locally")]);
+    let ran = [
+        (totals.executed, "executed", "executed"),
+        (totals.merged, "merged", "merged"),
+        (totals.uploaded, "ran locally", "uploaded"),
+    ];
+    let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|part| part.0 > 0).enumerate() {
+        @if index > 0 { ", " }
+        (link(&actions.with("outcome", outcome), counted(&[(*count, what)])))
+    } };
+    let by_run_time = actions.with("sort", "run");
     figures
-        .figure("Remote actions", link("actions", format::count(summary.action_count())), ran)
+        .figure("Remote actions", link(&actions, format::count(summary.action_count())), ran)
         .figure(
             "Action cache hits",
-            link("cache", summary.hit_rate()),
-            time_note(totals.saved_us, "saved"),
+            link(&build.url("cache"), summary.hit_rate()),
+            link(&actions.with("outcome", "hit"), time(totals.saved_us, "saved")),
         )
         .figure(
             "Run time of actions",
-            link("timing", labels::or_dash(totals.exec_us, format::micros)),
-            time_note(totals.cpu_us, "of CPU"),
+            link(&by_run_time, labels::or_dash(totals.exec_us, format::micros)),
+            link(&by_run_time, time(totals.cpu_us, "of CPU")),
         )
 }
 
@@ -242,16 +287,5 @@ fn about(visit: &Visit, build: &Invocation) -> KeyValues {
         .row("Host", &origin.host)
         .row("Role", &origin.role)
         .row("Instance", &summary.instance)
-}
-
-fn draw_repeat(repeat: &Repeat) -> Markup {
-    html! {
-        (command(&repeat.command))
-        @if !repeat.redacted_options.is_empty() {
-            p.muted {
-                "Add these options yourself, because their values are not stored: "
-                code { (repeat.redacted_options.join(" ")) }
-            }
-        }
-    }
+        .row("Report", html! { a href=(report::url(build)) { "Markdown" } })
 }

@@ -1,27 +1,35 @@
 //! One test of a build: its shards and attempts, and the cases and log of one attempt.
 
-use bbb_events::{CaseStatus, Test, TestAttempt, TestCase, TestReport};
-use bbb_html::{Column, Table, Tone, copy_button, empty, format, section, section_with};
+use bbb_events::{Test, TestAttempt, TestCase, TestStatus};
+use bbb_facts::Timestamp;
+use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attachment::{self, Excerpt};
 use super::files::{self, ListedFile};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::labels::{self, Label};
 use super::list::{Paged, Window};
 use super::repeat::Repeat;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
+use super::{attachment, labels, test_findings};
+use crate::conclusion::{self, Conclusion};
 use crate::error::{Error, Result};
+use crate::excerpt::Excerpt;
 use crate::memo::blocking;
-use crate::urls;
+use crate::parts::first_of;
+use crate::secrets::Secrets;
 use crate::visit::{Answer, Visit};
+use crate::{test_case, urls};
 
 const MAX_REPORT_BYTES: u64 = 16 << 20;
 const LOG_LINES: usize = 60;
 const PAGE_ROWS: usize = 20;
-const MAX_TRACE_CHARS: usize = 4000;
+/// The lines from each end of a trace.
+const TRACE_LINES: usize = 20;
+/// The test's action is looked for among this many of its target, up to this long after the build.
+const EXAMINED_RUNS: usize = 8;
+const CLOCK_MARGIN_MS: i64 = 5000;
 
 #[derive(Serialize)]
 struct View<'a> {
@@ -35,6 +43,8 @@ struct View<'a> {
     cases_error: Option<String>,
     log: Option<Excerpt>,
     files: Paged<ListedFile>,
+    /// What earlier builds say about a failed test.
+    history: Vec<Conclusion>,
 }
 
 #[derive(Serialize)]
@@ -45,6 +55,10 @@ struct Numbered<'a> {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    if !build.has_events() {
+        // A target's history also links to builds whose events have expired.
+        return visit.redirect(&urls::build(build.id()));
+    }
     let test = requested_test(&visit, &build)?;
     let selected = visit.parsed("attempt")?.or(decisive_attempt(test).map(|index| index + 1));
     let attempt = selected.and_then(|number| test.attempts.get(number.checked_sub(1)?));
@@ -52,11 +66,21 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         let attempts = format::plural(test.attempts.len() as u64, "attempt");
         return Err(Error::not_found("No such attempt", format!("This test has {attempts}.")));
     }
-    let report = read_report(&visit, attempt).await?;
-    let log = match attempt.and_then(TestAttempt::log) {
-        Some(file) => Some(Excerpt::of_file(&visit.site, &build, file, LOG_LINES).await),
-        None => None,
+    let secrets = secrets(&visit, &build, test).await;
+    let read_log = async {
+        let failed = attempt?.status == TestStatus::Failed;
+        Some(
+            attachment::excerpt(&visit, &build, attempt?.log()?, &secrets, failed, LOG_LINES).await,
+        )
     };
+    let (log, report, history) = tokio::join!(
+        read_log,
+        attachment::report(&visit.site, attempt, MAX_REPORT_BYTES),
+        test_findings::conclusions(&visit, &build, test),
+    );
+    let cases = Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases);
+    let cases_error = report.error.map(|error| secrets.text(&error));
+    let cases = blocking(move || cases.map(|case| test_case::shown(&case, &secrets))).await?;
     let outputs = attempt.map_or(&[][..], |attempt| &attempt.files);
     let outputs = Window::named(&visit, "files", PAGE_ROWS)?.cut(outputs);
     let mut files = outputs.map(|file| ListedFile::new(&build, "", file));
@@ -65,21 +89,18 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         test.attempts.iter().zip(1..).map(|(attempt, number)| Numbered { number, attempt });
     let view = View {
         test: TestSummary::new(&build, test),
-        repeat: Repeat::new(
-            &build.events,
-            &build.events.command,
-            std::slice::from_ref(&test.label),
-        ),
+        repeat: Repeat::of_targets(&build.events, &build.events.command, [&test.label]),
         attempts: Window::named(&visit, "attempts", PAGE_ROWS)?.cut(attempts),
         selected,
-        cases: Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases),
-        cases_error: report.error,
+        cases,
+        cases_error,
         log,
         files,
+        history,
     };
     frame::answer(&visit, &build, Tab::Tests, &view, |page| {
         page.body(heading(&visit, &build, test, &view)).body(match attempt {
-            Some(attempt) => draw_attempt(&visit, &attempt_name(test, attempt), &view),
+            Some(attempt) => draw_attempt(&visit, test, attempt, &view),
             None => empty(
                 "This test has not run",
                 "It is still waiting, was skipped, or could not be built.",
@@ -103,25 +124,18 @@ fn requested_test<'a>(visit: &Visit, build: &'a Invocation) -> Result<&'a Test> 
     )
 }
 
-/// The cases of an attempt, failures first. The error is a sentence.
-async fn read_report(visit: &Visit, attempt: Option<&TestAttempt>) -> Result<TestReport> {
-    let Some(file) = attempt.and_then(TestAttempt::xml) else { return Ok(TestReport::default()) };
-    let xml = match attachment::read(&visit.site, file, MAX_REPORT_BYTES).await {
-        Ok(xml) => xml,
-        Err(error) => {
-            return Ok(TestReport { error: Some(error.sentence(file)), ..TestReport::default() });
-        }
-    };
-    blocking(move || {
-        let mut report = TestReport::read(&*xml);
-        report.cases.sort_by_key(|case| case.status != CaseStatus::Failed);
-        let omitted =
-            (report.omitted_cases > 0).then(|| format!("it has {} more", report.omitted_cases));
-        let cause = report.error.take().or(omitted);
-        report.error = cause.map(|cause| format!("Not all cases of test.xml are listed: {cause}."));
-        report
-    })
-    .await
+/// Asks for the target's rows, because all those of the build would take much longer to read.
+async fn secrets(visit: &Visit, build: &Invocation, test: &Test) -> Secrets {
+    let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
+    let before = Timestamp(end_ms.saturating_mul(1000));
+    let rows = visit.site.index.target_actions(&test.label, Some(before), EXAMINED_RUNS).await;
+    let runs = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
+    let run = runs.min_by_key(|row| row.invocation != build.id());
+    let secrets = Secrets::of(&visit.site);
+    match run.map(|row| (visit.stores(&row.instance), bbb_explain::action_digest(row))) {
+        Some((Ok(stores), Some(action))) => secrets.and_of_action(&*stores.cas, action).await,
+        _ => secrets,
+    }
 }
 
 fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> Markup {
@@ -140,6 +154,7 @@ fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> M
                 @if let Some(repeat) = &view.repeat { (copy_button("Copy Bazel command", &repeat.command)) }
             }
         }
+        (conclusion::draw(visit, &view.history))
         (attempt_table(visit, test, view).or(html! {}))
         (view.attempts.links(&visit.url))
     } }
@@ -178,12 +193,13 @@ fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
     table
 }
 
-fn draw_attempt(visit: &Visit, name: &str, view: &View<'_>) -> Markup {
+fn draw_attempt(visit: &Visit, test: &Test, attempt: &TestAttempt, view: &View<'_>) -> Markup {
+    let name = if view.attempts.total > 1 { attempt_name(test, attempt) } else { String::new() };
     html! {
         @if view.cases.total > 0 || view.cases_error.is_some() {
-            (section_with("Cases", if view.attempts.total > 1 { name } else { "" }, html! {
+            (section_with("Cases", name, html! {
                 @if let Some(error) = &view.cases_error { p.muted { (error) } }
-                (case_table(&view.cases.items).or(html! {}))
+                (case_table(visit, test, attempt, &view.cases.items).or(html! {}))
                 (view.cases.links(&visit.url))
             }))
         }
@@ -196,20 +212,20 @@ fn draw_attempt(visit: &Visit, name: &str, view: &View<'_>) -> Markup {
     }
 }
 
-fn case_table(cases: &[TestCase]) -> Table {
+fn case_table(visit: &Visit, test: &Test, attempt: &TestAttempt, cases: &[TestCase]) -> Table {
     let columns =
         [Column::main("Case"), Column::text("Suite").wide_only(), Column::number("Duration")];
     let mut table = Table::new("Cases", columns);
     for case in cases {
-        let label = match case.status {
-            CaseStatus::Passed => Label(Tone::Good, "Passed"),
-            CaseStatus::Failed => Label(Tone::Bad, "Failed"),
-            CaseStatus::Skipped => Label(Tone::Neutral, "Skipped"),
-        };
-        let message = if case.details.contains(&case.message) { "" } else { &case.message };
-        let trace = format::clip(format!("{message}\n{}", case.details).trim(), MAX_TRACE_CHARS);
+        let (tone, label) = test_case::label(case.status);
+        let history = test_case::url(&test.label, case, attempt.shard);
+        let trace = test_case::trace(case, TRACE_LINES).text;
         table.row(&[
-            &html! { (label.icon()) (format::clip(&case.name, 300)) @if !trace.is_empty() { pre.trace { (trace) } } },
+            &html! {
+                (status_icon(tone, label))
+                (visit.link(&history, format::clip(first_of([&case.name, "(no name)"]), 300)))
+                @if !trace.is_empty() { pre.trace { (trace) } }
+            },
             &format::clip(&case.suite, 300),
             &labels::or_dash(case.duration_ms, format::millis),
         ]);

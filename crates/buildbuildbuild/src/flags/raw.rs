@@ -299,6 +299,8 @@ pub enum Tool {
     Log(crate::follow::Args),
     /// Explain why actions were not served from the cache
     Why(Box<crate::inspect::why::Args>),
+    /// Print a build's verdict, failures and next steps as Markdown, for a CI job's summary
+    Report(crate::inspect::report::Args),
     /// Run an action on this machine, with its inputs and no sandbox
     Replay(Box<crate::inspect::replay::Args>),
     /// Load any server of the Remote Execution API and measure it

@@ -148,7 +148,7 @@ fn subcommands_parse_their_own_arguments() {
     assert!(told(&["sockaddr"]).contains("required"), "{}", told(&["sockaddr"]));
     assert_eq!(
         told(&["nope"]),
-        "unexpected \"nope\": flags start with --, and subcommands are init, doctor, status, sockaddr, log, why, replay, bench, distrust, forget; see --help"
+        "unexpected \"nope\": flags start with --, and subcommands are init, doctor, status, sockaddr, log, why, report, replay, bench, distrust, forget; see --help"
     );
     for help in ["-h", "--help", "-help", "-V", "--version", "-version"] {
         assert!(matches!(parse(words(&[help])), Ok(Invocation::Print(_))), "{help}");

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use axum::http::{HeaderMap, HeaderName, Method, Request, Uri};
+use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -222,6 +222,22 @@ impl Connection {
         path: &str,
         body: String,
     ) -> anyhow::Result<String> {
+        let (status, text) = self.exchange(method, path, body).await?;
+        anyhow::ensure!(status.is_success(), "{} ({status})", text.trim());
+        Ok(text)
+    }
+
+    /// Fetches a text page, and leaves its status to the caller.
+    pub(super) async fn get(&self, path: &str) -> anyhow::Result<(StatusCode, String)> {
+        self.exchange(Method::GET, path, String::new()).await
+    }
+
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> anyhow::Result<(StatusCode, String)> {
         let mut request =
             Request::builder().method(method).uri(path).body(tonic::body::Body::new(body))?;
         request.headers_mut().clone_from(&self.headers);
@@ -233,9 +249,7 @@ impl Connection {
         let body =
             axum::body::to_bytes(axum::body::Body::new(response.into_body()), MAX_TEXT_BYTES)
                 .await?;
-        let text = String::from_utf8_lossy(&body).into_owned();
-        anyhow::ensure!(status.is_success(), "{} ({status})", text.trim());
-        Ok(text)
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 }
 

@@ -1,0 +1,85 @@
+//! Draws each failure as a card: the cause, what earlier builds say, then the evidence.
+
+use bbb_html::{Tone, command, copy_button, format, status_icon};
+use maud::{Markup, html};
+
+use super::Failure;
+use crate::build::list::Paged;
+use crate::conclusion;
+use crate::visit::Visit;
+
+/// A longer command is folded away, so that the output stays in view.
+const MAX_OPEN_COMMAND_BYTES: usize = 300;
+/// A longer command is cut in HTML.
+const MAX_COMMAND_CHARS: usize = 10_000;
+
+pub(in crate::build) fn draw(visit: &Visit, failures: &Paged<Failure>) -> Markup {
+    html! { div.stack {
+        @for failure in &failures.items { (card(visit, failure)) }
+        (failures.links(&visit.url))
+    } }
+}
+
+impl Failure {
+    /// Whether the failed cases tell what the test's log would.
+    pub(in crate::build) fn has_case_messages(&self) -> bool {
+        self.cases.iter().any(|case| !case.text.is_empty())
+    }
+}
+
+fn card(visit: &Visit, failure: &Failure) -> Markup {
+    let title = if failure.label.is_empty() { "The build failed" } else { &failure.label };
+    let output = html! { @for output in &failure.output { (output) } };
+    html! { article.card.failure {
+        header {
+            h2 { (status_icon(Tone::Bad, "Failed")) (format::clip(title, 200)) }
+            p { (failure.message) }
+        }
+        (conclusion::draw(visit, &failure.history))
+        (cases(visit, failure))
+        @if !failure.has_case_messages() {
+            (output)
+        } @else if !output.0.is_empty() {
+            details { summary { "Log" } (output) }
+        }
+        @match &failure.command {
+            Some(line) if line.len() <= MAX_OPEN_COMMAND_BYTES => (command(line)),
+            Some(line) => details {
+                summary { "Command" }
+                @if line.len() <= MAX_COMMAND_CHARS { (command(line)) }
+                @else { pre { (format::clip(line, MAX_COMMAND_CHARS)) } }
+            },
+            None => {}
+        }
+        (buttons(visit, failure))
+    } }
+}
+
+fn cases(visit: &Visit, failure: &Failure) -> Markup {
+    let more = (failure.failed_cases - failure.cases.len()) as u64;
+    html! {
+        @for case in &failure.cases { div.case {
+            h3 {
+                (visit.link(&case.url, format::clip(&case.name, 200)))
+                " " span.muted { (format::clip(&case.suite, 200)) }
+            }
+            @if !case.text.is_empty() { pre { (case.text) } }
+        } }
+        @if more > 0 { p { a href=[&failure.url] { (format::plural(more, "more failed case")) } } }
+    }
+}
+
+fn buttons(visit: &Visit, failure: &Failure) -> Markup {
+    let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !visit.is_guest());
+    html! { div.row {
+        @if let Some(url) = url { a.button href=(url) { "Open " (failure.kind) } }
+        @for output in &failure.output {
+            @if let Some(url) = &output.url {
+                a.button href={ (url) @if let Some(line) = url.get("line") { "#L" (line) } } {
+                    "Full " (output.name)
+                }
+            }
+        }
+        @if let Some(repeat) = &failure.repeat { (copy_button("Copy Bazel command", repeat)) }
+    } }
+}

@@ -1,0 +1,96 @@
+//! Says why an action failed, in the words of the cluster or of Bazel.
+//!
+//! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error.
+//! The command's is only in the cluster's row and in Bazel's console output.
+
+use bbb_html::format;
+
+use crate::parts::first_of;
+
+/// The gRPC status of an action that timed out.
+const DEADLINE_EXCEEDED: u64 = 4;
+const MAX_WORDS_CHARS: usize = 600;
+
+/// What is known about the end of an action.
+#[derive(Default)]
+pub(crate) struct Ending<'a> {
+    pub(crate) mnemonic: &'a str,
+    /// The gRPC status of its execution in this cluster.
+    pub(crate) status: u64,
+    /// The exit code of its command.
+    pub(crate) exit_code: Option<i64>,
+    /// The reason, possibly on several lines.
+    pub(crate) words: &'a str,
+}
+
+impl Ending<'_> {
+    /// One line without a full stop, because it ends in others' words.
+    pub(crate) fn sentence(&self) -> String {
+        let subject = first_of([self.mnemonic, "The action"]);
+        let start = match (self.status, self.exit_code) {
+            (DEADLINE_EXCEEDED, _) => format!("{subject} timed out"),
+            (0, Some(code)) if code != 0 => format!("{subject} failed with exit code {code}"),
+            (status, _) if status != 0 && self.words.trim().is_empty() => {
+                format!("{subject} failed with gRPC status {status}")
+            }
+            _ => format!("{subject} failed"),
+        };
+        with_words(start, self.words)
+    }
+}
+
+/// Appends the lines of `words` that say something new.
+pub(crate) fn with_words(start: String, words: &str) -> String {
+    let words = format::clip(words, MAX_WORDS_CHARS);
+    let mut lines: Vec<&str> = Vec::new();
+    for line in words.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        if !lines.iter().any(|earlier| earlier.contains(line)) {
+            lines.push(line);
+        }
+    }
+    if lines.is_empty() { start } else { format!("{start}: {}", lines.join("; ")) }
+}
+
+/// Bazel's description of a failure, or nothing if it only says that the command failed.
+pub(crate) fn bazel_words(failure: &str) -> &str {
+    let words = failure.split_once("spawn failed:").map_or(failure, |parts| parts.1).trim();
+    let says_nothing = ["returned a non-zero exit code", "error executing ", "spawn failed"];
+    if says_nothing.iter().any(|phrase| words.contains(phrase)) {
+        return "";
+    }
+    words.trim_start_matches("Remote Execution Failure:").trim()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_an_exit_code_only_if_the_command_failed_by_itself() {
+        let sentence = |status, exit_code, words| {
+            Ending { mnemonic: "Link", status, exit_code, words }.sentence()
+        };
+        assert_eq!(sentence(0, Some(2), ""), "Link failed with exit code 2");
+        assert_eq!(sentence(0, Some(0), "no output"), "Link failed: no output");
+        assert_eq!(sentence(4, Some(137), "after 2s"), "Link timed out: after 2s");
+        assert_eq!(sentence(8, Some(137), "out of memory"), "Link failed: out of memory");
+        assert_eq!(sentence(9, None, ""), "Link failed with gRPC status 9");
+    }
+
+    #[test]
+    fn keeps_the_reason_in_bazels_description_once() {
+        let remote = "remote spawn failed: Remote Execution Failure:\nFailed Precondition: no worker\n\nno worker";
+        assert_eq!(
+            with_words("A".into(), bazel_words(remote)),
+            "A: Failed Precondition: no worker"
+        );
+        for failure in [
+            "Shell returned a non-zero exit code when running remotely",
+            "bash failed: error executing Shell command (from target //a:b) /bin/bash",
+            "worker spawn failed for Javac",
+            "remote spawn failed: ",
+        ] {
+            assert_eq!(bazel_words(failure), "");
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! The subcommand `report`, a client of the route `/i/ID.md`.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use tokio::time::{Instant, sleep};
+
+use super::connection::ServerArgs;
+
+/// The time between two requests.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The arguments of the subcommand.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// The invocation id of the build, or the URL of one of its pages
+    build: String,
+    /// How long to wait for the build's last events and records. After that, what has arrived is printed
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_wait)]
+    wait: Duration,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Returns the report as Markdown, whether the build passed or not.
+///
+/// # Errors
+/// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
+pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
+    let id = id_in(&build);
+    anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
+    let encoded = serde_urlencoded::to_string([("", id)])?;
+    let path = format!("/i/{}.md", encoded[1..].replace('+', "%20"));
+    let connection = server.connect().await?;
+    let started = Instant::now();
+    let mut partial = None;
+    loop {
+        let (status, text) = connection.get(&path).await?;
+        let failure = match status {
+            StatusCode::OK => return Ok(text),
+            StatusCode::ACCEPTED => {
+                partial = Some(text);
+                String::new()
+            }
+            StatusCode::NOT_FOUND => format!(
+                "the node shows no build {id:?}; check that --bes_backend names this cluster, and that this port serves pages"
+            ),
+            StatusCode::SERVICE_UNAVAILABLE => text,
+            _ => anyhow::bail!("{} ({status})", text.trim()),
+        };
+        if started.elapsed() >= wait {
+            return partial.ok_or_else(|| anyhow::anyhow!("{}", failure.trim()));
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+fn id_in(text: &str) -> &str {
+    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
+    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text).trim()
+}
+
+fn parse_wait(text: &str) -> Result<Duration, &'static str> {
+    bbb_reapi::decimal::duration(text).ok_or("use a duration such as 30s or 2m")
+}
