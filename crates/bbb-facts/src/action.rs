@@ -89,6 +89,8 @@ table! {
         exec_started: Timestamp,
         /// The one source file that the command compiles, if the action ran on this cluster and its arguments name the file.
         source: String,
+        /// For a failed execution, what the cluster told the client about it, such as that no worker matches.
+        message: String,
     }
 }
 

@@ -47,6 +47,9 @@ pub struct Action {
     /// The standard output and error of a failed action, unless they are empty.
     #[serde(skip)]
     pub logs: Box<[(&'static str, Digest)]>,
+    /// Not redacted.
+    #[serde(skip)]
+    pub message: Box<str>,
 }
 
 /// How far an unfinished action is.
@@ -172,6 +175,7 @@ impl Converter {
             output: row.output.into(),
             source: row.source.into(),
             progress: None,
+            message: row.message.into(),
         })
     }
 
