@@ -36,6 +36,10 @@ pub struct BuildFilter {
     pub target: Option<String>,
     /// The command, such as `test`.
     pub command: Option<String>,
+    /// All target patterns, separated by spaces.
+    pub pattern: Option<String>,
+    /// Whether the role is `CI`.
+    pub in_ci: Option<bool>,
     /// The CI job or the client's build id.
     pub group: Option<String>,
     /// The name of the client.
@@ -186,6 +190,7 @@ impl Conditions {
             (&filter.branch, "branch = ? COLLATE NOCASE"),
             (&filter.repo, "repo = ? COLLATE NOCASE"),
             (&filter.command, "command = ? COLLATE NOCASE"),
+            (&filter.pattern, "pattern = ? COLLATE NOCASE"),
             (&filter.tool, "tool = ? COLLATE NOCASE"),
             (&filter.group, "build_group = ? COLLATE NOCASE OR build_id = ? COLLATE NOCASE"),
             (&filter.commit, "instr(lower(commit_sha), lower(?)) = 1"),
@@ -202,6 +207,9 @@ impl Conditions {
         }
         if let Some(status) = filter.status {
             conditions.add("status = ?", status.to_string());
+        }
+        if let Some(in_ci) = filter.in_ci {
+            conditions.add("(role = 'CI' COLLATE NOCASE) = ?", in_ci);
         }
         for (time, sql) in [(filter.since, "started >= ?"), (filter.until, "started < ?")] {
             if let Some(Timestamp(time)) = time {

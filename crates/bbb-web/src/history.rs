@@ -25,14 +25,18 @@ const FIELDS: [(&str, &str); 5] = [
     ("command", "Command"),
 ];
 /// Filters that links set. They have a field only while they are in use.
-const LINKED_FIELDS: [(&str, &str); 6] = [
+const LINKED_FIELDS: [(&str, &str); 9] = [
     ("q", "Contains"),
+    ("pattern", "Pattern"),
     ("repo", "Repository"),
     ("tool", "Tool"),
     ("group", "CI job"),
     ("id", "Id"),
     ("day", "Day (UTC)"),
+    ("from", "From (UTC)"),
+    ("to", "To (UTC)"),
 ];
+const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")];
 
 #[derive(Serialize)]
 struct History {
@@ -48,7 +52,8 @@ pub(crate) fn routes(routes: &mut Routes) {
 /// The filter that the parameters of a history address describe.
 pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     let text = |name| url.get(name).map(str::to_owned);
-    let since = url.get("day").map(start_of_day).transpose()?;
+    let day = |name| url.get(name).map(|text| start_of_day(name, text)).transpose();
+    let last_day = [day("day")?, day("to")?].into_iter().flatten().min();
     Ok(BuildFilter {
         user: text("user"),
         branch: text("branch"),
@@ -56,13 +61,15 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         repo: text("repo"),
         target: url.get("target").map(full_label),
         command: text("command"),
+        pattern: text("pattern"),
+        in_ci: url.get("role").map(is_ci).transpose()?,
         group: text("group"),
         tool: text("tool"),
         text: text("q"),
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,
-        since,
-        until: since.map(|start| Timestamp(start.0 + DAY_US)),
+        since: day("day")?.max(day("from")?),
+        until: last_day.map(|start| Timestamp(start.0 + DAY_US)),
     })
 }
 
@@ -89,7 +96,8 @@ fn draw(visit: &Visit, history: &History) -> Page {
     let mut outcomes = vec![("", "Any")];
     outcomes
         .extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
-    let mut filters = Filters::new(url).select("status", "Outcome", &outcomes);
+    let mut filters =
+        Filters::new(url).select("status", "Outcome", &outcomes).select("role", "Role", &ROLES);
     let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
     for (name, label) in FIELDS.into_iter().chain(linked) {
         filters = filters.text(name, label);
@@ -114,8 +122,16 @@ fn status(word: &str) -> Result<BuildStatus> {
     })
 }
 
-fn start_of_day(text: &str) -> Result<Timestamp> {
-    let refuse = |_| Error::bad_request(format!("day={text} is not a date like 2026-03-31."));
+fn is_ci(role: &str) -> Result<bool> {
+    match role.to_ascii_lowercase().as_str() {
+        "ci" => Ok(true),
+        "local" => Ok(false),
+        _ => Err(Error::bad_request(format!("role={role} is neither ci nor local."))),
+    }
+}
+
+fn start_of_day(name: &str, text: &str) -> Result<Timestamp> {
+    let refuse = |_| Error::bad_request(format!("{name}={text} is not a date like 2026-03-31."));
     let day: NaiveDate = text.parse().map_err(refuse)?;
     Ok(Timestamp(day.and_time(NaiveTime::MIN).and_utc().timestamp_micros()))
 }

@@ -52,6 +52,8 @@ async fn lists_builds_by_each_filter() {
         commit_sha: "abc123".into(),
         command: "test".into(),
         build_group: "job".into(),
+        pattern: "//a/... //b".into(),
+        role: "ci".into(),
         ..invocation("c", "dev1", 1)
     };
     let target = action("a", 0).target;
@@ -82,6 +84,10 @@ async fn lists_builds_by_each_filter() {
             (BuildFilter { commit: text("ABC"), ..all() }, "c"),
             (BuildFilter { commit: text("%"), ..all() }, ""),
             (BuildFilter { command: text("test"), ..all() }, "c"),
+            (BuildFilter { pattern: text("//a/... //b"), ..all() }, "c"),
+            (BuildFilter { pattern: text("//a/..."), ..all() }, ""),
+            (BuildFilter { in_ci: Some(true), ..all() }, "c"),
+            (BuildFilter { in_ci: Some(false), ..all() }, "edba"),
             (BuildFilter { group: text("job"), ..all() }, "c"),
             (BuildFilter { text: text("1-Lap"), ..all() }, "c"),
             (BuildFilter { status: Some(BuildStatus::Failed), ..all() }, "c"),
