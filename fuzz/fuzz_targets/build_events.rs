@@ -1,9 +1,10 @@
 //! Any requests of the Build Event Service fold to one model, however their bytes arrive.
 //!
-//! The byte 0xFF separates requests. The input also serves as console output and as a file's URI.
+//! The byte 0xFF separates requests. The input also serves as console output, as an id, as a remote and as a file's URI.
 #![no_main]
 
-use bbb_events::{File, script};
+use bbb_events::{CommitLink, File, script};
+use bbb_facts::{RunId, spelling};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
@@ -17,6 +18,10 @@ fuzz_target!(|input: &[u8]| {
     let text = String::from_utf8_lossy(input);
     let output = script::encoded("id", [script::progress(&text)]);
     assert!(!script::fold([&*output[0]], usize::MAX).omitted.any());
+    assert_eq!(RunId::parse(&text).to_string(), text);
+    if let Some(link) = CommitLink::new(&spelling::repository(&text), "abc1234", |_| None) {
+        assert!(link.url.starts_with("http") && !link.url.contains(['@', '?', '#', ' ']));
+    }
     if let Some((_, digest)) = (File { uri: text.to_string(), ..File::default() }).blob() {
         assert!(text.to_lowercase().contains(digest.hex().as_str()));
     }

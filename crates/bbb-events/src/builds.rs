@@ -1,11 +1,14 @@
 //! Reads builds from the store, and caches their models.
 
+mod runs;
+
 use std::{
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bbb_facts::RunId;
 use bbb_sync::lock;
 use bbb_sync::spawn_blocking;
 use bytes::{Buf as _, Bytes};
@@ -25,7 +28,7 @@ use crate::{
     chunk,
     error::Error,
     fold::Fold,
-    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN},
+    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN, RunKey, StreamTag},
     model::Build,
     proto::{Envelope, StoredEvent, event::Payload},
     store::{Backlog, CONCURRENT_REQUESTS, Spool, Store},
@@ -49,7 +52,7 @@ const MAX_RELISTS: u32 = 3;
 #[derive(Clone)]
 pub struct Builds {
     pub(crate) store: Arc<Store>,
-    cache: Arc<Mutex<Cache<BuildKey, Cached, ByMemory>>>,
+    cache: Arc<Mutex<Cache<RunKey, Cached, ByMemory>>>,
     large_loads: Arc<Semaphore>,
     model_bytes: usize,
 }
@@ -58,6 +61,8 @@ pub struct Builds {
 pub(crate) struct Snapshot {
     pub build: Arc<Build>,
     pub listing: Listing,
+    /// The time since the last chunk or heartbeat. Zero once all events are there.
+    pub silence: Duration,
     /// When a node received the latest event.
     pub received_ms: u64,
 }
@@ -68,7 +73,7 @@ struct Cached {
 }
 
 struct Model {
-    stream: String,
+    stream: StreamTag,
     fold: Fold,
     /// How many of the events before the fold's last were in no listed chunk.
     unlisted_events: u64,
@@ -77,8 +82,8 @@ struct Model {
 
 struct ByMemory;
 
-impl Weighter<BuildKey, Cached> for ByMemory {
-    fn weight(&self, _: &BuildKey, cached: &Cached) -> u64 {
+impl Weighter<RunKey, Cached> for ByMemory {
+    fn weight(&self, _: &RunKey, cached: &Cached) -> u64 {
         ENTRY_BYTES + cached.bytes
     }
 }
@@ -104,13 +109,13 @@ impl Builds {
         }
     }
 
-    /// The build with this invocation id, whichever node receives its events. A repeated call reads
+    /// The build with this [`RunId`], whichever node receives its events. A repeated call reads
     /// only the new events.
     ///
     /// # Errors
     /// If the store is unavailable and the build is not cached.
     pub async fn get(&self, id: &str) -> Result<Option<Arc<Build>>, Error> {
-        let key = BuildKey::new(id);
+        let Some(key) = self.find_run(id).await? else { return Ok(None) };
         let model = self.model(&key).await;
         let is_cached = model.checked.is_some();
         if model.checked.is_some_and(|checked| checked.elapsed() < FRESH_FOR) {
@@ -131,7 +136,7 @@ impl Builds {
         &self,
         id: &str,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let key = BuildKey::new(id);
+        let Some(key) = self.find_run(id).await? else { return Ok(stream::empty().boxed()) };
         let objects = self.fetch_after(&key, 0).await?;
         let cursor =
             LogCursor { builds: self.clone(), key, objects, object: Bytes::new(), last_event: 0 };
@@ -144,12 +149,12 @@ impl Builds {
         Ok(parts.boxed())
     }
 
-    /// Deletes the events of a build. Other nodes stop showing it within a second.
+    /// Deletes the events of all runs of an invocation. Other nodes stop showing it within a second.
     ///
     /// # Errors
     /// If the store is unavailable. The call can be repeated.
     pub async fn forget(&self, id: &str) -> Result<(), Error> {
-        self.delete(&BuildKey::new(id)).await
+        self.delete(&BuildKey::new(RunId::parse(id).invocation)).await
     }
 
     /// What this node has acknowledged and could not store.
@@ -160,18 +165,19 @@ impl Builds {
     pub(crate) async fn delete(&self, key: &BuildKey) -> Result<(), Error> {
         let objects = self.store.list(&key.folder()).await?;
         self.store.delete(objects.into_iter().map(|meta| meta.location).collect()).await?;
-        lock(&self.cache).remove(key);
+        lock(&self.cache).retain(|run, _| run.build != *key);
         // The markers go last, so that expiry completes an interrupted deletion.
         self.store.delete(vec![key.marker(OPEN), key.marker(KEPT)]).await
     }
 
     /// The build as the store has it now.
-    pub(crate) async fn load(&self, key: &BuildKey) -> Result<Option<Snapshot>, Error> {
+    pub(crate) async fn load(&self, key: &RunKey) -> Result<Option<Snapshot>, Error> {
         self.refresh(key, self.model(key).await).await
     }
 
-    pub(crate) async fn list(&self, key: &BuildKey) -> Result<Option<Listing>, Error> {
-        Ok(Listing::new(key, self.store.list(&key.folder()).await?))
+    /// The runs of an invocation, the latest last.
+    pub(crate) async fn list(&self, key: &BuildKey) -> Result<Vec<Listing>, Error> {
+        Ok(Listing::all(key, self.store.list(&key.folder()).await?))
     }
 
     /// The contents of `chunks`, in order.
@@ -190,19 +196,21 @@ impl Builds {
     /// The contents of the chunks that have events after `sequence`.
     async fn fetch_after(
         &self,
-        key: &BuildKey,
+        key: &RunKey,
         sequence: u64,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let chunks = self.list(key).await?.into_iter().flat_map(|listing| listing.chunks);
+        let listing = key.select(self.list(&key.build).await?);
+        let chunks = listing.into_iter().flat_map(|listing| listing.chunks);
         Ok(self.fetch(chunks.filter(|chunk| chunk.last > sequence).collect()))
     }
 
     /// Locks the model of a build, so that concurrent readers share one load.
-    async fn model(&self, key: &BuildKey) -> OwnedMutexGuard<Model> {
+    async fn model(&self, key: &RunKey) -> OwnedMutexGuard<Model> {
         let model = {
             let mut cache = lock(&self.cache);
             cache.get(key).map(|cached| Arc::clone(&cached.model)).unwrap_or_else(|| {
-                let model = Arc::new(tokio::sync::Mutex::new(self.empty_model("")));
+                let model =
+                    Arc::new(tokio::sync::Mutex::new(self.empty_model(&StreamTag::default())));
                 cache.insert(key.clone(), Cached { model: Arc::clone(&model), bytes: 0 });
                 model
             })
@@ -210,20 +218,20 @@ impl Builds {
         model.lock_owned().await
     }
 
-    fn empty_model(&self, stream: &str) -> Model {
+    fn empty_model(&self, stream: &StreamTag) -> Model {
         let fold = Fold::new(self.model_bytes);
-        Model { stream: stream.to_owned(), fold, unlisted_events: 0, checked: None }
+        Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
     }
 
     async fn refresh(
         &self,
-        key: &BuildKey,
+        key: &RunKey,
         mut model: OwnedMutexGuard<Model>,
     ) -> Result<Option<Snapshot>, Error> {
         let shared = Arc::clone(OwnedMutexGuard::mutex(&model));
         let mut relists = 0;
         loop {
-            let listed = self.list(key).await;
+            let listed = self.list(&key.build).await.map(|listings| key.select(listings));
             // Readers that queued behind a slow failure take the cached model.
             model.checked = model.checked.filter(|_| listed.is_err()).map(|_| Instant::now());
             let Some(listing) = listed? else {
@@ -241,7 +249,7 @@ impl Builds {
     /// Folds the listed chunks that the model lacks.
     async fn catch_up(
         &self,
-        key: &BuildKey,
+        key: &RunKey,
         mut model: OwnedMutexGuard<Model>,
         listing: Listing,
     ) -> Result<Snapshot, Error> {
@@ -273,10 +281,14 @@ impl Builds {
             let cached = Cached { model: Arc::clone(OwnedMutexGuard::mutex(&model)), bytes };
             lock(&self.cache).insert(key.clone(), cached);
         }
-        model.fold.set_silent(listing.silence >= ABANDONED_AFTER);
+        let silence = match model.fold.build() {
+            build if build.complete && build.omitted.missing_events == 0 => Duration::ZERO,
+            _ => self.store.age(listing.written).await,
+        };
+        model.fold.set_silent(silence >= ABANDONED_AFTER);
         model.checked = Some(Instant::now());
         let build = Arc::clone(model.fold.build());
-        Ok(Snapshot { build, listing, received_ms: model.fold.received_ms })
+        Ok(Snapshot { build, listing, silence, received_ms: model.fold.received_ms })
     }
 }
 
@@ -289,7 +301,7 @@ impl fmt::Debug for Builds {
 /// A position in the stored console output.
 struct LogCursor {
     builds: Builds,
-    key: BuildKey,
+    key: RunKey,
     objects: BoxStream<'static, Result<Bytes, Error>>,
     /// The unread part of the current object.
     object: Bytes,

@@ -3,6 +3,7 @@
 
 use std::io::{self, Read as _};
 
+use bbb_facts::spelling::decode_twice_encoded;
 use prost::Message as _;
 use zstd::stream::read::Decoder;
 
@@ -51,4 +52,23 @@ pub(crate) fn decode_next(object: &mut &[u8]) -> Option<Chunk> {
     let frame = Decoder::with_buffer(object).ok()?.single_frame();
     frame.take(MAX_CHUNK_BYTES).read_to_end(&mut bytes).ok()?;
     Chunk::decode(&*bytes).ok()
+}
+
+/// Decodes a stored event, and the text in it that Bazel has encoded twice. Console output is not among that.
+pub(crate) fn decode_event(bytes: &[u8]) -> Option<StoredEvent> {
+    if !bytes.windows(3).any(starts_twice_encoded_character) {
+        return StoredEvent::decode(bytes).ok();
+    }
+    let rewrite = |field: &str, text: &str| match field {
+        "stdout" | "stderr" => None,
+        _ => decode_twice_encoded(text),
+    };
+    let mut filter = Filter::rewriting(&STORED_EVENT, &rewrite);
+    filter.push(bytes);
+    StoredEvent::decode(&*filter.finish().bytes).ok()
+}
+
+/// Whether these are the UTF-8 of a leading byte, and the start of that of a continuation byte.
+fn starts_twice_encoded_character(bytes: &[u8]) -> bool {
+    matches!(bytes, [0xc3, 0x82..=0xb4, 0xc2])
 }

@@ -4,15 +4,15 @@
 //! divided into chunks or how often they were sent.
 
 mod convert;
+mod selection;
 mod space;
 mod targets;
 
 use std::sync::Arc;
 
-use prost::Message as _;
-
 use self::{convert::millis, space::Space, targets::TargetIndex};
 use crate::{
+    chunk,
     model::{Build, BuildOption, Configuration, Outcome},
     origin,
     proto::{self, Chunk, StoredEvent, event::Payload, event_id::Kind},
@@ -96,8 +96,8 @@ impl Fold {
         let build = Arc::make_mut(&mut self.build);
         build.omitted.missing_events += sequence - build.last_event - 1;
         build.last_event = sequence;
-        let stored = StoredEvent::decode(bytes)
-            .unwrap_or_else(|_| StoredEvent { malformed: true, ..StoredEvent::default() });
+        let stored = chunk::decode_event(bytes)
+            .unwrap_or_else(|| StoredEvent { malformed: true, ..StoredEvent::default() });
         build.omitted.malformed_events += u64::from(stored.malformed);
         let envelope = stored.envelope.unwrap_or_default();
         build.updated_ms = build.updated_ms.max(millis(envelope.time, 0));
@@ -132,10 +132,16 @@ impl Fold {
                 build.log.push(&progress.stderr, self.log_bytes);
                 build.log.push(&progress.stdout, self.log_bytes);
             }
-            (Payload::Started(started), _) => start(build, started),
+            (Payload::Started(started), _) => {
+                start(build, started);
+                self.targets.select_tests(build);
+            }
             (Payload::Finished(finished), _) => finish(build, finished),
             (Payload::OptionsParsed(options), _) => build.explicit_options = options.explicit,
-            (Payload::CommandLine(line), _) => set_options(build, line),
+            (Payload::CommandLine(line), _) => {
+                set_options(build, line);
+                self.targets.select_tests(build);
+            }
             (Payload::Metadata(pairs), _) => build.metadata.extend(convert::pairs(pairs)),
             (Payload::WorkspaceStatus(pairs), _) => {
                 build.workspace_status.extend(convert::pairs(pairs));

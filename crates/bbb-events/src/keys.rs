@@ -2,13 +2,14 @@
 //!
 //! | key | content |
 //! |---|---|
-//! | `inv/ID/STREAM-FIRST-LAST.zst` | the events with these sequence numbers; ranges may overlap |
+//! | `inv/ID/STREAM-FIRST-LAST.zst` | the events of one [run](StreamTag) with these sequence numbers; ranges may overlap |
 //! | `inv/ID/alive` | empty; rewritten while an open stream has nothing to store |
 //! | `inv/ID/summary.json` | which rows were recorded, and the blobs to renew |
 //! | `inv-open/ID` | empty; the build's rows are still to be recorded |
 //! | `inv-kept/ID` | empty; its age decides when the build expires |
+//! | `inv-clock/RANDOM` | empty; exists while a node reads the store's clock |
 
-use std::time::{Duration, SystemTime};
+use std::{collections::BTreeMap, fmt, time::SystemTime};
 
 use bbb_digest::{Digest, Function};
 use object_store::{ObjectMeta, path::Path};
@@ -49,7 +50,7 @@ impl BuildKey {
         self.file("summary.json")
     }
 
-    pub(crate) fn chunk(&self, stream: &str, first: u64, last: u64) -> Path {
+    pub(crate) fn chunk(&self, stream: &StreamTag, first: u64, last: u64) -> Path {
         self.file(&format!("{stream}-{first:010}-{last:010}.zst"))
     }
 
@@ -58,20 +59,71 @@ impl BuildKey {
     }
 }
 
-/// Tells apart builds that were given the same `--invocation_id`.
-pub(crate) fn stream_tag(build_id: &str) -> String {
-    hash(build_id, 8)
+/// Tells apart the runs that were given the same `--invocation_id`: a hash of the build id, followed by `rN` if `N`
+/// runs came before.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct StreamTag {
+    /// Earlier releases leave this 0 for every run.
+    pub earlier_runs: u32,
+    build_hash: String,
 }
 
-/// The time since an object was written.
-pub(crate) fn age(object: &ObjectMeta) -> Duration {
-    SystemTime::from(object.last_modified).elapsed().unwrap_or_default()
+impl StreamTag {
+    /// The tag of the first run of an invocation id.
+    pub(crate) fn first(build_id: &str) -> Self {
+        Self { earlier_runs: 0, build_hash: hash(build_id, 8) }
+    }
+
+    /// The tag of a run with this build id that follows `latest`.
+    pub(crate) fn after(&self, latest: &Self) -> Self {
+        Self { earlier_runs: latest.earlier_runs.saturating_add(1), ..self.clone() }
+    }
+
+    /// Whether both runs have the same build id.
+    pub(crate) fn is_related(&self, other: &Self) -> bool {
+        self.build_hash == other.build_hash
+    }
+
+    fn parse(text: &str) -> Self {
+        let numbered = text.split_once('r').and_then(|(hash, n)| Some((hash, n.parse().ok()?)));
+        let (build_hash, earlier_runs) = numbered.unwrap_or((text, 0));
+        Self { earlier_runs, build_hash: build_hash.to_owned() }
+    }
+}
+
+impl fmt::Display for StreamTag {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.earlier_runs {
+            0 => formatter.write_str(&self.build_hash),
+            runs => write!(formatter, "{}r{runs}", self.build_hash),
+        }
+    }
+}
+
+/// One run among the objects of an invocation id.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct RunKey {
+    pub build: BuildKey,
+    /// `None` for whichever run is the latest.
+    pub stream: Option<StreamTag>,
+}
+
+impl RunKey {
+    pub(crate) fn latest(build: BuildKey) -> Self {
+        Self { build, stream: None }
+    }
+
+    /// Its listing among [all](Listing::all).
+    pub(crate) fn select(&self, listings: Vec<Listing>) -> Option<Listing> {
+        let is_wanted = |stream| self.stream.as_ref().is_none_or(|wanted| *wanted == stream);
+        listings.into_iter().rfind(|listing| is_wanted(listing.stream.clone()))
+    }
 }
 
 /// An object that holds events.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkObject {
-    pub stream: String,
+    pub stream: StreamTag,
     pub first: u64,
     pub last: u64,
     pub meta: ObjectMeta,
@@ -82,7 +134,7 @@ impl ChunkObject {
         let (stream, range) = meta.location.filename()?.strip_suffix(".zst")?.split_once('-')?;
         let (first, last) = range.split_once('-')?;
         Some(Self {
-            stream: stream.into(),
+            stream: StreamTag::parse(stream),
             first: first.parse().ok()?,
             last: last.parse().ok()?,
             meta,
@@ -90,27 +142,38 @@ impl ChunkObject {
     }
 }
 
-/// The objects of the latest build with one key.
+/// The objects of one run.
 pub(crate) struct Listing {
-    pub stream: String,
+    pub stream: StreamTag,
     /// Ascending in `first` and in `last`.
     pub chunks: Vec<ChunkObject>,
-    /// The time since the last chunk or heartbeat.
-    pub silence: Duration,
+    /// When the last chunk or heartbeat was written, by the store's clock.
+    pub written: SystemTime,
 }
 
 impl Listing {
-    /// `None` if there are no events among `objects`.
-    pub(crate) fn new(key: &BuildKey, objects: Vec<ObjectMeta>) -> Option<Self> {
-        let summary = key.summary();
-        let silence = objects.iter().filter(|meta| meta.location != summary).map(age).min()?;
-        let mut chunks: Vec<_> = objects.into_iter().filter_map(ChunkObject::parse).collect();
-        let latest = chunks.iter().max_by_key(|chunk| (chunk.meta.last_modified, &chunk.stream));
-        let stream = latest?.stream.clone();
-        chunks.retain(|chunk| chunk.stream == stream);
+    /// The runs that have events among `objects`, the latest last.
+    pub(crate) fn all(key: &BuildKey, objects: Vec<ObjectMeta>) -> Vec<Self> {
+        let heartbeat = key.heartbeat();
+        let beat = objects.iter().filter(|meta| meta.location == heartbeat).map(written).max();
+        let mut streams = BTreeMap::<_, Vec<_>>::new();
+        for chunk in objects.into_iter().filter_map(ChunkObject::parse) {
+            streams.entry(chunk.stream.clone()).or_default().push(chunk);
+        }
+        let mut all: Vec<_> = streams.into_iter().map(Self::new).collect();
+        all.sort_by_key(|listing| (listing.stream.earlier_runs, listing.written));
+        if let (Some(latest), Some(beat)) = (all.last_mut(), beat) {
+            latest.written = latest.written.max(beat);
+        }
+        all
+    }
+
+    fn new((stream, mut chunks): (StreamTag, Vec<ChunkObject>)) -> Self {
+        let times = chunks.iter().map(|chunk| written(&chunk.meta));
+        let written = times.fold(SystemTime::UNIX_EPOCH, SystemTime::max);
         chunks.sort_by_key(|chunk| (chunk.first, u64::MAX - chunk.last));
         chunks.dedup_by(|later, earlier| later.last <= earlier.last);
-        Some(Self { stream, chunks, silence })
+        Self { stream, chunks, written }
     }
 
     /// How many of the events up to `last` are in no chunk.
@@ -123,6 +186,11 @@ impl Listing {
         }
         missing + last.saturating_sub(covered)
     }
+}
+
+/// When an object was written, by the store's clock.
+pub(crate) fn written(object: &ObjectMeta) -> SystemTime {
+    object.last_modified.into()
 }
 
 fn hash(text: &str, digits: usize) -> String {

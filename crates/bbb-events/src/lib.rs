@@ -14,6 +14,7 @@ mod chunk;
 mod error;
 mod filter;
 mod fold;
+mod forge;
 mod ingest;
 mod keys;
 mod model;
@@ -29,16 +30,18 @@ mod test_report;
 mod tests;
 mod upkeep;
 
+pub use bbb_facts::spelling::repair_encoding;
 pub use builds::Builds;
 pub use error::Error;
+pub use forge::CommitLink;
 pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
 pub use model::{
-    Build, BuildOption, Configuration, FailedAction, File, FileSet, Log, Metrics, MnemonicCount,
-    Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target, TargetStatus, Test,
-    TestAttempt, TestStatus,
+    Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
+    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target,
+    TargetStatus, Test, TestAttempt, TestStatus,
 };
 pub use profile::{Profile, Span};
-pub use redact::{REDACTED, Redaction, SecretPattern};
+pub use redact::{REDACTED, Redaction, Redactor, SecretPattern};
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
 pub use upkeep::{Host, Retention, Upkeep};

@@ -4,6 +4,7 @@
 //! milliseconds since the Unix epoch, on the client's clock. All text comes from the client and is
 //! already redacted. Text that the client did not send is empty.
 
+mod counts;
 mod file;
 mod log;
 mod metrics;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde::Serialize;
 
 pub use self::{
+    counts::Counts,
     file::{File, FileSet},
     log::Log,
     metrics::{Metrics, MnemonicCount, RunnerCount},
@@ -76,7 +78,7 @@ pub struct Build {
     pub failed_actions: Vec<FailedAction>,
     /// The top-level targets, in order of arrival.
     pub targets: Vec<Target>,
-    /// The tests, in order of arrival.
+    /// The tests that the command is to run, also those that it did not build.
     pub tests: Vec<Test>,
     /// The tool's own figures.
     pub metrics: Option<Metrics>,
@@ -179,7 +181,7 @@ pub struct Origin {
     pub user: String,
     /// The client's host name.
     pub host: String,
-    /// The repository, usually a URL.
+    /// The repository, usually as `https://HOST/PATH`.
     pub repo: String,
     /// The branch.
     pub branch: String,

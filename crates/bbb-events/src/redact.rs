@@ -1,4 +1,5 @@
-//! Removes secrets from events before they are stored. `docs/build-events.md` states the rules.
+//! Removes secrets from events before they are stored, and from all other text before a page shows it.
+//! `docs/build-events.md` states the rules.
 //!
 //! [`Redactor::structure`] handles options and metadata, where names and values are known.
 //! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
@@ -15,6 +16,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
+use bbb_facts::spelling::decode_twice_encoded;
 use regex::bytes::{Regex, RegexBuilder};
 
 use self::assignment::{Assignment, Context, is_secret_name};
@@ -41,7 +43,7 @@ const MAX_KNOWN_SECRETS: usize = 64;
 const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
 
 #[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
-static BUILT_IN: LazyLock<[(SecretPattern, &str); 4]> = LazyLock::new(|| {
+static BUILT_IN: LazyLock<[(SecretPattern, &str); 5]> = LazyLock::new(|| {
     let tokens = concat!(
         r"\b(?:gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
         r"|A[KS]IA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)",
@@ -53,11 +55,18 @@ static BUILT_IN: LazyLock<[(SecretPattern, &str); 4]> = LazyLock::new(|| {
         r#"(?: +"?|"|bearer |basic )(?P<secret>[^\r\n'"]+)"#,
     );
     let argument = concat!(
-        r"(?i)--[\w-]*(?:password|passwd|token|secret|api[_-]?key) +(?:--\w+_arg[= ])?",
+        r"(?i)(?:--[\w-]*(?:password|passwd|token|secret|api[_-]?key) +(?:--\w+_arg[= ])?",
+        r#"|\bpassw(?:or)?d"?: +)"#,
         r"(?P<secret>'[^'\n]*'|[^\s-]\S*)",
     );
+    // The value needs a digit, to spare messages such as `unexpected token: identifier`.
+    let labelled = concat!(
+        r#"(?i)(?:(?:token|secret|passw(?:or)?d|credentials?|(?:api|access|private)[-_]?key)"?: +"?"#,
+        r#"|\bbearer )(?P<secret>[^\s'"]{3,}\d[^\s'"]*)"#,
+    );
     // Without a mask, a repository has the same URL with and without credentials.
-    [(r#"://(?P<secret>[^/\s"]+@)"#, ""), (header, MASK), (argument, MASK), (tokens, MASK)]
+    let user = r#"://(?P<secret>[^/\s"]+@)"#;
+    [(user, ""), (header, MASK), (argument, MASK), (labelled, MASK), (tokens, MASK)]
         .map(|(pattern, mask)| (pattern.parse().expect("a valid pattern"), mask))
 });
 
@@ -77,6 +86,11 @@ impl Redaction {
     /// Returns text from outside of an event stream without its secrets, or `None` if it has none.
     pub fn text(self: &Arc<Self>, text: &str) -> Option<String> {
         Redactor::new(self).text("", text)
+    }
+
+    /// Returns a file or a program's output without its secrets, or `None` if it has none.
+    pub fn bytes(self: &Arc<Self>, bytes: &[u8]) -> Option<Vec<u8>> {
+        self.text(&String::from_utf8_lossy(bytes)).map(String::into_bytes)
     }
 }
 
@@ -117,9 +131,9 @@ impl SecretPattern {
     }
 }
 
-/// Redacts the events of one stream.
+/// Redacts the events of one stream, or the text of some commands.
 #[derive(Clone)]
-pub(crate) struct Redactor {
+pub struct Redactor {
     rules: Arc<Redaction>,
     /// Secrets seen in options, longest first, to be removed wherever an action prints them.
     known: Vec<String>,
@@ -130,6 +144,35 @@ impl Redactor {
         let mut redactor = Self { rules: Arc::clone(rules), known: Vec::new() };
         rules.secrets.iter().for_each(|secret| redactor.learn(secret));
         redactor
+    }
+
+    /// A redactor that also removes the secret values of these environment variables, wherever they stand.
+    pub fn with_environment<'a>(
+        rules: &Arc<Redaction>,
+        variables: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Self {
+        let mut redactor = Self::new(rules);
+        for (name, value) in variables {
+            if redactor.is_secret(&Assignment::of_variable(name, value)) {
+                redactor.learn(value);
+            }
+        }
+        redactor
+    }
+
+    /// Whether the value of a variable or property is a secret, or contains one.
+    pub fn hides(&self, name: &str, value: &str) -> bool {
+        self.is_secret(&Assignment::of_variable(name, value))
+            || self.text("", &format!("{name}={value}")).is_some()
+            || self.text("", value).is_some()
+    }
+
+    /// The words of a command without their secrets.
+    pub fn command(&self, words: &[String]) -> Vec<String> {
+        let mut redactor = self.clone();
+        let mut words = words.to_vec();
+        redactor.arguments(words.iter_mut(), "");
+        words.into_iter().map(|word| redactor.text("", &word).unwrap_or(word)).collect()
     }
 
     /// Redacts the options, metadata or arguments in an event.
@@ -152,8 +195,8 @@ impl Redactor {
         }
     }
 
-    /// Returns the text of `field` without its secrets, or `None` if it has none.
-    pub(crate) fn text(&self, field: &str, text: &str) -> Option<String> {
+    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. Other text has no field.
+    pub fn text(&self, field: &str, text: &str) -> Option<String> {
         let mut text = Cow::Borrowed(text);
         let is_identifier = IDENTIFIERS.contains(&field);
         for secret in self.known.iter().filter(|_| !is_identifier) {
@@ -271,6 +314,10 @@ impl Redactor {
         {
             let position = self.known.partition_point(|known| known.len() > secret.len());
             self.known.insert(position, secret.to_owned());
+            // Options are encoded twice, and output is not.
+            if let Some(printed) = decode_twice_encoded(secret) {
+                self.learn(&printed);
+            }
         }
     }
 }

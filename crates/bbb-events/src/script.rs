@@ -30,11 +30,16 @@ pub fn test(number: usize, passes: bool) -> [Event; 6] {
     let line = format!("{number}\n");
     let status = if passes { proto::TestStatus::Passed } else { proto::TestStatus::Failed }.into();
     let target = proto::TargetId { label: label.clone(), ..Default::default() };
-    let configured = proto::TargetConfigured { kind: "sh_test rule".into(), tags: Vec::new() };
+    let configured = proto::TargetConfigured { kind: "sh_test rule".into(), ..Default::default() };
     let file_sets = vec![Id { id: number.to_string() }];
     let output_groups =
         vec![proto::target_complete::OutputGroup { file_sets, ..Default::default() }];
-    let completed = proto::TargetComplete { success: true, output_groups, ..Default::default() };
+    let completed = proto::TargetComplete {
+        success: true,
+        output_groups,
+        test_timeout_seconds: 300,
+        ..Default::default()
+    };
     let result_id = proto::TestResultId { label: label.clone(), ..Default::default() };
     let files = vec![file("test.log", &line)];
     let result = proto::TestResult { status, files, ..Default::default() };

@@ -1,11 +1,13 @@
 //! The shared object store, with deadlines, and with a local spool for the time when it is away.
 
+mod clock;
+
 use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bbb_sync::{Backoff, with_causes};
@@ -18,10 +20,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::clock::StoreClock;
 use crate::error::Error;
 
 /// How long a build waits for the bucket before its events go to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(3);
+/// How long it waits for reads that only the spool can answer.
+const SPOOL_READ_WITHIN: Duration = Duration::from_millis(200);
 /// The deadline of other requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRIES: u32 = 2;
@@ -58,6 +63,7 @@ pub(crate) struct Store {
     /// Held exclusively to count the spool, and shared to write to it.
     counting: RwLock<()>,
     spool_written: Notify,
+    clock: StoreClock,
     pub dropped_events: AtomicU64,
 }
 
@@ -70,6 +76,7 @@ impl Store {
             spooled_bytes: AtomicU64::new(0),
             counting: RwLock::new(()),
             spool_written: Notify::new(),
+            clock: StoreClock::default(),
             dropped_events: AtomicU64::new(0),
         }
     }
@@ -79,6 +86,23 @@ impl Store {
             spooled_bytes: self.spooled_bytes.load(Relaxed),
             dropped_events: self.dropped_events.load(Relaxed),
         }
+    }
+
+    /// The time since `written`, which is a time of the shared store's clock.
+    pub(crate) async fn age(&self, written: SystemTime) -> Duration {
+        if !self.is_away.load(Relaxed) {
+            self.clock.check(&*self.shared).await;
+        }
+        self.clock.at(SystemTime::now()).duration_since(written).unwrap_or_default()
+    }
+
+    /// The result of `reads`, unless they fail or a build would have to wait for them.
+    pub(crate) async fn if_prompt<T>(
+        &self,
+        reads: impl Future<Output = Result<T, Error>>,
+    ) -> Option<T> {
+        let patience = if self.is_away.load(Relaxed) { SPOOL_READ_WITHIN } else { SPOOL_AFTER };
+        timeout(patience, reads).await.ok()?.ok()
     }
 
     /// Writes to the shared store.
@@ -124,6 +148,9 @@ impl Store {
         let mut objects = Vec::new();
         if let Some(spool) = self.spool_in_use() {
             objects = list(spool, folder).await?;
+            for meta in &mut objects {
+                meta.last_modified = self.clock.at(meta.last_modified.into()).into();
+            }
         }
         let has_events = objects.iter().any(|meta| meta.location.extension() == Some("zst"));
         if !has_events || !self.is_away.load(Relaxed) {

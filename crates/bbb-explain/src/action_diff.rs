@@ -130,7 +130,7 @@ impl Side {
     }
 }
 
-fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker<'_>) -> Vec<ValueChange> {
+fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker) -> Vec<ValueChange> {
     // A platform property can have several values.
     let mut by_name = BTreeMap::<String, [Vec<String>; 2]>::new();
     for (side, pairs) in sides.into_iter().enumerate() {

@@ -121,7 +121,7 @@ fn cuts_long_diffs_and_long_lines() {
 #[test]
 fn masks_secrets_in_variables_and_arguments() {
     let variable =
-        reapi::command::EnvironmentVariable { name: "Npm_Auth".into(), value: "planted".into() };
+        reapi::command::EnvironmentVariable { name: "Npm_Auth".into(), value: "planted!".into() };
     let command = reapi::Command {
         arguments: vec!["sh".into()],
         environment_variables: vec![variable],
@@ -139,7 +139,7 @@ fn masks_secrets_in_variables_and_arguments() {
     assert_eq!(masker.value("Npm_Auth", "planted"), "<redacted>");
     assert_eq!(masker.value("PATH", "/bin"), "/bin");
     for (arguments, expected) in [
-        ("echo planted", "echo <redacted>"),
+        ("echo planted!", "echo <redacted>"),
         ("--api-key=x|next", "--api-key=<redacted>|next"),
         ("--password|x|next", "--password|<redacted>|next"),
         ("GH_TOKEN='x y' make", "GH_TOKEN=<redacted> make"),

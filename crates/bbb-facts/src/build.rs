@@ -74,6 +74,10 @@ table! {
         local_runs: u64,
         /// Whether events were left out because of a limit.
         truncated: bool,
+        /// How many of `tests_failed` could not be built.
+        tests_failed_to_build: u64,
+        /// How many of `tests` have no result, because they are incompatible or the build ended first.
+        tests_skipped: u64,
     }
 }
 
@@ -90,6 +94,8 @@ words! {
         Cancelled = "cancelled",
         /// The client stopped sending events before the end.
         Disconnected = "disconnected",
+        /// The cache lost a file, and Bazel repeated the build. Stored rows say `failed`, with the exit code 39.
+        Retried = "retried",
     }
 }
 
@@ -130,7 +136,7 @@ words! {
 }
 
 table! {
-    /// One attempt of one shard of one run of a test.
+    /// One attempt of one shard of one run of a test, or a test that could not be built.
     TestRow = "tests" {
         /// When the result was reported.
         ts,
@@ -172,6 +178,8 @@ table! {
         log: String,
         /// The digest of `test.xml`, as `hash/size`.
         xml: String,
+        /// When the invocation began. It tells apart runs that were given the same id.
+        build_started: Timestamp,
     }
 }
 

@@ -11,6 +11,8 @@ mod declare;
 mod fact;
 mod node;
 mod recorder;
+mod run_id;
+pub mod spelling;
 #[cfg(test)]
 mod tests;
 
@@ -20,3 +22,4 @@ pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
 pub use fact::{Fact, Table};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
 pub use recorder::{Receiver, Recorder};
+pub use run_id::{MAX_RUNS, RunId};

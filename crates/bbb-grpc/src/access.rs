@@ -97,9 +97,7 @@ impl AccessCheck {
 
     fn reason(&self, role: Role, request: &Request<Body>) -> String {
         let Some(header) = self.rules.writers.first().filter(|_| role == Role::Anyone) else {
-            return "this client may only read the cache; with Bazel: --remote_cache instead of \
-                    --remote_executor, and --noremote_upload_local_results"
-                .to_owned();
+            return format!("this client may only read the cache; {}", advice_to_reader(request));
         };
         let name = &header.name;
         let advice = if !is_grpc(request.headers()) {
@@ -112,6 +110,16 @@ impl AccessCheck {
             format!("with Bazel: --remote_header={name}=VALUE")
         };
         format!("the required header {name} is missing or wrong; {advice}")
+    }
+}
+
+fn advice_to_reader(request: &Request<Body>) -> &'static str {
+    // Bazel uploads the files that build events name even with --noremote_upload_local_results.
+    if crate::request_metadata::of(request.headers()).action_id == "bes-upload" {
+        "with Bazel: --experimental_build_event_upload_strategy=local keeps the files of build events on the client"
+    } else {
+        "with Bazel: --remote_cache instead of --remote_executor, --noremote_upload_local_results, \
+         and with --bes_backend also --experimental_build_event_upload_strategy=local"
     }
 }
 

@@ -1,6 +1,7 @@
 //! Parses REAPI's `RequestMetadata` header, and detects Bazel versions that need workarounds.
 
 use base64::{Engine as _, engine::DecodePaddingMode, engine::general_purpose as engines};
+use bbb_events::repair_encoding;
 use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata};
 use http::HeaderMap;
 
@@ -19,7 +20,12 @@ const OLD_HEADER: &str = "google.devtools.remoteexecution.v1test.requestmetadata
 pub(crate) fn of(headers: &HeaderMap) -> RequestMetadata {
     let header = headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_HEADER));
     let bytes = header.and_then(|header| BASE64.decode(header.as_bytes()).ok());
-    bytes.map(|bytes| RequestMetadata::decode(&bytes)).unwrap_or_default()
+    let mut metadata = bytes.map(|bytes| RequestMetadata::decode(&bytes)).unwrap_or_default();
+    if is_bazel(&metadata) {
+        repair_encoding(&mut metadata.target);
+        repair_encoding(&mut metadata.mnemonic);
+    }
+    metadata
 }
 
 /// Whether the client is Bazel.
@@ -56,6 +62,21 @@ mod tests {
         for other in ["", "bazel 8.2.0rc1", "bazel 8.10.0", "bazel 10.0.0", "bazel-remote 2.4.0"] {
             assert!(!is_old(other), "{other}");
         }
+    }
+
+    #[test]
+    fn decodes_a_label_that_bazel_has_encoded_twice() {
+        let message = reapi::RequestMetadata {
+            tool_details: Some(reapi::ToolDetails {
+                tool_name: "bazel".into(),
+                ..Default::default()
+            }),
+            target_id: "//:cafÃ©".into(),
+            ..Default::default()
+        };
+        let text = engines::STANDARD.encode(message.encode_to_vec());
+        let header = (REQUEST_METADATA_HEADER.parse().unwrap(), text.parse().unwrap());
+        assert_eq!(of(&HeaderMap::from_iter([header])).target, "//:café");
     }
 
     #[test]

@@ -81,6 +81,21 @@ impl<'a> Filters<'a> {
         self.field(name, label, &input)
     }
 
+    /// Adds a text field that offers `values` while the reader types, and takes any other text too.
+    pub fn suggest(
+        self,
+        name: &str,
+        label: &str,
+        values: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
+        let list = format!("{name}-values");
+        let input = html! {
+            input name=(name) value=[self.url.get(name)] list=(list) autocomplete="off" spellcheck="false";
+            datalist id=(list) { @for value in values { option value=(value.as_ref()) {} } }
+        };
+        self.field(name, label, &input)
+    }
+
     /// Adds a choice among `(value, label)` pairs. The first is the default.
     pub fn select(self, name: &str, label: &str, options: &[(&str, &str)]) -> Self {
         let chosen = self.url.get(name).unwrap_or_default();

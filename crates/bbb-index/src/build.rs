@@ -1,23 +1,30 @@
 //! Builds: what the rows of an invocation add up to, with or without build events.
 
-use bbb_facts::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, Value};
+mod attempts;
+mod known;
+mod retries;
+pub(crate) mod runs;
+
+use bbb_facts::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, RunId, Value};
 use bbb_journal::Day;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
+pub use self::attempts::Attempts;
+pub(crate) use self::known::Known;
 use crate::database::{TOTALS, insert, json_column, to_json, values_of};
 
 /// The gRPC status of an execution that its client gave up.
 const CANCELLED: u64 = 1;
 
-/// One invocation.
+/// One run of a build tool. Its `row.invocation` is a [`RunId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The last row from its build events, or one made from its action rows.
     pub row: InvocationRow,
     /// Whether no build events are known. The status is then `Failed` if an action failed, otherwise `Unknown`.
     pub synthesised: bool,
-    /// The sums of its action rows.
+    /// The sums of its action rows. If other runs have the same invocation id, the counts that the client reported.
     pub totals: ActionTotals,
 }
 
@@ -100,49 +107,6 @@ impl ActionTotals {
 }
 
 impl Build {
-    /// A build of which one action is known.
-    pub(crate) fn of_action(action: &ActionRow) -> Self {
-        let row = InvocationRow {
-            ts: action.ts,
-            started: action.started(),
-            instance: action.instance.clone(),
-            node: action.node.clone(),
-            invocation: action.invocation.clone(),
-            build_id: action.build_id.clone(),
-            tool: action.tool.clone(),
-            tool_version: action.tool_version.clone(),
-            ..InvocationRow::default()
-        };
-        Self { row, synthesised: true, totals: ActionTotals::of(action) }
-    }
-
-    pub(crate) fn add_action(&mut self, action: &ActionRow) {
-        self.totals.add(ActionTotals::of(action));
-        if self.synthesised {
-            self.row.ts = self.row.ts.max(action.ts);
-            self.row.started = self.row.started.min(action.started());
-        }
-    }
-
-    /// Adds what other rows say about the same invocation.
-    pub(crate) fn merge(&mut self, other: Self) {
-        self.totals.add(other.totals);
-        if self.synthesised && other.synthesised {
-            self.row.ts = self.row.ts.max(other.row.ts);
-            self.row.started = self.row.started.min(other.row.started);
-        } else if other.authority() >= self.authority() {
-            self.row = other.row;
-            self.synthesised = other.synthesised;
-        }
-    }
-
-    /// An end that the client reported beats any other row, whatever the clocks say.
-    fn authority(&self) -> impl Ord + use<> {
-        let status = self.row.status;
-        let has_ended = !matches!(status, BuildStatus::Running | BuildStatus::Disconnected);
-        (!self.synthesised, has_ended, self.row.ts, status)
-    }
-
     /// Fills the columns of a synthesised row that follow from the totals.
     fn completed(mut self) -> Self {
         let Self { row, synthesised: true, totals } = &mut self else { return self };
@@ -158,29 +122,31 @@ impl Build {
     }
 }
 
-/// The build with this id, from what each day knows about it.
-pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
-    let mut select = db.prepare_cached("SELECT known FROM build_days WHERE invocation = ?")?;
-    let mut days = select.query_map([id], |row| json_column::<Build>(row, 0))?;
-    let Some(mut build) = days.next().transpose()? else { return Ok(None) };
-    for other in days {
-        build.merge(other?);
-    }
-    Ok(Some(build.completed()))
+/// The tables that relate builds to each other.
+pub(crate) fn schema() -> String {
+    [runs::SCHEMA, retries::SCHEMA].concat()
 }
 
-pub(crate) fn add(db: &Connection, day: Day, mut build: Build) -> rusqlite::Result<()> {
-    let id = build.row.invocation.clone();
+/// The build with this [`RunId`].
+pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
+    let RunId { invocation, start_ms } = RunId::parse(id);
+    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let is_wanted = |build: &Build| start_ms.is_none_or(|ms| ms == known::start_ms(&build.row));
+    builds.into_iter().rfind(is_wanted).map(|build| with_status(db, build)).transpose()
+}
+
+pub(crate) fn add(db: &Connection, day: Day, mut known: Known) -> rusqlite::Result<()> {
+    let id = known.row.invocation.clone();
     let mut select =
         db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? AND day = ?")?;
     if let Some(earlier) = select.query_row((&id, day.0), |row| json_column(row, 0)).optional()? {
-        let later = std::mem::replace(&mut build, earlier);
-        build.merge(later);
+        let later = std::mem::replace(&mut known, earlier);
+        known.merge(later);
     }
     db.prepare_cached("REPLACE INTO build_days VALUES (?, ?, ?)")?.execute((
         &id,
         day.0,
-        to_json(&build)?,
+        to_json(&known)?,
     ))?;
     update_listing(db, &id)
 }
@@ -192,19 +158,42 @@ pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
     ids.iter().try_for_each(|id| update_listing(db, id))
 }
 
-/// Brings the build's row in `builds` up to date.
-fn update_listing(db: &Connection, id: &str) -> rusqlite::Result<()> {
-    let Some(Build { row, synthesised, mut totals }) = get(db, id)? else {
-        return db
-            .prepare_cached("DELETE FROM builds WHERE invocation = ?")?
-            .execute([id])
-            .map(drop);
-    };
-    let first = [Value::Int(Day::of(row.ts).0), Value::Bool(synthesised)];
-    let totals = totals.fields().map(|sum| *sum);
-    insert(
-        db,
-        "builds",
-        first.into_iter().chain(totals.iter().map(Cell::to_value)).chain(values_of(&row)),
-    )
+/// What all days know about an invocation id.
+fn known(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
+    let mut select =
+        db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? ORDER BY day DESC")?;
+    let mut days = select.query_map([invocation], |row| json_column::<Known>(row, 0))?;
+    let Some(mut known) = days.next().transpose()? else { return Ok(None) };
+    while !known.is_full()
+        && let Some(earlier) = days.next()
+    {
+        let later = std::mem::replace(&mut known, earlier?);
+        known.merge(later);
+    }
+    Ok(Some(known))
+}
+
+fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result<Build> {
+    if retries::next(db, &build.row)?.is_some() {
+        build.row.status = BuildStatus::Retried;
+    }
+    Ok(build)
+}
+
+/// Brings the rows of an invocation id in `builds` up to date.
+fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
+    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let former = runs::replace(db, invocation, &builds)?;
+    for id in former.iter().map(String::as_str).chain([invocation]) {
+        db.prepare_cached("DELETE FROM builds WHERE invocation = ?")?.execute([id])?;
+        retries::remove(db, id)?;
+    }
+    for Build { row, synthesised, mut totals } in builds {
+        let first = [Value::Int(Day::of(row.ts).0), Value::Bool(synthesised)];
+        let totals = totals.fields().map(|sum| *sum);
+        let values = first.into_iter().chain(totals.iter().map(Cell::to_value));
+        insert(db, "builds", values.chain(values_of(&row)))?;
+        retries::add(db, &row)?;
+    }
+    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbb_facts::{BuildStatus, Table, Timestamp};
+use bbb_facts::{BuildStatus, Table, Timestamp, spelling};
 use bbb_journal::{Key, invocation_of};
 use rusqlite::{Connection, params_from_iter, types::Value};
 use serde::Serialize;
@@ -44,7 +44,7 @@ pub struct BuildFilter {
     pub group: Option<String>,
     /// The name of the client.
     pub tool: Option<String>,
-    /// The start of the invocation id.
+    /// The start of the invocation id. Of several runs with one id, the latest matches.
     pub id_prefix: Option<String>,
     /// A part of the user, host, repository, branch, commit, command, pattern or tool.
     pub text: Option<String>,
@@ -66,7 +66,7 @@ pub struct BuildPage {
 }
 
 impl Index {
-    /// The build with this id.
+    /// The build with this [`RunId`](bbb_facts::RunId).
     pub async fn build(&self, id: &str) -> Result<Option<Build>> {
         let id = id.trim().to_owned();
         self.read(move |db| match build::get(db, &id)? {
@@ -116,8 +116,10 @@ async fn with_target(
                 parts::find(db, table, Some(&key), None)?.into_iter().map(|part| (part.id, part)),
             );
         }
+        // The id of an earlier run has 14 more characters than its rows.
         conditions.add(
-            "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation = builds.invocation
+            "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
+                (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))
                 AND +part IN (SELECT value FROM json_each(?)))",
             to_json(&parts.keys().collect::<Vec<_>>())?,
         );
@@ -185,16 +187,25 @@ struct Conditions {
 impl Conditions {
     fn of(filter: &BuildFilter, cursor: Option<&str>) -> Result<Self> {
         let mut conditions = Self::default();
+        let branch = given(filter.branch.as_deref()).map(|text| match spelling::branch(text) {
+            "" => text.to_owned(),
+            name => name.to_owned(),
+        });
+        let repo =
+            given(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
         for (value, sql) in [
             (&filter.user, "user_name = ? COLLATE NOCASE"),
-            (&filter.branch, "branch = ? COLLATE NOCASE"),
-            (&filter.repo, "repo = ? COLLATE NOCASE"),
+            (&branch, "branch = ? COLLATE NOCASE"),
+            (&repo, "repo = ? COLLATE NOCASE"),
             (&filter.command, "command = ? COLLATE NOCASE"),
             (&filter.pattern, "pattern = ? COLLATE NOCASE"),
             (&filter.tool, "tool = ? COLLATE NOCASE"),
             (&filter.group, "build_group = ? COLLATE NOCASE OR build_id = ? COLLATE NOCASE"),
             (&filter.commit, "instr(lower(commit_sha), lower(?)) = 1"),
-            (&filter.id_prefix, "instr(lower(invocation), lower(?)) = 1"),
+            (
+                &filter.id_prefix,
+                "instr(lower(invocation), lower(?)) = 1 AND invocation NOT GLOB '*~[0-9]*'",
+            ),
             (
                 &filter.text,
                 "instr(lower(concat_ws(' ', user_name, host, repo, branch, commit_sha,

@@ -150,7 +150,7 @@ fn schema() -> String {
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
          CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
          {rollups}"
-    )
+    ) + &crate::build::schema()
 }
 
 pub(crate) fn column_definitions(table: Table) -> String {

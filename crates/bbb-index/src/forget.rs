@@ -1,6 +1,6 @@
 //! Forgetting a build or a user's name. The index knows which days must be rewritten.
 
-use bbb_facts::Timestamp;
+use bbb_facts::{RunId, Timestamp};
 use bbb_journal::{Day, Subject, Tombstone, Tombstones};
 
 use crate::{
@@ -27,7 +27,8 @@ impl Index {
         let ids = self.read(move |db| {
             let mut select = db.prepare(sql)?;
             let ids = select.query_map([], |row| {
-                (subject_of(&row.get::<_, String>(1)?) == subject).then(|| row.get(0)).transpose()
+                let id = || Ok(RunId::parse(row.get_ref(0)?.as_str()?).invocation.to_owned());
+                (subject_of(&row.get::<_, String>(1)?) == subject).then(id).transpose()
             })?;
             ids.filter_map(Result::transpose).collect()
         });

@@ -18,6 +18,7 @@ use tokio::{
 };
 
 use crate::{
+    build::runs::{self, Runs},
     database::{Database, Session},
     error::{Error, Result},
     load::Loaded,
@@ -248,10 +249,21 @@ impl Index {
 }
 
 impl Snapshot {
-    /// The rows of a part, or those that match `key`.
+    /// The rows of a part, or those that match `key`. Each names its run.
     pub(crate) async fn rows(&self, part: Part, key: Option<Key>) -> Result<Vec<Fact>> {
-        let source = self.session.run(move |db| Source::of(db, part)).await?;
-        let rows = timeout(QUERY_TIMEOUT, source.rows(&self.store, part.table, key)).await;
-        Ok(rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??)
+        let find = move |db: &mut Connection| -> rusqlite::Result<_> {
+            Ok((Source::of(db, part)?, Runs::in_part(db, part)?))
+        };
+        let (source, runs) = self.session.run(find).await?;
+        let read = source.rows(&self.store, part.table, key.as_ref().map(runs::stored_key));
+        let rows = timeout(QUERY_TIMEOUT, read).await;
+        let mut rows =
+            rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;
+        blocking(move || {
+            runs.assign(&mut rows, key.as_ref());
+            runs::respell(&mut rows);
+            Ok(rows)
+        })
+        .await
     }
 }

@@ -15,16 +15,18 @@ mod lookup;
 mod parts;
 pub mod rollup;
 mod sql;
+mod suggestions;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod updater;
 
-pub use build::{ActionTotals, Build};
+pub use build::{ActionTotals, Attempts, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
 pub use index::{Index, IndexSettings, TableCount};
 pub use lookup::MAX_ROWS_OF_BUILD;
 pub use sql::SqlAnswer;
+pub use suggestions::{FilterValues, LabelMatches};
 pub use summary::{Compactor, IndexSummary};
 pub use updater::Status;

@@ -1,6 +1,6 @@
 //! The catalog of parts: which row groups and segments may hold a key, and where they are.
 
-use bbb_facts::{Fact, Table, Timestamp};
+use bbb_facts::{Fact, RunId, Table, Timestamp};
 use bbb_journal::{
     Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, Key, PartKeys, Store, blocking, decode_rows,
 };
@@ -66,7 +66,7 @@ pub(crate) fn find(
         None => ("NULL FROM parts WHERE ?3", 1.into()),
         Some(Key::Invocation(id)) => (
             "NULL FROM part_builds CROSS JOIN parts ON part = id WHERE invocation = ?3",
-            id.clone().into(),
+            RunId::parse(id).invocation.to_owned().into(),
         ),
         Some(key) => (
             "bits FROM parts CROSS JOIN part_filters ON part = id WHERE page = ?3 % filter_pages",
@@ -91,7 +91,7 @@ pub(crate) fn find(
 /// The ids of all parts with rows of an invocation.
 pub(crate) fn of_build(db: &Connection, id: &str) -> rusqlite::Result<Vec<i64>> {
     let mut select = db.prepare_cached("SELECT part FROM part_builds WHERE invocation = ?")?;
-    select.query_map([id], |row| row.get(0))?.collect()
+    select.query_map([RunId::parse(id).invocation], |row| row.get(0))?.collect()
 }
 
 /// The first and last day with rows of an invocation.

@@ -7,11 +7,11 @@ use bbb_journal::{Day, Error, Summary, invocation_of};
 use rusqlite::Connection;
 
 use crate::{
-    build::{self, Build},
+    build::{self, Known},
     rollup::{self, Rollup},
 };
 
-/// Changes whenever the serialized form or the meaning of a [`Build`] does.
+/// Changes whenever a release would misread the serialized form of [`Known`].
 const BUILDS_VERSION: u32 = 1;
 
 /// The compactor whose files an [`Index`](crate::Index) loads without reading their rows.
@@ -21,7 +21,7 @@ pub type Compactor = bbb_journal::Compactor<IndexSummary>;
 #[derive(Debug, Default)]
 pub struct IndexSummary {
     rollup: Rollup,
-    builds: BTreeMap<String, Build>,
+    builds: BTreeMap<String, Known>,
     row_bytes: usize,
 }
 
@@ -32,10 +32,10 @@ impl Summary for IndexSummary {
         self.rollup.add(fact);
         let build = match fact {
             _ if invocation_of(fact).is_none() => return,
-            Fact::Invocation(row) => Build { row: row.clone(), ..Build::default() },
+            Fact::Invocation(row) => Known::of_row(row),
             Fact::Action(row) => match self.builds.get_mut(&row.invocation) {
                 Some(known) => return known.add_action(row),
-                None => Build::of_action(row),
+                None => Known::of_action(row),
             },
             _ => return,
         };

@@ -2,6 +2,7 @@
 //!
 //! The clock is paused, so no timeout depends on the load of the machine.
 
+mod attempts;
 mod compaction;
 mod forgetting;
 mod formats;

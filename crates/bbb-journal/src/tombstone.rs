@@ -149,7 +149,11 @@ impl Tombstones {
             _ => return false,
         };
         let is_forgotten = |name: &str| {
-            self.latest.get(&Subject::user(name)).is_some_and(|&asked| started <= asked)
+            let typed = bbb_facts::spelling::decode_twice_encoded(name);
+            let spellings = typed.as_deref().into_iter().chain([name]);
+            spellings
+                .filter_map(|name| self.latest.get(&Subject::user(name)))
+                .any(|&asked| started <= asked)
         };
         // A name is recognised as a whole value, or as a component of a path such as the branch `dev1/fix`.
         let names = texts.iter().flat_map(|text| text.split('/').chain([text.as_str()]));

@@ -88,8 +88,7 @@ impl Tracker {
         if let Some(recording) = &self.recording
             && metadata.invocation.is_empty()
         {
-            metadata.invocation =
-                recording.anonymous.id(instance.as_str(), &metadata.tool, Instant::now());
+            recording.anonymous.complete(instance.as_str(), &mut metadata, &client, Instant::now());
         }
         ActionRequest {
             key: ActionKey { instance, action },

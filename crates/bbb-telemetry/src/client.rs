@@ -11,7 +11,39 @@ pub struct Client {
     pub certificate_name: Option<Arc<str>>,
     /// The span that the request continues.
     pub trace_parent: Option<TraceParent>,
+    /// The connection of a client that may be Please, whose requests have no invocation id.
+    pub connection: Option<Connection>,
 }
+
+/// Exists for as long as a client's connection is open.
+#[derive(Debug, Default)]
+pub struct OpenConnection(Arc<()>);
+
+impl OpenConnection {
+    /// Names the connection without keeping it open.
+    pub fn handle(&self) -> Connection {
+        Connection(Arc::downgrade(&self.0))
+    }
+}
+
+/// A client's connection, open or closed.
+#[derive(Clone, Debug)]
+pub struct Connection(std::sync::Weak<()>);
+
+impl Connection {
+    /// Whether the client is still connected.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+}
+
+impl PartialEq for Connection {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+}
+
+impl Eq for Connection {}
 
 impl fmt::Display for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,7 +12,7 @@ mod spans;
 use std::time::Duration;
 
 use bbb_facts::{ActionRow, Outcome};
-pub use client::{Client, TraceParent};
+pub use client::{Client, Connection, OpenConnection, TraceParent};
 pub use metrics::ActionMetrics;
 pub use otlp::{TraceExporter, TraceSettings};
 

@@ -5,9 +5,11 @@
 
 mod action_list;
 mod attachment;
+mod attempts;
 mod cache;
 mod candidates;
 mod compare;
+mod counts;
 mod details;
 mod differences;
 mod failures;

@@ -2,7 +2,7 @@
 
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
-use bbb_index::BuildFilter;
+use bbb_index::{BuildFilter, FilterValues};
 use chrono::{NaiveDate, NaiveTime};
 use maud::html;
 use serde::Serialize;
@@ -74,13 +74,22 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
 }
 
 async fn page(visit: Visit) -> Answer {
-    let filter = filter(&visit.url)?;
-    let found = visit.site.index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
+    let index = &visit.site.index;
+    let mut filter = filter(&visit.url)?;
+    if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
+        let mut labels = index.labels_matching(name).await?.named;
+        filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
+    }
+    let values = async {
+        if visit.wants_json { Ok(FilterValues::default()) } else { index.filter_values().await }
+    };
+    let (found, values) =
+        tokio::try_join!(index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS), values)?;
     let builds = found.builds.into_iter().map(Into::into).collect();
-    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history))
+    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history, &values))
 }
 
-fn draw(visit: &Visit, history: &History) -> Page {
+fn draw(visit: &Visit, history: &History, values: &FilterValues) -> Page {
     let url = &visit.url;
     let is_unfiltered = !url.to_string().contains('?');
     let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
@@ -100,11 +109,11 @@ fn draw(visit: &Visit, history: &History) -> Page {
         Filters::new(url).select("status", "Outcome", &outcomes).select("role", "Role", &ROLES);
     let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
     for (name, label) in FIELDS.into_iter().chain(linked) {
-        filters = filters.text(name, label);
+        filters = filters.suggest(name, label, values.of(name));
     }
     let nothing = empty(
         "No builds match",
-        "Names must be complete, but a commit may be shortened. Try fewer filters.",
+        "Users and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
     );
     let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
     page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(

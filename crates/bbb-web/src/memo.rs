@@ -31,6 +31,8 @@ pub struct BuildMemos {
     pub(crate) actions: Memo<ActionSet>,
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
+    /// The sums of runs that share their invocation id.
+    pub(crate) totals: Memo<bbb_index::ActionTotals>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
 }
@@ -43,6 +45,7 @@ impl BuildMemos {
             actions: Memo::new(2 * quarter, ActionSet::memory_bytes),
             timelines: Memo::new(quarter, Timeline::memory_bytes),
             logs: Memo::new(quarter, Screen::memory_bytes),
+            totals: Memo::new(quarter, size_of_val),
             max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),
         }
     }

@@ -81,6 +81,8 @@ pub(crate) struct BuildSummary {
     pub(crate) cache_hits: u64,
     pub(crate) cache_misses: u64,
     tests_failed: u64,
+    tests_failed_to_build: u64,
+    tests_skipped: u64,
     has_events: bool,
 }
 
@@ -106,12 +108,24 @@ impl From<bbb_index::Build> for BuildSummary {
             cache_hits: build.totals.hits,
             cache_misses: build.totals.misses(),
             tests_failed: row.tests_failed,
+            tests_failed_to_build: row.tests_failed_to_build,
+            tests_skipped: row.tests_skipped,
             has_events: !build.synthesised,
         }
     }
 }
 
 impl BuildSummary {
+    /// Such as `1 test failed, 2 tests failed to build`.
+    fn failed_tests(&self) -> String {
+        let unbuilt = self.tests_failed_to_build;
+        let parts =
+            [(self.tests_failed.saturating_sub(unbuilt), "failed"), (unbuilt, "failed to build")];
+        let parts = parts.into_iter().filter(|part| part.0 > 0);
+        let parts = parts.map(|(tests, how)| format!("{} {how}", format::plural(tests, "test")));
+        parts.collect::<Vec<_>>().join(", ")
+    }
+
     fn title(&self) -> String {
         if self.command.is_empty() {
             format!("{} {}", first_of([&self.tool, "Build"]), format::short(&self.id))
@@ -135,9 +149,8 @@ pub(crate) fn builds_table(builds: &[BuildSummary]) -> Table {
         let (tone, label) = build_status(build.status);
         let title = html! {
             (status_icon(tone, label)) a href=(build.url) { (build.title()) }
-            @if build.tests_failed > 0 {
-                span.sub { (format::plural(build.tests_failed, "test")) " failed" }
-            }
+            @if build.tests_failed > 0 { span.sub { (build.failed_tests()) } }
+            @if build.status == BuildStatus::Retried { span.sub { "Repeated by Bazel" } }
         };
         let branch = html! {
             (filter_link("branch", &build.branch)) " " code.muted { (format::short(&build.commit)) }
@@ -224,6 +237,7 @@ pub(crate) fn build_status(status: BuildStatus) -> (Tone, &'static str) {
         BuildStatus::Failed => (Tone::Bad, "Failed"),
         BuildStatus::Cancelled => (Tone::Neutral, "Cancelled"),
         BuildStatus::Disconnected => (Tone::Warn, "Disconnected"),
+        BuildStatus::Retried => (Tone::Neutral, "Retried"),
         BuildStatus::Unknown => (Tone::Neutral, "Outcome not reported"),
     }
 }

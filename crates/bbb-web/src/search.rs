@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bbb_digest::{Digest, Function};
 use bbb_html::{Column, KeyValues, Nav, Page, Table, Url, empty, format, section};
-use bbb_index::BuildFilter;
+use bbb_index::{BuildFilter, LabelMatches};
 use maud::html;
 use serde::Serialize;
 
@@ -101,10 +101,22 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
             matches.push(Match::new("target", &label, urls::target(&label)));
         }
     }
+    if matches.is_empty() {
+        matches = resembling(site, text).await?;
+    }
+    Ok(matches)
+}
+
+/// The targets with this name; or else those with a label, and the builds with a description, that contains it.
+async fn resembling(site: &Site, text: &str) -> Result<Vec<Match>> {
+    let LabelMatches { named, partial } = site.index.labels_matching(text).await?;
+    let target = |label: &String| Match::new("target", label, urls::target(label));
+    if !named.is_empty() {
+        return Ok(named.iter().map(target).collect());
+    }
+    let mut matches: Vec<_> = partial.iter().map(target).collect();
     let containing = urls::history().with("q", text);
-    if matches.is_empty()
-        && !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty()
-    {
+    if !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
         matches.push(Match::new("builds", "Builds that mention this", containing));
     }
     Ok(matches)
@@ -189,7 +201,7 @@ fn draw(results: &Results<'_>) -> Page {
     let help = KeyValues::new()
         .row("A build", "Its id, the first characters of it, or a link to it")
         .row("Builds", "A user, branch, commit, repository, command, or the URL of a CI job")
-        .row("A target", html! { "Its label, such as " code { "//app:main" } })
+        .row("A target", html! { "Its label, such as " code { "//app:main" } ", or a part of it" })
         .row("An action", "Its hash or digest, or the name of its operation while it runs")
         .row("A file", html! { "Its digest as " code { "hash/size" } ", or a " code { "bytestream://" } " URI" })
         .row("A node", "Its name or address");

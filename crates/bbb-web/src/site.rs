@@ -23,7 +23,7 @@ pub struct Site {
     pub node_name: String,
     /// Who may read.
     pub access: Access,
-    /// The rules that mask secrets in commands.
+    /// The rules that mask secrets in all text that a page shows.
     pub redaction: Arc<bbb_events::Redaction>,
     /// How build tools connect.
     pub endpoint: Endpoint,
@@ -182,7 +182,10 @@ impl Site {
             warn("history_behind", "Recent activity may be missing", detail);
         } else if index.days_to_load > 0 {
             let days = format::plural(index.days_to_load as u64, "day");
-            warn("history_loading", "History is still loading", format!("{days} to go."));
+            let detail = format!(
+                "This node has not yet read the records of {days}, so lists and charts lack older builds for a moment."
+            );
+            warn("history_loading", "History is still loading", detail);
         }
         notices
     }

@@ -84,8 +84,9 @@ struct History {
 }
 
 impl History {
-    /// A build has events and no rows if its node records none.
+    /// A build has events and no rows if its node records none. All runs of the invocation are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
+        let id = bbb_facts::RunId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();
         self.events.forget(id).await?;
         Ok(self.forget(Subject::build(id)).await? || had_events)

@@ -2,7 +2,10 @@
 
 use std::collections::HashMap;
 
-use super::convert::{self, millis};
+use super::{
+    convert::{self, millis},
+    selection::TestSelection,
+};
 use crate::{
     model::{Build, OutputGroup, Problem, Target, TargetStatus, Test, TestStatus},
     proto::{self, Id, TargetId, aborted::Reason, event::Payload, event_id::Kind},
@@ -16,16 +19,27 @@ const MAX_PROBLEMS: usize = 200;
 pub(super) struct TargetIndex {
     /// The latest entry for each label and aspect.
     targets: HashMap<(String, String), usize>,
-    /// By label and configuration.
+    /// By label and configuration. The configuration of a test that is only announced is empty.
     tests: HashMap<(String, String), usize>,
     /// By label. A test that is only built has a timeout, but no entry.
     timeouts_ms: HashMap<String, u64>,
+    /// `None` unless the command runs tests.
+    selection: Option<TestSelection>,
 }
 
 impl TargetIndex {
+    /// Notes the build's command and options.
+    pub(super) fn select_tests(&mut self, build: &Build) {
+        self.selection = TestSelection::of(build);
+    }
+
     pub(super) fn apply(&mut self, build: &mut Build, id: Option<Kind>, payload: Payload) {
         match (payload, id) {
             (Payload::Configured(configured), Some(Kind::TargetConfigured(id))) => {
+                let is_test = self.selection.as_ref().is_some_and(|it| it.contains(&configured));
+                if is_test && id.aspect.is_empty() {
+                    self.test(build, id.label.clone(), None);
+                }
                 let target = self.target(build, id);
                 target.kind = configured.kind.trim_end_matches(" rule").to_owned();
                 target.tags = configured.tags;
@@ -52,17 +66,18 @@ impl TargetIndex {
     }
 
     /// Takes only the result from an event that has no space, so that no entry stays pending.
-    pub(super) fn apply_status(&self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
+    pub(super) fn apply_status(&mut self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
         let (id, status) = match (payload, id) {
             (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {
+                self.complete_test(build, &id, completed);
                 (id, convert::target_status(completed.success))
             }
             (Payload::Aborted(aborted), Some(Kind::TargetCompleted(id))) => {
+                self.end_unbuilt_test(build, &id, aborted_status(aborted.reason()));
                 (id, aborted_status(aborted.reason()))
             }
             (Payload::TestSummary(summary), Some(Kind::TestSummary(id))) => {
-                let configuration = id.configuration.unwrap_or_default().id;
-                if let Some(&index) = self.tests.get(&(id.label, configuration)) {
+                if let Some(index) = self.find_test(build, &id.label, id.configuration.as_ref()) {
                     build.tests[index].status = convert::test_status(summary.status());
                 }
                 return;
@@ -77,8 +92,8 @@ impl TargetIndex {
     }
 
     fn complete(&mut self, build: &mut Build, id: TargetId, completed: proto::TargetComplete) {
-        let old_timeout_ms = completed.test_timeout_seconds.saturating_mul(1000);
-        let timeout_ms = millis(completed.test_timeout, old_timeout_ms);
+        self.complete_test(build, &id, &completed);
+        let timeout_ms = timeout_ms(&completed);
         if timeout_ms > 0 {
             self.timeouts_ms.insert(id.label.clone(), timeout_ms);
         }
@@ -100,6 +115,36 @@ impl TargetIndex {
         target.outputs = outputs;
     }
 
+    fn complete_test(&mut self, build: &mut Build, id: &TargetId, event: &proto::TargetComplete) {
+        if !event.success {
+            self.end_unbuilt_test(build, id, TargetStatus::Failed);
+        } else if timeout_ms(event) == 0 && id.aspect.is_empty() {
+            // Bazel gives the timeout of each test that it is about to run.
+            self.remove_announced_test(build, &id.label);
+        }
+    }
+
+    /// Gives a test its result if its target was not built. Bazel sends no event for the test then.
+    fn end_unbuilt_test(&mut self, build: &mut Build, id: &TargetId, status: TargetStatus) {
+        if id.aspect.is_empty()
+            && let Some(index) = self.find_test(build, &id.label, id.configuration.as_ref())
+            && build.tests[index].status == TestStatus::Pending
+        {
+            build.tests[index].status = match status {
+                TargetStatus::Failed => TestStatus::FailedToBuild,
+                _ => TestStatus::Incomplete,
+            };
+        }
+    }
+
+    fn remove_announced_test(&mut self, build: &mut Build, label: &str) {
+        let Some(index) = self.tests.remove(&(label.to_owned(), String::new())) else { return };
+        build.tests.swap_remove(index);
+        if let Some(moved) = build.tests.get(index) {
+            self.tests.insert((moved.label.clone(), moved.configuration.clone()), index);
+        }
+    }
+
     fn abort(&mut self, build: &mut Build, id: Option<Kind>, aborted: proto::Aborted) {
         let reason = aborted.reason();
         let status = aborted_status(reason);
@@ -112,6 +157,7 @@ impl TargetIndex {
         );
         let label = match id {
             Some(Kind::TargetConfigured(id) | Kind::TargetCompleted(id)) => {
+                self.end_unbuilt_test(build, &id, status);
                 let target = self.target(build, id);
                 target.status = status;
                 target.failure.clone_from(&aborted.description);
@@ -161,18 +207,34 @@ impl TargetIndex {
     }
 
     fn test<'a>(&mut self, build: &'a mut Build, label: String, id: Option<Id>) -> &'a mut Test {
-        let configuration = id.unwrap_or_default().id;
         let timeout_ms = self.timeouts_ms.get(&label).copied().unwrap_or(0);
-        let index =
-            *self.tests.entry((label.clone(), configuration.clone())).or_insert_with(|| {
-                let attempts = Vec::with_capacity(1);
-                build.tests.push(Test { label, configuration, attempts, ..Test::default() });
-                build.tests.len() - 1
-            });
+        let index = self.find_test(build, &label, id.as_ref()).unwrap_or_else(|| {
+            let configuration = id.unwrap_or_default().id;
+            self.tests.insert((label.clone(), configuration.clone()), build.tests.len());
+            let attempts = Vec::with_capacity(1);
+            build.tests.push(Test { label, configuration, attempts, ..Test::default() });
+            build.tests.len() - 1
+        });
         let test = &mut build.tests[index];
         test.timeout_ms = timeout_ms;
         test
     }
+
+    /// The position of a test. One that is only announced gets this configuration.
+    fn find_test(&mut self, build: &mut Build, label: &str, id: Option<&Id>) -> Option<usize> {
+        let key = (label.to_owned(), id.map(|id| id.id.clone()).unwrap_or_default());
+        if let Some(&index) = self.tests.get(&key) {
+            return Some(index);
+        }
+        let index = self.tests.remove(&(label.to_owned(), String::new()))?;
+        build.tests[index].configuration.clone_from(&key.1);
+        self.tests.insert(key, index);
+        Some(index)
+    }
+}
+
+fn timeout_ms(completed: &proto::TargetComplete) -> u64 {
+    millis(completed.test_timeout, completed.test_timeout_seconds.saturating_mul(1000))
 }
 
 fn aborted_status(reason: Reason) -> TargetStatus {

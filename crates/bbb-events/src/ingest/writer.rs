@@ -20,8 +20,9 @@ use super::{
 use crate::{
     builds::ABANDONED_AFTER,
     chunk,
+    error::Error,
     filter::Filtered,
-    keys::{BuildKey, OPEN, stream_tag},
+    keys::{BuildKey, OPEN, StreamTag},
     proto::{Chunk, Response, StreamId},
     redact::{Redaction, Redactor},
     upkeep::Upkeep,
@@ -83,6 +84,8 @@ pub(super) struct Writer<'a> {
     batch: Option<Batch>,
     /// An event that does not continue the batch, and starts the next one.
     out_of_order: Option<Received>,
+    /// Known once the first events have arrived.
+    tag: Option<StreamTag>,
     has_marker: bool,
     finished: bool,
 }
@@ -117,6 +120,7 @@ impl<'a> Writer<'a> {
             flushed: None,
             batch: None,
             out_of_order: None,
+            tag: None,
             has_marker: false,
             finished: false,
         };
@@ -219,21 +223,33 @@ impl<'a> Writer<'a> {
             events: Vec::new(),
         };
         let mut redactor = self.redactor.clone();
-        let (bytes, redactor) = spawn_blocking(move || {
+        let (bytes, chunk, redactor) = spawn_blocking(move || {
             chunk.events = chunk::redact(requests, &mut redactor);
-            (chunk::encode(&chunk), redactor)
+            (chunk::encode(&chunk), chunk, redactor)
         })
         .await?;
         self.redactor = redactor;
+        let tag = self.open(&chunk).await.map_err(io::Error::other)?;
+        drop(chunk);
+        let path = self.key.chunk(&tag, sequences.start, sequences.end - 1);
         let store = &self.destination.upkeep.builds().store;
-        // Upkeep finds builds by their markers, so no chunk may precede the marker.
-        if !self.has_marker {
-            let marker = self.key.marker(OPEN);
-            store.put_or_spool(&marker, Bytes::new()).await.map_err(io::Error::other)?;
-            self.has_marker = true;
-        }
-        let stream = stream_tag(&self.stream.build_id);
-        let path = self.key.chunk(&stream, sequences.start, sequences.end - 1);
         store.put_or_spool(&path, bytes?.into()).await.map_err(io::Error::other)
+    }
+
+    /// Prepares for the first chunk of the connection, and returns the stream of its run.
+    async fn open(&mut self, head: &Chunk) -> Result<StreamTag, Error> {
+        if let (Some(tag), true) = (&self.tag, self.has_marker) {
+            return Ok(tag.clone());
+        }
+        let builds = self.destination.upkeep.builds();
+        // Upkeep finds builds by their markers, so no chunk may precede the marker.
+        let marker = self.key.marker(OPEN);
+        let (marked, tag) = tokio::join!(
+            builds.store.put_or_spool(&marker, Bytes::new()),
+            builds.stream_of(&self.key, head),
+        );
+        self.has_marker = marked.is_ok();
+        let tag = self.tag.get_or_insert(tag);
+        marked.map(|()| tag.clone())
     }
 }

@@ -1,7 +1,7 @@
 //! Finds `NAME=value` in options and console output.
 
 /// Text that marks a name as that of a secret, wherever it stands.
-const SECRET_PARTS: [&str; 10] = [
+const SECRET_PARTS: [&str; 11] = [
     "TOKEN",
     "_PWD",
     "SECRET",
@@ -9,20 +9,29 @@ const SECRET_PARTS: [&str; 10] = [
     "PASSPHRASE",
     "CREDENTIAL",
     "APIKEY",
+    "API_KEY",
     "AUTHORIZATION",
     "COOKIE",
     "SIGNATURE",
 ];
-/// The same for whole words only, to spare `AUTHOR` and `KEYWORDS`.
-const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "AUTH", "PAT"];
+/// The same for the ends of words only, to spare `AUTHOR` and `KEYWORDS`.
+const SECRET_ENDINGS: [&str; 3] = ["KEY", "PASS", "AUTH"];
+/// Words with such an ending that name no secret.
+const HARMLESS_WORDS: [&str; 5] = ["BYPASS", "COMPASS", "HOTKEY", "MONKEY", "PUBKEY"];
 
 const QUOTES: [char; 2] = ['\'', '"'];
 
 pub(super) fn is_secret_name(name: &str) -> bool {
     [name.to_ascii_uppercase(), upper_snake_case(name)].iter().any(|name| {
         SECRET_PARTS.iter().any(|part| name.contains(part))
-            || name.split(['_', '-', '.']).any(|word| SECRET_WORDS.contains(&word))
+            || name.split(['_', '-', '.']).any(is_secret_word)
     })
+}
+
+fn is_secret_word(word: &str) -> bool {
+    let word = word.trim_end_matches(|last: char| last.is_ascii_digit());
+    let has_ending = SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending));
+    word == "PAT" || has_ending && !HARMLESS_WORDS.contains(&word)
 }
 
 /// `awsAccessKey` and `aws-access-key` become `AWS_ACCESS_KEY`.
@@ -78,6 +87,11 @@ impl<'a> Assignment<'a> {
         let (name, rest) = value.split_once('=')?;
         Some(Self { context: option_context(option), name, rest, quote: None })
             .filter(|found| found.context != Context::Other)
+    }
+
+    /// A variable whose name and value are known apart.
+    pub(super) fn of_variable(name: &'a str, value: &'a str) -> Self {
+        Self { context: Context::Other, name, rest: value, quote: None }
     }
 
     /// Whether this is a comparison or sets a boolean.

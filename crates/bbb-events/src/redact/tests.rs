@@ -31,6 +31,9 @@ fn removes_secrets_from_output() {
         ("DB_PASSWORD=\"a\\\" b\" run --api-key=c d", "DB_PASSWORD=# run --api-key=# d"),
         ("curl -H 'Authorization: Bearer abc' url", "curl -H 'Authorization: #' url"),
         ("DB_PWD=a privateKey=b db.pwd=c paSSword=d", "DB_PWD=# privateKey=# db.pwd=# paSSword=#"),
+        ("DBPASS=a SSHKEY2=b oauth=c", "DBPASS=# SSHKEY2=# oauth=#"),
+        ("{\"api_key\": \"abcd1234\"} Bearer abcd1234", "{\"api_key\": \"#\"} Bearer #"),
+        ("password: abc", "password: #"),
         ("TOKEN=open-sesame:more", "TOKEN=#"),
         ("login --password abc --verbose", "login --password # --verbose"),
         ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
@@ -48,6 +51,7 @@ fn leaves_ordinary_output_alone() {
         "@repo//pkg:a http://host/@b",
         "--use_auth=true -DA=b",
         "PWD=/src lastAuthor=me searchKeywords=a",
+        "unexpected token: identifier, sort_keys=True",
     ] {
         assert_eq!(redactor().text("stderr", text), None);
     }
@@ -71,6 +75,23 @@ fn a_secret_from_an_option_is_removed_from_output_but_not_from_labels() {
     option(redactor, "--client_env=DB_PASSWORD=postgres");
     assert_eq!(redactor.text("stderr", "as postgres").unwrap(), "as <redacted>");
     assert_eq!(redactor.text("label", "//postgres:client"), None);
+}
+
+#[test]
+fn shows_the_harmless_variables_of_an_action() {
+    let redactor = Redactor::with_environment(&Arc::default(), [("NPM_AUTH", "planted-value")]);
+    for name in ["PWD", "OLDPWD", "GIT_AUTHOR_NAME", "KEYWORDS", "PASSES", "BYPASS", "GOPRIVATE"] {
+        assert!(!redactor.hides(name, "/proc/self/cwd"), "{name}");
+    }
+    assert!(!redactor.hides("TOKENIZERS_PARALLELISM", "false"));
+    assert!(redactor.hides("MYSQL_PWD", "a") && redactor.hides("COPY", "a planted-value"));
+}
+
+#[test]
+fn a_secret_that_bazel_encodes_twice_is_removed_from_output() {
+    let redactor = &mut redactor();
+    option(redactor, "--client_env=DB_PASSWORD=sÃ©same-ouvre");
+    assert_eq!(redactor.text("stderr", "as sésame-ouvre").unwrap(), "as <redacted>");
 }
 
 #[test]

@@ -94,9 +94,11 @@ pub(super) fn numbers(acks: Acks) -> Vec<u64> {
     acks.responses().map(|bytes| Response::decode(&*bytes).unwrap().sequence).collect()
 }
 
+/// All keys, but for that of a measurement of the clock which may be under way.
 pub(super) async fn keys(store: &impl ObjectStore) -> Vec<String> {
     let keys = store.list(None).map_ok(|meta| meta.location.to_string());
     let mut keys: Vec<_> = keys.try_collect().await.unwrap();
+    keys.retain(|key| !key.starts_with("inv-clock/"));
     keys.sort();
     keys
 }

@@ -16,13 +16,13 @@ use tokio::time::sleep;
 use super::rig::{HOUR, ID, Node, encoded, keys};
 use crate::{Outcome, proto::Event, script};
 
-fn folder() -> (TempDir, Arc<LocalFileSystem>) {
+pub(super) fn folder() -> (TempDir, Arc<LocalFileSystem>) {
     let folder = TempDir::new().unwrap();
     let store = LocalFileSystem::new_with_prefix(&folder).unwrap();
     (folder, Arc::new(store))
 }
 
-async fn set_age(store: &LocalFileSystem, age: Duration) {
+pub(super) async fn set_age(store: &LocalFileSystem, age: Duration) {
     for key in keys(store).await {
         let file = File::open(store.path_to_filesystem(&key.into()).unwrap()).unwrap();
         file.set_modified(SystemTime::now() - age).unwrap();

@@ -50,7 +50,10 @@ pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = Fact
     let inputs_hash = inputs_hash(build);
     let targets = targets(build).map(move |entry| target(build, entry, ts, &mut counted).into());
     let tests = build.tests.iter().flat_map(move |test| {
-        let rows = test.attempts.iter().map(move |entry| attempt(build, test, entry));
+        let unbuilt = (test.status == TestStatus::FailedToBuild && test.attempts.is_empty())
+            .then(|| attempt(build, test, &failure_to_build(build)));
+        let rows =
+            test.attempts.iter().map(move |entry| attempt(build, test, entry)).chain(unbuilt);
         rows.map(move |row| TestRow { ts, inputs_hash, ..row }.into())
     });
     tests.chain(targets)
@@ -59,6 +62,7 @@ pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = Fact
 fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
     let origin = build.origin.clone();
     let metrics = build.metrics.clone().unwrap_or_default();
+    let tests = build.test_counts();
     let mut row = InvocationRow {
         ts,
         instance: build.instance.clone(),
@@ -90,6 +94,11 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         analysis_us: micros(metrics.analysis_ms),
         execution_us: micros(metrics.execution_ms),
         critical_path_us: micros(metrics.critical_path_ms),
+        tests: tests.total,
+        tests_failed: tests.failed,
+        tests_failed_to_build: tests.failed_to_build,
+        tests_flaky: tests.flaky,
+        tests_skipped: tests.skipped,
         actions: metrics.actions_executed,
         local_hits: metrics.local_cache_hits,
         truncated: build.omitted.any(),
@@ -98,11 +107,6 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
     for target in targets(build) {
         row.targets += 1;
         row.targets_failed += u64::from(target.status == TargetStatus::Failed);
-    }
-    for test in &build.tests {
-        row.tests += 1;
-        row.tests_failed += u64::from(test.status.is_failure());
-        row.tests_flaky += u64::from(test.status == TestStatus::Flaky);
     }
     for runner in metrics.runners {
         let total = match runner.name.as_str() {
@@ -192,8 +196,16 @@ fn attempt(build: &Build, test: &Test, attempt: &TestAttempt) -> TestRow {
         digest_function: log.or(xml).map_or("", |digest| digest.function().name()).into(),
         log: log.map(text).unwrap_or_default(),
         xml: xml.map(text).unwrap_or_default(),
+        build_started: time(build.start_ms),
         ..TestRow::default()
     }
+}
+
+/// Stands for the attempt that a test lacks because it could not be built.
+fn failure_to_build(build: &Build) -> TestAttempt {
+    let status = TestStatus::FailedToBuild;
+    let start_ms = build.start_ms;
+    TestAttempt { run: 1, shard: 1, attempt: 1, status, start_ms, ..TestAttempt::default() }
 }
 
 /// Equal for builds of the same sources with the same options for tests. Only CI is trusted to

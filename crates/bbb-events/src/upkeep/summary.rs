@@ -5,11 +5,30 @@ use std::collections::{BTreeSet, HashMap};
 use bbb_digest::{Digest, InstanceName};
 use serde::{Deserialize, Serialize};
 
-use crate::{error::Error, keys::BuildKey, model::File, store::Store};
+use crate::{
+    error::Error,
+    keys::{BuildKey, StreamTag},
+    model::File,
+    store::Store,
+};
 
-#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Summary {
+    /// The latest run. Earlier releases know no other.
+    #[serde(flatten)]
+    latest: Recorded,
+    /// The other runs with this invocation id.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    earlier: Vec<Recorded>,
+    /// The URIs of the blobs to renew.
+    pub files: BTreeSet<String>,
+}
+
+/// Which rows of one run were recorded.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Recorded {
     pub stream: String,
     /// The time of the recorded row of the invocation.
     pub row_us: i64,
@@ -17,11 +36,26 @@ pub(super) struct Summary {
     pub whole: bool,
     /// Whether the rows of targets and tests were recorded.
     pub closed: bool,
-    /// The URIs of the blobs to renew.
-    pub files: BTreeSet<String>,
 }
 
 impl Summary {
+    pub(super) fn of_run(&self, stream: &StreamTag) -> Recorded {
+        let stream = stream.to_string();
+        let mut runs = self.earlier.iter().chain([&self.latest]);
+        runs.find(|run| run.stream == stream).cloned().unwrap_or_default()
+    }
+
+    /// Replaces the entry of a run, and drops those of runs that are not among `runs`, which ascend.
+    pub(super) fn set(&mut self, new: Recorded, runs: &[StreamTag]) {
+        let entry = |stream: &StreamTag| {
+            if stream.to_string() == new.stream { new.clone() } else { self.of_run(stream) }
+        };
+        let mut entries: Vec<_> = runs.iter().map(entry).collect();
+        entries.retain(|entry| !entry.stream.is_empty());
+        self.latest = entries.pop().unwrap_or(new);
+        self.earlier = entries;
+    }
+
     pub(super) async fn read(store: &Store, key: &BuildKey) -> Result<Option<Self>, Error> {
         match store.get(&key.summary()).await {
             Err(error) if error.is_not_found() => Ok(None),

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     builds::ABANDONED_AFTER,
     error::Error,
-    keys::{BuildKey, KEPT, OPEN, age},
+    keys::{BuildKey, KEPT, OPEN, written},
     store::CONCURRENT_REQUESTS,
 };
 
@@ -83,13 +83,18 @@ impl Sweep {
     async fn visit(self, settler: &Settler, marker: ObjectMeta) -> Result<(), Error> {
         let builds = &settler.builds;
         let key = BuildKey::of_marker(&marker);
+        let age = |time| builds.store.age(time);
         match self {
-            Self::Settle => match builds.list(&key).await? {
-                Some(listing) if listing.silence >= ABANDONED_AFTER => settler.settle(&key).await,
-                None if age(&marker) >= CLOSE_AFTER => builds.delete(&key).await,
+            Self::Settle => match builds.list(&key).await?.pop() {
+                Some(run) if age(run.written).await >= ABANDONED_AFTER => {
+                    settler.settle(&key).await
+                }
+                None if age(written(&marker)).await >= CLOSE_AFTER => builds.delete(&key).await,
                 _ => Ok(()),
             },
-            Self::Expire { keep } if age(&marker) >= keep => builds.delete(&key).await,
+            Self::Expire { keep } if age(written(&marker)).await >= keep => {
+                builds.delete(&key).await
+            }
             Self::Expire { .. } => Ok(()),
             Self::Renew => {
                 let summary = Summary::read(&builds.store, &key).await?.unwrap_or_default();

@@ -26,7 +26,7 @@ use super::{
     metrics::CallMetrics,
 };
 use crate::{
-    client::CertificateName,
+    client::{self, CertificateName},
     limits::{WaitBudget, stream_window_bytes},
     methods::Method,
 };
@@ -108,11 +108,15 @@ impl Connection<'_> {
             let wait_budget = WaitBudget::of_window(u64::from(window_bytes));
             let activity = Arc::clone(&activity);
             let stop = stop.clone();
+            let open = bbb_telemetry::OpenConnection::default();
             service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(wait_budget.clone());
                 request.extensions_mut().insert(connect_info.clone());
                 if let Some(name) = &certificate_name {
                     request.extensions_mut().insert(name.clone());
+                }
+                if client::is_go(request.headers()) {
+                    request.extensions_mut().insert(open.handle());
                 }
                 let method = Method::at(request.uri().path());
                 executor.announce(method);

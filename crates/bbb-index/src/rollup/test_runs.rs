@@ -161,7 +161,9 @@ impl TestRuns {
         let variant = fingerprint(&row.config, &row.shard.to_string());
         let known_inputs = (row.inputs_hash != 0).then(|| row.inputs_hash.to_string());
         for inputs in known_inputs.iter().chain([&row.invocation]) {
-            let key = (fingerprint(&row.target, inputs), variant);
+            // Runs that were given the same invocation id can have different inputs.
+            let run_start = if *inputs == row.invocation { row.build_started.0 } else { 0 };
+            let key = (fingerprint(&row.target, inputs), variant ^ run_start);
             self.add(key, &row.target, &run, passed, row.duration_us);
         }
     }

@@ -22,6 +22,9 @@ use crate::visit::{Answer, Visit};
 /// Files with these endings open in the log viewer.
 const TEXT_ENDINGS: [&str; 6] = [".log", ".txt", ".xml", ".json", "stdout", "stderr"];
 
+/// The most targets that the filter suggests.
+const MAX_SUGGESTED: usize = 200;
+
 #[derive(Serialize)]
 struct View {
     files: Paged<ListedFile>,
@@ -76,7 +79,8 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     frame::answer(&visit, &build, Tab::Files, &view, |page| {
         let none = frame::no_rows(&visit, &build, "files", "No target of this build has outputs.");
         let on_client = view.files.items.iter().any(|file| file.location == Location::Client);
-        page.body(Filters::new(&visit.url).text("q", "Name").text("target", "Target"))
+        let labels = build.events.targets.iter().take(MAX_SUGGESTED).map(|target| &target.label);
+        page.body(Filters::new(&visit.url).text("q", "Name").suggest("target", "Target", labels))
             .body(table(&view.files.items).or(none))
             .body(view.files.links(&visit.url))
             .body(html! { @if on_client { p.muted {

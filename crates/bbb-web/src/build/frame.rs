@@ -5,6 +5,7 @@ use http::StatusCode;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::attempts::{self, Attempt};
 use super::invocation::{Invocation, Source};
 use super::labels;
 use crate::error::Error;
@@ -29,6 +30,8 @@ pub(super) enum Tab {
 #[derive(Serialize)]
 struct Framed<'a, V> {
     build: &'a Invocation,
+    /// All attempts of the command, if there are several. A guest gets none.
+    build_attempts: &'a [Attempt],
     #[serde(flatten)]
     view: &'a V,
 }
@@ -41,7 +44,9 @@ pub(super) fn answer(
     view: &impl Serialize,
     draw: impl FnOnce(Page) -> Page,
 ) -> Answer {
-    visit.answer(&Framed { build, view }, |_| draw(heading(visit, build, tab)))
+    let build_attempts = if visit.is_guest() { &[][..] } else { &build.attempts };
+    let framed = Framed { build, build_attempts, view };
+    visit.answer(&framed, |_| draw(heading(visit, build, build_attempts, tab)))
 }
 
 /// The page of a build that is not known. Bazel prints the link before it sends the first event.
@@ -110,12 +115,13 @@ fn is_filtered(visit: &Visit) -> bool {
     filters.iter().any(|name| visit.url.get(name).is_some())
 }
 
-fn heading(visit: &Visit, build: &Invocation, tab: Tab) -> Page {
+fn heading(visit: &Visit, build: &Invocation, attempts: &[Attempt], tab: Tab) -> Page {
     let summary = &build.summary;
     let origin = &summary.origin;
-    let filter = |name, value: &str, shown: &str| {
+    let filter = |label: &str, value: &str, shown: &str| {
+        let builds = urls::history().with(&label.to_lowercase(), value);
         html! { @if !value.is_empty() {
-            span.origin title=(name) { (visit.link(&urls::history().with(name, value), format::clip(shown, 48))) }
+            (label) " " span.origin { (visit.link(&builds, format::clip(shown, 48))) }
         } }
     };
     Page::new(Nav::Builds, summary.title())
@@ -123,15 +129,23 @@ fn heading(visit: &Visit, build: &Invocation, tab: Tab) -> Page {
         .meta(labels::build(summary.status))
         .meta(format::millis(summary.duration_ms))
         .meta(format::time(summary.start_ms))
-        .meta(filter("user", &origin.user, &origin.user))
-        .meta(filter("branch", &origin.branch, &origin.branch))
-        .meta(filter("commit", &origin.commit, format::short(&origin.commit)))
+        .meta(filter("User", &origin.user, &origin.user))
+        .meta(filter("Branch", &origin.branch, &origin.branch))
+        .meta(html! {
+            (filter("Commit", &origin.commit, format::short(&origin.commit)))
+            @if let Some(link) = &build.commit_link {
+                " on " a href=(link.url) rel="noreferrer" title=(link.url) { (link.forge) }
+            }
+        })
         .action(html! { @if !visit.is_guest() { a.button href=(build.url("vs")) { "Compare" } } })
         .action(visit.share_button(build.id()))
         .tabs(tabs(build, tab))
-        .body(html! { div.stack { @if !build.warnings.is_empty() {
-            (banner(Tone::Warn, "This page is incomplete", build.warnings.join(" ")))
-        } } })
+        .body(html! { div.stack {
+            (attempts::draw(attempts))
+            @if !build.warnings.is_empty() {
+                (banner(Tone::Warn, "This page is incomplete", build.warnings.join(" ")))
+            }
+        } })
         .asset(CSS)
         .live(build.live)
 }

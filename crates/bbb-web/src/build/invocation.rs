@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use bbb_events::{Build, Outcome};
-use bbb_facts::{BuildStatus, Timestamp};
+use bbb_events::{Build, CommitLink, Outcome};
+use bbb_facts::{BuildStatus, RunId, Timestamp};
 use bbb_html::Url;
+use bbb_index::Attempts;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_timeline::{ActionSet, Converter, Summary};
 use serde::Serialize;
 
+use super::attempts::{self, Attempt};
 use crate::error::{Error, Result};
 use crate::memo::{Version, blocking};
 use crate::site::Site;
@@ -32,6 +34,14 @@ pub(super) struct Invocation {
     pub(super) live: bool,
     /// What the pages lack, in sentences.
     pub(super) warnings: Vec<String>,
+    /// The page of the commit on its forge.
+    pub(super) commit_link: Option<CommitLink>,
+    /// All attempts of the command, if there are several. They are other builds, which a guest must not see.
+    #[serde(skip)]
+    pub(super) attempts: Vec<Attempt>,
+    /// The id under which the index has its rows.
+    #[serde(skip)]
+    indexed_id: String,
 }
 
 /// Where the description of a build comes from.
@@ -62,28 +72,55 @@ impl Invocation {
 
     /// A fault of one source is only a warning if the other source has the build.
     async fn load_exact(site: &Site, id: &str) -> Result<Option<Self>> {
-        match tokio::join!(site.builds.get(id), site.index.build(id)) {
-            (Ok(Some(events)), indexed) => {
-                let fault = indexed.as_ref().err().map(|error| format!("Actions: {error}."));
-                let mut build = Self::of_events(events, indexed.ok().flatten());
-                let unrecorded = build.unrecorded_actions().filter(|_| !build.live);
-                build.warnings.extend(fault.or_else(|| unrecorded.map(dropped_header)));
-                Ok(Some(build))
-            }
-            (events, Ok(Some(indexed))) => {
+        let (events, attempts) = tokio::join!(site.builds.get(id), site.index.attempts(id));
+        let index_fault = attempts.as_ref().err().map(ToString::to_string);
+        let attempts = attempts.unwrap_or_default();
+        let indexed = own_run(&attempts, id, events.as_ref().ok().and_then(Option::as_deref));
+        let mut build = match (events, indexed) {
+            (Ok(Some(events)), indexed) => Self::of_events(events, indexed),
+            (events, Some(indexed)) => {
                 let mut build = Self::of_index(indexed);
                 build.warnings.extend(events.err().map(|error| format!("Build events: {error}.")));
-                Ok(Some(build))
+                build
             }
-            (Err(error), _) => Err(Error::unavailable(error)),
-            (_, Err(error)) => Err(Error::unavailable(error)),
-            (Ok(None), Ok(None)) => Ok(None),
+            (Err(error), None) => return Err(Error::unavailable(error)),
+            (Ok(None), None) => {
+                return index_fault.map_or(Ok(None), |it| Err(Error::unavailable(it)));
+            }
+        };
+        if RunId::parse(id).start_ms.is_some() {
+            id.trim().clone_into(&mut build.summary.id);
         }
+        build.attempts = attempts::list(&attempts.builds, &build.indexed_id, build.summary.status);
+        let count_fault = build.count_own_actions(site, &attempts).await.err();
+        let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
+        let unrecorded = build.unrecorded_actions().filter(|_| !build.live).map(dropped_header);
+        build.warnings.extend(fault.map(|fault| format!("Actions: {fault}.")).or(unrecorded));
+        Ok(Some(build))
+    }
+
+    /// Sums up the rows of a run that shares its invocation id with others.
+    async fn count_own_actions(&mut self, site: &Site, attempts: &Attempts) -> Result<()> {
+        let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
+            return Ok(());
+        };
+        let rows = Summary { actions: all, ..Summary::default() }.action_rows();
+        let version = self.version(rows + attempts.builds.len() as u64);
+        let count = async { Ok(site.index.action_totals(&self.indexed_id).await?) };
+        self.summary.actions = *site.build_memos.totals.get(self.id(), version, count).await?;
+        Ok(())
     }
 
     pub(super) fn of_events(events: Arc<Build>, indexed: Option<bbb_index::Build>) -> Self {
-        let totals = indexed.map(|build| build.totals).unwrap_or_default();
-        let mut summary = Summary::of_events(&events, totals);
+        let indexed = indexed.unwrap_or_default();
+        let mut summary = Summary::of_events(&events, indexed.totals);
+        if indexed.row.status == BuildStatus::Retried {
+            summary.status = BuildStatus::Retried;
+        }
+        let indexed_id = indexed.row.invocation;
+        let attempts = Vec::new();
+        let variable = |name: &str| events.environment.get(name).map(String::as_str);
+        let commit_link = CommitLink::new(&events.origin.repo, &events.origin.commit, variable);
         let now_ms = Timestamp::now().0 / 1000;
         let ended = events.complete || events.outcome == Outcome::Abandoned;
         let live = !ended || now_ms.abs_diff(summary.end_ms()) < SETTLE_MS;
@@ -98,14 +135,32 @@ impl Invocation {
         ];
         let omitted = omitted.iter().filter(|(count, _)| *count > 0);
         let warnings = omitted.map(|(count, what)| format!("{what}: {count}.")).collect();
-        Self { summary, events, source: Source::Events, live, warnings }
+        Self {
+            summary,
+            events,
+            source: Source::Events,
+            live,
+            warnings,
+            commit_link,
+            attempts,
+            indexed_id,
+        }
     }
 
     fn of_index(indexed: bbb_index::Build) -> Self {
         let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
         let summary = Summary::of_index(indexed);
         let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
-        Self { summary, events: Arc::default(), source, live, warnings: Vec::new() }
+        Self {
+            commit_link: CommitLink::new(&summary.origin.repo, &summary.origin.commit, |_| None),
+            indexed_id: summary.id.clone(),
+            summary,
+            events: Arc::default(),
+            source,
+            live,
+            warnings: Vec::new(),
+            attempts: Vec::new(),
+        }
     }
 
     pub(super) fn id(&self) -> &str {
@@ -135,6 +190,8 @@ impl Invocation {
     }
 
     pub(super) fn version(&self, number: u64) -> Version {
+        // Another run may take over the id.
+        let number = number ^ self.events.start_ms.rotate_left(32);
         Version { number, growing: self.is_running() }
     }
 
@@ -145,12 +202,29 @@ impl Invocation {
         }
         let read = async {
             let mut converter = Converter::new(site.build_memos.max_rows);
-            let actions = site.index.map_actions_of(self.id(), move |row| converter.convert(row));
+            let actions =
+                site.index.map_actions_of(&self.indexed_id, move |row| converter.convert(row));
             let actions = actions.await.map_err(Error::unavailable)?;
             blocking(|| ActionSet::new(actions)).await
         };
         site.build_memos.actions.get(self.id(), self.version(rows), read).await
     }
+}
+
+/// The run among `attempts` that has this id, or whose `events` these are. The index learns of a run after its events.
+fn own_run(attempts: &Attempts, id: &str, events: Option<&Build>) -> Option<bbb_index::Build> {
+    let wanted = RunId::parse(id.trim());
+    let started = events.filter(|events| !events.command.is_empty() && events.start_ms > 0);
+    let start_ms = started.map(|events| events.start_ms).or(wanted.start_ms);
+    let is_own = |build: &&bbb_index::Build| {
+        let run = RunId::parse(&build.row.invocation);
+        let is_same_run = match start_ms.filter(|_| !build.row.command.is_empty()) {
+            Some(start_ms) => start_ms.try_into() == Ok(build.row.started.0 / 1000),
+            None => run.start_ms == wanted.start_ms,
+        };
+        is_same_run && run.invocation.eq_ignore_ascii_case(wanted.invocation)
+    };
+    attempts.builds.iter().find(is_own).cloned()
 }
 
 /// Names the likely causes of [`Invocation::unrecorded_actions`].

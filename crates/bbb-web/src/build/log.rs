@@ -69,7 +69,10 @@ pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
     let file = attachment::requested(&visit, &build).await?;
     let parse = async {
         match attachment::read_end(&visit.site, &file, MAX_VIEWED_BYTES).await {
-            Ok(bytes) => blocking(move || ansi::parse(&bytes)).await,
+            Ok(bytes) => {
+                let redaction = Arc::clone(&visit.site.redaction);
+                blocking(move || ansi::parse(&redaction.bytes(&bytes).unwrap_or(bytes))).await
+            }
             Err(Unreadable::Fault(fault)) => Err(fault.into()),
             Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
         }

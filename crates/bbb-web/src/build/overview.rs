@@ -1,6 +1,6 @@
 //! The first page of a build: the failure, the headline figures and the end of the log.
 
-use bbb_events::{TargetStatus, TestStatus};
+use bbb_events::Counts;
 use bbb_facts::BuildStatus;
 use bbb_html::{
     Column, Figures, KeyValues, Table, Tone, Url, banner, command, format, section, section_with,
@@ -12,6 +12,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use super::attachment::Excerpt;
+use super::counts::{self, counted};
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
@@ -41,17 +42,6 @@ struct View {
     latest_actions: Vec<Action>,
 }
 
-/// Targets or tests by result.
-#[derive(Default, Serialize)]
-struct Counts {
-    total: u64,
-    passed: u64,
-    failed: u64,
-    flaky: u64,
-    pending: u64,
-    skipped: u64,
-}
-
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let events = &build.events;
     let screen = log::console_screen(&visit.site, &build).await?;
@@ -65,8 +55,8 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let view = View {
         conclusions: [time, causes].concat(),
         failures: failures::find(&visit, &build, &screen).await?,
-        targets: Counts::of_targets(&build),
-        tests: Counts::of_tests(&build),
+        targets: events.target_counts(),
+        tests: events.test_counts(),
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
         log: Excerpt::of_screen("log", Some(build.url("log")), &screen, LOG_LINES),
         repeat: Repeat::new(events, &events.command, &events.patterns),
@@ -84,53 +74,6 @@ async fn in_progress(visit: &Visit, build: &Invocation) -> Vec<LiveAction> {
     }
     let actions = visit.site.tracker.live(None, Some(build.id()), LISTED_ACTIONS);
     tokio::time::timeout(live::MAX_WAIT, actions).await.unwrap_or_default()
-}
-
-impl Counts {
-    fn of_targets(build: &Invocation) -> Self {
-        let mut counts = Self { total: build.events.targets.len() as u64, ..Self::default() };
-        for target in &build.events.targets {
-            match target.status {
-                TargetStatus::Built => counts.passed += 1,
-                TargetStatus::Failed => counts.failed += 1,
-                TargetStatus::Pending => counts.pending += 1,
-                TargetStatus::Skipped => counts.skipped += 1,
-            }
-        }
-        counts
-    }
-
-    fn of_tests(build: &Invocation) -> Self {
-        let mut counts = Self { total: build.events.tests.len() as u64, ..Self::default() };
-        for test in &build.events.tests {
-            match test.status {
-                TestStatus::Passed => counts.passed += 1,
-                TestStatus::Flaky => counts.flaky += 1,
-                TestStatus::Pending => counts.pending += 1,
-                TestStatus::Incomplete => counts.skipped += 1,
-                _ => counts.failed += 1,
-            }
-        }
-        counts
-    }
-
-    /// The counts other than `passed`, or `all_good` if there are none.
-    fn note(&self, all_good: &str) -> String {
-        if self.passed == self.total && self.total > 0 {
-            return all_good.to_owned();
-        }
-        counted(&[
-            (self.failed, "failed"),
-            (self.flaky, "flaky"),
-            (self.pending, "pending"),
-            (self.skipped, "skipped"),
-        ])
-    }
-}
-
-fn counted(parts: &[(u64, &str)]) -> String {
-    let present = parts.iter().filter(|part| part.0 > 0);
-    present.map(|(n, what)| format!("{} {what}", format::count(*n))).collect::<Vec<_>>().join(", ")
 }
 
 fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
@@ -184,11 +127,11 @@ fn figures(build: &Invocation, view: &View) -> Figures {
     );
     if build.has_events() {
         let count = link("targets", format::count(view.targets.total));
-        figures = figures.figure("Targets", count, view.targets.note("all built"));
+        figures = figures.figure("Targets", count, counts::of_targets(build, &view.targets));
     }
     if view.tests.total > 0 {
         let count = link("tests", format::count(view.tests.total));
-        figures = figures.figure("Tests", count, view.tests.note("all passed"));
+        figures = figures.figure("Tests", count, counts::of_tests(build, &view.tests));
     }
     let ran =
         counted(&[(totals.executed + totals.merged, "executed"), (totals.uploaded, "ran locally")]);

@@ -14,13 +14,14 @@ use super::list::{Paged, Search, Window, choice};
 use crate::memo::blocking;
 use crate::visit::{Answer, Visit};
 
-const STATUSES: [(&str, &str); 6] = [
+const STATUSES: [(&str, &str); 7] = [
     ("", "Any"),
     ("failed", "Failed"),
+    ("failed_to_build", "Failed to build"),
     ("flaky", "Flaky"),
     ("passed", "Passed"),
     ("pending", "Pending"),
-    ("incomplete", "Incomplete"),
+    ("incomplete", "Skipped"),
 ];
 
 #[derive(Serialize)]
@@ -98,6 +99,8 @@ fn show(visit: &Visit, build: &Invocation) -> Answer {
     tests.retain(|test| match status {
         "" => true,
         "failed" => test.status.is_failure(),
+        "failed_to_build" => test.status == TestStatus::FailedToBuild,
+        "incomplete" => test.status == TestStatus::Incomplete,
         other => labels::test(test.status).1.eq_ignore_ascii_case(other),
     });
     tests.sort_by_key(|test| (labels::test(test.status).urgency(), Reverse(test.duration_ms)));
@@ -122,7 +125,11 @@ fn table(tests: &[TestSummary<'_>]) -> Table {
     let longest = tests.iter().map(|test| test.duration_ms).max().unwrap_or(0);
     let mut table = Table::new("Tests", columns);
     for test in tests {
-        let label = labels::test(test.status);
+        let mut label = labels::test(test.status);
+        if test.status == TestStatus::Incomplete {
+            // The word of Bazel's summary.
+            label.1 = "Skipped";
+        }
         table.row(&[
             &html! { (label.icon()) a href=(test.url) { (test.label) } },
             &html! { (label.1) @if test.cached { span.muted { " · cached" } } },

@@ -19,7 +19,7 @@ struct File<'a> {
     size_bytes: u64,
     raw_url: Url,
     offset: u64,
-    /// Null for a binary file.
+    /// Without secrets. Null for a binary file.
     text: Option<String>,
     /// The parameter `offset` of the next page.
     next: Option<u64>,
@@ -43,13 +43,14 @@ pub(super) async fn page(visit: Visit) -> Answer {
         bytes.truncate(page_end(&bytes));
     }
     let name = visit.url.get("name").unwrap_or_default();
+    let text = (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned());
     let file = File {
         name,
         digest: digest_text(&stored.digest),
         size_bytes,
         raw_url: urls::raw(&stored.instance, &stored.digest, name),
         offset,
-        text: (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned()),
+        text: text.map(|text| visit.site.redaction.text(&text).unwrap_or(text)),
         next: has_more.then_some(offset + bytes.len() as u64),
     };
     visit.answer(&file, |file| draw(&visit.url, file))

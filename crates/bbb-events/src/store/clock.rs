@@ -1,0 +1,66 @@
+//! The clock of the shared store, which stamps its objects and may differ from the node's by any amount.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::atomic::{AtomicI64, Ordering::Relaxed},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+
+/// How long a measurement is used.
+const VALID_FOR: Duration = Duration::from_secs(3600);
+/// How soon a failed one is repeated.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// How long a page waits for one.
+const MEASURE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Shows the node's time until it is first measured.
+#[derive(Default)]
+pub(super) struct StoreClock {
+    ahead_ms: AtomicI64,
+    due: Mutex<Option<Instant>>,
+}
+
+impl StoreClock {
+    /// Measures the clock, unless that was done recently.
+    pub(super) async fn check(&self, store: &dyn ObjectStore) {
+        let mut due = self.due.lock().await;
+        if due.is_some_and(|due| Instant::now() < due) {
+            return;
+        }
+        let pause = match timeout(MEASURE_WITHIN, measure_ahead_ms(store)).await {
+            Ok(Ok(ahead_ms)) => {
+                self.ahead_ms.store(ahead_ms, Relaxed);
+                VALID_FOR
+            }
+            _ => RETRY_AFTER,
+        };
+        *due = Some(Instant::now() + pause);
+    }
+
+    /// What the store's clock showed when the node's showed `local`.
+    pub(super) fn at(&self, local: SystemTime) -> SystemTime {
+        let millis = unix_ms(local).saturating_add(self.ahead_ms.load(Relaxed));
+        UNIX_EPOCH + Duration::from_millis(millis.try_into().unwrap_or(0))
+    }
+}
+
+async fn measure_ahead_ms(store: &dyn ObjectStore) -> object_store::Result<i64> {
+    // A new name each time, because some stores take one write a second to a key.
+    let path = Path::from(format!("inv-clock/{:016x}", RandomState::new().hash_one(())));
+    store.put(&path, PutPayload::new()).await?;
+    let written = SystemTime::now();
+    let stamped = store.head(&path).await;
+    // An empty object that stays behind does no harm.
+    let _ = store.delete(&path).await;
+    Ok(stamped?.last_modified.timestamp_millis() - unix_ms(written))
+}
+
+fn unix_ms(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
+}

@@ -1,0 +1,48 @@
+//! Names the runs that share an invocation id, as when CI repeats a step with the same `--invocation_id`.
+
+use std::fmt;
+
+/// The most runs of one invocation id that are told apart. Older ones have no page.
+pub const MAX_RUNS: usize = 20;
+
+/// One run of a build tool. Its text is `INVOCATION` for the latest run, and `INVOCATION~START_MS` for any run.
+///
+/// Stored rows hold only the invocation id, because a node that records an action cannot know of other runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunId<'a> {
+    /// The id that the client sent.
+    pub invocation: &'a str,
+    /// When the run began, in Unix milliseconds by the client's clock. `None` means the latest run.
+    pub start_ms: Option<u64>,
+}
+
+impl<'a> RunId<'a> {
+    /// Text without a start time at its end is an invocation id.
+    pub fn parse(text: &'a str) -> Self {
+        let with_start = text.rsplit_once('~').and_then(|(invocation, digits)| {
+            let is_time = digits.len() == 13 && digits.bytes().all(|byte| byte.is_ascii_digit());
+            is_time.then(|| Self { invocation, start_ms: digits.parse().ok() })
+        });
+        with_start.unwrap_or(Self { invocation: text, start_ms: None })
+    }
+}
+
+impl fmt::Display for RunId<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.invocation)?;
+        self.start_ms.map_or(Ok(()), |start_ms| write!(formatter, "~{start_ms:013}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_what_it_writes_and_leaves_other_ids_whole() {
+        for start_ms in [None, Some(7), Some(1_798_333_008_866)] {
+            let run = RunId { invocation: "job~7", start_ms };
+            assert_eq!(RunId::parse(&run.to_string()), run);
+        }
+    }
+}
