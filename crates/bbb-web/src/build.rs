@@ -5,10 +5,12 @@
 
 mod action_list;
 mod attachment;
+mod attempts;
 mod cache;
 mod candidates;
 mod compare;
 mod console;
+mod counts;
 mod details;
 mod differences;
 mod failures;

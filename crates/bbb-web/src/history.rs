@@ -2,7 +2,7 @@
 
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
-use bbb_index::BuildFilter;
+use bbb_index::{BuildFilter, FilterValues};
 use chrono::{NaiveDate, NaiveTime};
 use maud::html;
 use serde::Serialize;
@@ -25,14 +25,18 @@ const FIELDS: [(&str, &str); 5] = [
     ("command", "Command"),
 ];
 /// Filters that links set. They have a field only while they are in use.
-const LINKED_FIELDS: [(&str, &str); 6] = [
+const LINKED_FIELDS: [(&str, &str); 9] = [
     ("q", "Contains"),
+    ("pattern", "Pattern"),
     ("repo", "Repository"),
     ("tool", "Tool"),
     ("group", "CI job"),
     ("id", "Id"),
     ("day", "Day (UTC)"),
+    ("from", "From (UTC)"),
+    ("to", "To (UTC)"),
 ];
+const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")];
 
 #[derive(Serialize)]
 struct History {
@@ -48,7 +52,8 @@ pub(crate) fn routes(routes: &mut Routes) {
 /// The filter that the parameters of a history address describe.
 pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     let text = |name| url.get(name).map(str::to_owned);
-    let since = url.get("day").map(start_of_day).transpose()?;
+    let day = |name| url.get(name).map(|text| start_of_day(name, text)).transpose();
+    let last_day = [day("day")?, day("to")?].into_iter().flatten().min();
     Ok(BuildFilter {
         user: text("user"),
         branch: text("branch"),
@@ -56,24 +61,35 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         repo: text("repo"),
         target: url.get("target").map(full_label),
         command: text("command"),
+        pattern: text("pattern"),
+        in_ci: url.get("role").map(is_ci).transpose()?,
         group: text("group"),
         tool: text("tool"),
         text: text("q"),
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,
-        since,
-        until: since.map(|start| Timestamp(start.0 + DAY_US)),
+        since: day("day")?.max(day("from")?),
+        until: last_day.map(|start| Timestamp(start.0 + DAY_US)),
     })
 }
 
 async fn page(visit: Visit) -> Answer {
-    let filter = filter(&visit.url)?;
-    let found = visit.site.index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
+    let index = &visit.site.index;
+    let mut filter = filter(&visit.url)?;
+    if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
+        let mut labels = index.labels_matching(name).await?.named;
+        filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
+    }
+    let values = async {
+        if visit.wants_json { Ok(FilterValues::default()) } else { index.filter_values().await }
+    };
+    let (found, values) =
+        tokio::try_join!(index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS), values)?;
     let builds = found.builds.into_iter().map(Into::into).collect();
-    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history))
+    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history, &values))
 }
 
-fn draw(visit: &Visit, history: &History) -> Page {
+fn draw(visit: &Visit, history: &History, values: &FilterValues) -> Page {
     let url = &visit.url;
     let is_unfiltered = !url.to_string().contains('?');
     let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
@@ -89,14 +105,15 @@ fn draw(visit: &Visit, history: &History) -> Page {
     let mut outcomes = vec![("", "Any")];
     outcomes
         .extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
-    let mut filters = Filters::new(url).select("status", "Outcome", &outcomes);
+    let mut filters =
+        Filters::new(url).select("status", "Outcome", &outcomes).select("role", "Role", &ROLES);
     let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
     for (name, label) in FIELDS.into_iter().chain(linked) {
-        filters = filters.text(name, label);
+        filters = filters.suggest(name, label, values.of(name));
     }
     let nothing = empty(
         "No builds match",
-        "Names must be complete, but a commit may be shortened. Try fewer filters.",
+        "Users and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
     );
     let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
     page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(
@@ -114,8 +131,16 @@ fn status(word: &str) -> Result<BuildStatus> {
     })
 }
 
-fn start_of_day(text: &str) -> Result<Timestamp> {
-    let refuse = |_| Error::bad_request(format!("day={text} is not a date like 2026-03-31."));
+fn is_ci(role: &str) -> Result<bool> {
+    match role.to_ascii_lowercase().as_str() {
+        "ci" => Ok(true),
+        "local" => Ok(false),
+        _ => Err(Error::bad_request(format!("role={role} is neither ci nor local."))),
+    }
+}
+
+fn start_of_day(name: &str, text: &str) -> Result<Timestamp> {
+    let refuse = |_| Error::bad_request(format!("{name}={text} is not a date like 2026-03-31."));
     let day: NaiveDate = text.parse().map_err(refuse)?;
     Ok(Timestamp(day.and_time(NaiveTime::MIN).and_utc().timestamp_micros()))
 }

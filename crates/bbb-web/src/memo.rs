@@ -32,6 +32,8 @@ pub struct BuildMemos {
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
     pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::Finding>>,
+    /// The sums of runs that share their invocation id.
+    pub(crate) totals: Memo<bbb_index::ActionTotals>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
 }
@@ -46,6 +48,7 @@ impl BuildMemos {
             logs: Memo::new(quarter, Screen::memory_bytes),
             // Each is a few names, so `MAX_ENTRIES` bounds them.
             test_findings: Memo::new(0, |_| 0),
+            totals: Memo::new(quarter, size_of_val),
             max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),
         }
     }

@@ -1,6 +1,6 @@
 //! The first page of a build: the failures or the end of the log, the findings and the headline figures.
 
-use bbb_events::{TargetStatus, TestStatus};
+use bbb_events::Counts;
 use bbb_facts::BuildStatus;
 use bbb_html::{Figures, KeyValues, Tone, Url, banner, format, section, section_with};
 use bbb_record::LiveAction;
@@ -8,6 +8,7 @@ use bbb_timeline::Action;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::counts::{self, counted};
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
@@ -41,17 +42,6 @@ pub(super) struct View {
     latest_actions: Vec<Action>,
 }
 
-/// Targets or tests by result.
-#[derive(Default, Serialize)]
-struct Counts {
-    total: u64,
-    passed: u64,
-    failed: u64,
-    flaky: u64,
-    pending: u64,
-    skipped: u64,
-}
-
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let view = view(&visit, &build, PAGE_FAILURES).await?;
     frame::answer(&visit, &build, Tab::Overview, &view, |page| {
@@ -78,8 +68,8 @@ pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Resu
         conclusions: [time, causes].concat(),
         failures: failures?,
         next_steps,
-        targets: Counts::of_targets(build),
-        tests: Counts::of_tests(build),
+        targets: events.target_counts(),
+        tests: events.test_counts(),
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
         log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
             .from("log", Some(build.url("log"))),
@@ -99,53 +89,6 @@ impl View {
         let present = all.into_iter().filter(|(total, ..)| *total > 0);
         present.map(|(total, noun, note)| format!("{} ({note})", format::plural(total, noun))).collect()
     }
-}
-
-impl Counts {
-    fn of_targets(build: &Invocation) -> Self {
-        let mut counts = Self { total: build.events.targets.len() as u64, ..Self::default() };
-        for target in &build.events.targets {
-            match target.status {
-                TargetStatus::Built => counts.passed += 1,
-                TargetStatus::Failed => counts.failed += 1,
-                TargetStatus::Pending => counts.pending += 1,
-                TargetStatus::Skipped => counts.skipped += 1,
-            }
-        }
-        counts
-    }
-
-    fn of_tests(build: &Invocation) -> Self {
-        let mut counts = Self { total: build.events.tests.len() as u64, ..Self::default() };
-        for test in &build.events.tests {
-            match test.status {
-                TestStatus::Passed => counts.passed += 1,
-                TestStatus::Flaky => counts.flaky += 1,
-                TestStatus::Pending => counts.pending += 1,
-                TestStatus::Incomplete => counts.skipped += 1,
-                _ => counts.failed += 1,
-            }
-        }
-        counts
-    }
-
-    /// The counts other than `passed`, or `all_good` if there are none.
-    fn note(&self, all_good: &str) -> String {
-        if self.passed == self.total && self.total > 0 {
-            return all_good.to_owned();
-        }
-        counted(&[
-            (self.failed, "failed"),
-            (self.flaky, "flaky"),
-            (self.pending, "pending"),
-            (self.skipped, "skipped"),
-        ])
-    }
-}
-
-fn counted(parts: &[(u64, &str)]) -> String {
-    let present = parts.iter().filter(|part| part.0 > 0);
-    present.map(|(n, what)| format!("{} {what}", format::count(*n))).collect::<Vec<_>>().join(", ")
 }
 
 fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
@@ -208,12 +151,12 @@ fn figures(build: &Invocation, view: &View) -> Figures {
     if build.has_events() {
         let url = build.url("targets");
         let count = link(&url, format::count(view.targets.total));
-        figures = figures.figure("Targets", count, link(&url, view.targets.note("all built")));
+        figures = figures.figure("Targets", count, link(&url, counts::of_targets(build, &view.targets)));
     }
     if view.tests.total > 0 {
         let url = build.url("tests");
         let count = link(&url, format::count(view.tests.total));
-        figures = figures.figure("Tests", count, link(&url, view.tests.note("all passed")));
+        figures = figures.figure("Tests", count, link(&url, counts::of_tests(build, &view.tests)));
     }
     let ran = [
         (totals.executed, "executed", "executed"),
