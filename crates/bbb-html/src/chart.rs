@@ -7,7 +7,7 @@ mod scale;
 
 use maud::{Markup, Render, html};
 
-pub use grid::{Grid, Shade};
+pub use grid::{Cell, Grid, Shade};
 pub use scale::Unit;
 
 use crate::asset::Asset;
@@ -48,7 +48,7 @@ pub struct Chart<'a> {
     labels: Vec<String>,
     series: Vec<Series<'a>>,
     links: Vec<Url>,
-    marked: Option<usize>,
+    marked: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -61,7 +61,15 @@ struct Series<'a> {
 impl<'a> Chart<'a> {
     /// A chart with a column for each label. `heading` says what the labels are, such as `Day`.
     pub fn new(title: &'a str, unit: Unit<'a>, heading: &'a str, labels: Vec<String>) -> Self {
-        Self { title, unit, heading, labels, series: Vec::new(), links: Vec::new(), marked: None }
+        Self {
+            title,
+            unit,
+            heading,
+            labels,
+            series: Vec::new(),
+            links: Vec::new(),
+            marked: Vec::new(),
+        }
     }
 
     /// Adds a value for each column; `None` leaves a gap.
@@ -83,9 +91,9 @@ impl<'a> Chart<'a> {
         Self { links, ..self }
     }
 
-    /// Draws a rule before a column.
-    pub fn marked(self, marked: Option<usize>) -> Self {
-        Self { marked, ..self }
+    /// Draws a rule before each of these columns.
+    pub fn marked(self, columns: impl IntoIterator<Item = usize>) -> Self {
+        Self { marked: columns.into_iter().collect(), ..self }
     }
 
     /// The horizontal position of a column's left edge, or of a place within it.
@@ -164,7 +172,7 @@ impl<'a> Chart<'a> {
                         @if let Some((class, _)) = series.look() { path class=(class) d=(self.path(index, &scale)) {} }
                     }
                 }
-                @if let Some(x) = self.marked.map(|column| percent(self.x(column, 0.0))) {
+                @for x in self.marked.iter().map(|&column| percent(self.x(column, 0.0))) {
                     line.marked x1=(x) x2=(x) y2="100%" {}
                 }
                 @for column in self.filled_columns() {

@@ -2,6 +2,8 @@
 
 use maud::{Markup, Render, html};
 
+use crate::url::Url;
+
 /// The most column headings that are visible.
 const MAX_HEADINGS: usize = 6;
 
@@ -32,6 +34,23 @@ impl Shade {
     }
 }
 
+/// One cell of a [`Grid`].
+#[derive(Clone, Debug)]
+pub struct Cell {
+    /// Its look.
+    pub shade: Shade,
+    /// Its numbers in words; empty if nothing happened.
+    pub text: String,
+    /// The page with the builds or actions behind it. A cell without text is no link.
+    pub url: Option<Url>,
+}
+
+impl From<(Shade, String)> for Cell {
+    fn from((shade, text): (Shade, String)) -> Self {
+        Self { shade, text, url: None }
+    }
+}
+
 /// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers announce.
 #[derive(Debug)]
 pub struct Grid<'a> {
@@ -47,13 +66,18 @@ impl<'a> Grid<'a> {
         Self { heading, labels, legend, rows: Vec::new() }
     }
 
-    /// Adds a row with the shade and the text of each cell.
-    pub fn row(&mut self, name: impl Render, cells: impl IntoIterator<Item = (Shade, String)>) {
+    /// Adds a row. The links of its cells are not tab stops, because a grid has thousands.
+    pub fn row(&mut self, name: impl Render, cells: impl IntoIterator<Item = impl Into<Cell>>) {
         self.rows.push(html! {
             tr {
                 th scope="row" { (name) }
-                @for ((shade, text), label) in cells.into_iter().zip(&self.labels) {
-                    td class=(shade.class()) title=[(!text.is_empty()).then(|| format!("{label}: {text}"))] {}
+                @for (Cell { shade, text, url }, label) in cells.into_iter().map(Into::into).zip(&self.labels) {
+                    @let title = (!text.is_empty()).then(|| format!("{label}: {text}"));
+                    @if let (Some(url), Some(title)) = (url, &title) {
+                        td class=(shade.class()) { a href=(url) title=(title) tabindex="-1" {} }
+                    } @else {
+                        td class=(shade.class()) title=[title] {}
+                    }
                 }
             }
         });
@@ -78,5 +102,21 @@ impl Render for Grid<'_> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cell_with_numbers_is_a_link() {
+        let cell =
+            |text: &str| Cell { shade: Shade::Good, text: text.into(), url: Some(Url::new("/i")) };
+        let mut grid = Grid::new("Test", vec!["Mon".into(), "Tue".into()], &[]);
+        grid.row("a", [cell("1 passed"), cell("")]);
+        let html = grid.render().0;
+        assert_eq!(html.matches("<a ").count(), 1);
+        assert!(html.contains(r#"<a href="/i" title="Mon: 1 passed""#), "{html}");
     }
 }
