@@ -144,7 +144,7 @@ fn schema() -> String {
          CREATE TABLE builds (day INTEGER, synthesised INTEGER, {totals}, {invocations}, UNIQUE (invocation));
          CREATE INDEX builds_by_day ON builds (day);
          CREATE INDEX builds_by_end ON builds (
-             ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us);
+             ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role);
          CREATE INDEX builds_by_start ON builds (
              started, invocation, user_name, branch, repo, command, tool, commit_sha, status);
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);

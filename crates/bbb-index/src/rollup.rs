@@ -3,6 +3,7 @@
 //! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
 //! They hold no user names: what belongs to a user is keyed by invocation.
 
+mod arrivals;
 mod histogram;
 mod merge;
 mod pools;
@@ -12,24 +13,27 @@ mod test_runs;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod workers;
 
 use bbb_facts::{ActionRow, Fact, Outcome, Peer, TransferRow};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
+pub use arrivals::{Arrival, Arrivals};
 pub use histogram::Histogram;
 pub use merge::{Max, Merge, Tally};
 pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
 pub use series::Series;
 pub use storage::{Conflict, Conflicts, Evictions};
 pub use test_runs::{Flake, MAX_FAILURES, Same, TestRun, TestTotals, flakes, log_of};
-pub use usage::{BuildUsage, Usage, WorkerTimes};
+pub use usage::{BuildUsage, Usage};
+pub use workers::{Work, WorkerTimes};
 
 use series::Sums;
 use test_runs::TestRuns;
 
 /// Changes whenever the serialized form of a [`Rollup`] or the meaning of a sum does.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// The tables that [`Rollup::apply`] fills.
 pub const SCHEMA: &str = "
@@ -40,7 +44,7 @@ pub const SCHEMA: &str = "
         PRIMARY KEY (day, inputs, variant)) WITHOUT ROWID;
     CREATE TABLE test_failures (
         day INTEGER, inputs INTEGER, variant INTEGER, ts INTEGER, invocation TEXT, log TEXT,
-        target TEXT, runs INTEGER, duration_us INTEGER,
+        target TEXT, runs INTEGER, duration_us INTEGER, retries INTEGER,
         PRIMARY KEY (day, inputs, variant, invocation)) WITHOUT ROWID;";
 
 /// Actions by target, or by their first output if the client names no target.
@@ -53,6 +57,8 @@ pub const BUILDS: Series<BuildUsage> = Series::new("builds", 32);
 pub const WORKERS: Series<WorkerTimes> = Series::new("workers", 8);
 /// Demand, waits and slots by pool.
 pub const POOLS: Series<PoolLoad> = Series::new("pools", 32);
+/// Executions by [pool and hour](Arrivals::name).
+pub const ARRIVALS: Series<Arrivals> = Series::new("arrivals", 1024);
 /// Test results by target.
 pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
 /// Differing outputs by target.
@@ -72,6 +78,7 @@ pub struct Rollup {
     builds: Sums<BuildUsage>,
     workers: Sums<WorkerTimes>,
     pools: Sums<PoolLoad>,
+    arrivals: Sums<Arrivals>,
     tests: Sums<TestTotals>,
     conflicts: Sums<Conflicts>,
     evictions: Sums<Evictions>,
@@ -107,6 +114,7 @@ impl Rollup {
             + self.builds.heap_bytes(500)
             + self.workers.heap_bytes(2 << 10)
             + self.pools.heap_bytes(256 << 10)
+            + self.arrivals.values().map(|hour| size_of_val(&*hour.sample)).sum::<usize>()
             + self.tests.heap_bytes(200)
             + self.conflicts.heap_bytes(4 << 10)
             + self.test_runs.heap_bytes()
@@ -119,6 +127,7 @@ impl Rollup {
         BUILDS.add(db, day, &self.builds)?;
         WORKERS.add(db, day, &self.workers)?;
         POOLS.add(db, day, &self.pools)?;
+        ARRIVALS.add(db, day, &self.arrivals)?;
         TESTS.add(db, day, &self.tests)?;
         CONFLICTS.add(db, day, &self.conflicts)?;
         EVICTIONS.add(db, day, &self.evictions)?;
@@ -135,10 +144,10 @@ impl Rollup {
         self.builds.update(&row.invocation, |build| build.add_action(row, target, &usage));
         if row.outcome == Outcome::Executed {
             self.pools.update(&row.pool, |load| load.add_action(row));
+            self.arrivals.update(&Arrivals::name_of(row), |hour| hour.add(row));
             self.test_runs.add_action(row);
             if !row.worker.is_empty() {
-                let times = [(row.mnemonic.clone(), Tally::one(usage.work_us()))];
-                self.workers.add(&row.worker, &times.into());
+                self.workers.add(&row.worker, &workers::times_of(row, usage.work_us()));
             }
         }
     }

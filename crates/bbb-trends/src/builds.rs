@@ -27,6 +27,10 @@ pub enum Dimension {
     Repo,
     /// The user.
     User,
+    /// `ci` or `local`.
+    Role,
+    /// The target patterns.
+    Pattern,
 }
 
 /// The builds that have all of these values, ignoring ASCII case.
@@ -87,6 +91,7 @@ pub(crate) struct Build<'a> {
     pub(crate) repo: &'a str,
     pub(crate) user: &'a str,
     pub(crate) pattern: &'a str,
+    role: &'a str,
     pub(crate) status: BuildStatus,
     pub(crate) wall_us: u64,
     analysis_us: u64,
@@ -103,12 +108,17 @@ impl Build<'_> {
             Dimension::Branch => self.branch,
             Dimension::Repo => self.repo,
             Dimension::User => self.user,
+            Dimension::Role if self.role.eq_ignore_ascii_case("ci") => "ci",
+            Dimension::Role => "local",
+            Dimension::Pattern => self.pattern,
         }
     }
 
-    /// Equal for builds whose times can be compared.
+    /// Equal for builds whose times can be compared. A build that fails may end early.
     pub(crate) fn kind(&self) -> u64 {
-        BuildHasherDefault::<DefaultHasher>::new().hash_one((self.repo, self.command, self.pattern))
+        let failed = self.status == BuildStatus::Failed;
+        let kind = (self.repo, self.command, self.pattern, self.get(Dimension::Role), failed);
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(kind)
     }
 
     /// Actions overlap, so the time in which they were under way is divided in the ratio of their phases.
@@ -146,7 +156,7 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let more = if purpose == Purpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
     let mut select = db.prepare_cached(&format!(
-        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us {more}
+        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {more}
          FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
     ))?;
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
@@ -181,9 +191,10 @@ pub(crate) fn scan(
                 status: BuildStatus::parse(text(6)?),
                 wall_us: time(7)?,
                 analysis_us: time(8)?,
-                commit: input(9)?,
-                tool_version: input(10)?,
-                flags: input(11)?,
+                role: text(9)?,
+                commit: input(10)?,
+                tool_version: input(11)?,
+                flags: input(12)?,
                 cluster,
             });
         }

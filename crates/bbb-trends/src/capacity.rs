@@ -1,22 +1,28 @@
 //! How long actions waited for a slot, and how many slots would have been enough.
 //!
-//! The recorded demand is replayed against a number of slots. Work that does not fit joins a backlog,
-//! and the wait is the time that the slots need to clear the backlog.
+//! The slots come from a replay of whole actions. A busy pool is judged by its busiest days.
 
+mod replay;
+
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use bbb_index::rollup::{HOUR_US, Histogram, Merge, POOLS, PoolHour, SLICE_MS};
+use bbb_index::rollup::{
+    ARRIVALS, Arrivals, HOUR_US, Histogram, Merge, POOLS, PoolHour, PoolLoad, SLICE_MS,
+};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
 use crate::error::InvalidInput;
 use crate::period::{Day, Period};
-use crate::top::{MAX_ROWS, Top};
+use crate::top::{MAX_ROWS, Top, scaled};
+use replay::Replay;
 
 /// The longest period. The demand of a pool takes 135 KiB a day.
 pub const MAX_DAYS: u32 = 92;
-const HOUR_MS: u64 = HOUR_US / 1000;
+/// The executions that a report replays. The busiest day of each pool is replayed in any case.
+const MAX_REPLAYED: u64 = 100_000;
 
 /// An acceptable time in the queue, in microseconds. Parsed from `30`, `30s`, `1.5 min` and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -82,8 +88,11 @@ pub struct Load {
     pub supply_us: u64,
     /// The most slots that the pool had.
     pub slots: u64,
-    /// The fewest slots with which 95% of the work would have started within the wait.
+    /// The fewest slots with which 95% of the replayed actions would have started within the wait.
+    /// If none was replayed, the peak demand.
     pub slots_needed: u64,
+    /// The actions that were replayed: all, or those of the pool's busiest days.
+    pub replayed: u64,
 }
 
 /// One pool.
@@ -111,41 +120,41 @@ pub struct Hour {
 /// All pools, and the hours of `pool` or else of the busiest, for at most [`MAX_DAYS`].
 pub fn report(db: &Connection, period: Period, wait: Wait, pool: Option<&str>) -> Result<Report> {
     let period = period.last(MAX_DAYS);
-    let pools = pools(db, period, wait)?;
-    let named = |name: &str| pools.iter().find(|it| it.name.eq_ignore_ascii_case(name));
+    let demands = demands(db, period)?;
+    let named = |name: &str| demands.iter().find(|it| it.name.eq_ignore_ascii_case(name));
     let chosen = match pool {
         Some(name) if name.eq_ignore_ascii_case("default") => named("").or(named(name)),
         Some(name) => named(name),
-        None => pools.first(),
+        None => demands.first(),
     };
-    let pool = chosen.map(|pool| pool.name.clone());
-    let hours = match &pool {
-        Some(name) => POOLS.get(db, period.range(), name)?.hours,
-        None => BTreeMap::new(),
+    let nothing = Demand::default();
+    let demand = chosen.unwrap_or(&nothing);
+    let busy = demand.load.hours.iter().filter(|(_, hour)| hour.queue_ms.count() > 0);
+    let hour = |(&number, _)| Hour {
+        day: Day(u64::cast_signed(number / 24)),
+        hour: number % 24,
+        load: demand.during(std::iter::once(number), wait),
     };
-    let hour_of_day = |hour| load(hours.iter().filter(|it| it.0 % 24 == hour).collect(), wait);
-    let hour = |it: (&u64, &PoolHour)| Hour {
-        day: Day((it.0 / 24).cast_signed()),
-        hour: it.0 % 24,
-        load: load(vec![it], wait),
-    };
+    let hour_of_day =
+        |hour| demand.during(demand.hours().filter(move |number| number % 24 == hour), wait);
     Ok(Report {
         period,
         wait_us: wait,
-        pools,
-        pool,
+        pools: demands.iter().map(|demand| demand.pool(wait)).collect(),
+        pool: chosen.map(|demand| demand.name.clone()),
         hours_of_day: (0..24).map(hour_of_day).collect(),
-        hours: hours.iter().map(hour).filter(|hour| hour.load.actions > 0).collect(),
+        hours: busy.map(hour).collect(),
     })
 }
 
-pub(crate) fn pools(db: &Connection, period: Period, wait: Wait) -> Result<Vec<Pool>> {
-    let mut top = Top::new(MAX_ROWS);
-    POOLS.by_name(db, period.range(), |name, pool| {
-        let load = load(pool.hours.iter().collect(), wait);
-        top.offer((load.used_us, load.actions), &name, || Pool { name: name.clone(), load });
-    })?;
-    Ok(top.into_vec())
+/// The `count` busiest pools.
+pub(crate) fn pools(
+    db: &Connection,
+    period: Period,
+    wait: Wait,
+    count: usize,
+) -> Result<Vec<Pool>> {
+    Ok(demands(db, period)?.iter().take(count).map(|demand| demand.pool(wait)).collect())
 }
 
 /// The slot time of the cluster that lay above the sum of the pools' peak demands in each hour.
@@ -166,49 +175,94 @@ pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> 
     Ok(hours.values().map(|[supply_us, peak]| supply_us.saturating_sub(peak * HOUR_US)).sum())
 }
 
-fn load(hours: Vec<(&u64, &PoolHour)>, wait: Wait) -> Load {
-    let each = || hours.iter().map(|it| it.1);
-    let mut queue_ms = Histogram::default();
-    each().for_each(|hour| queue_ms.merge(&hour.queue_ms));
-    let used_ms: u64 = each().flat_map(|hour| &hour.demand_ms).sum();
-    let mut enough = each().map(peak_slots).max().unwrap_or(0);
-    let mut too_few = 0;
-    while too_few + 1 < enough {
-        let slots = enough.midpoint(too_few);
-        if late_work_ms(&hours, slots, wait) <= used_ms / 20 {
-            enough = slots;
-        } else {
-            too_few = slots;
+/// What was asked of one pool.
+#[derive(Default)]
+struct Demand {
+    name: String,
+    load: PoolLoad,
+    /// For each day of rows: the number of executions, and the hours in which they arrived.
+    days: Vec<(u64, i64, Vec<u64>)>,
+    /// The executions to replay, by hour since 1970.
+    arrivals: BTreeMap<u64, Arrivals>,
+}
+
+/// The pools that had actions, the busiest first. They share [`MAX_REPLAYED`] in proportion.
+fn demands(db: &Connection, period: Period) -> Result<Vec<Demand>> {
+    let mut top = Top::new(MAX_ROWS);
+    POOLS.fold(db, period.range(), Demand::add_day, |name, demand| {
+        let score = (demand.load.hours.values().map(used_ms).sum::<u64>(), demand.actions());
+        top.offer(score, &name, || Demand { name: name.clone(), ..demand });
+    })?;
+    let mut demands = top.into_vec();
+    let all = demands.iter().map(Demand::actions).sum();
+    for demand in &mut demands {
+        demand.read_busiest_days(db, scaled(MAX_REPLAYED, demand.actions(), all))?;
+    }
+    Ok(demands)
+}
+
+impl Demand {
+    fn add_day(&mut self, day: i64, load: PoolLoad) {
+        let counts = || load.hours.iter().map(|(number, hour)| (*number, hour.queue_ms.count()));
+        let hours = counts().filter(|it| it.1 > 0).map(|it| it.0).collect();
+        self.days.push((counts().map(|it| it.1).sum(), day, hours));
+        self.load.merge(&load);
+    }
+
+    fn actions(&self) -> u64 {
+        self.days.iter().map(|day| day.0).sum()
+    }
+
+    fn hours(&self) -> impl Iterator<Item = u64> + Clone {
+        self.load.hours.keys().copied()
+    }
+
+    fn read_busiest_days(&mut self, db: &Connection, max_actions: u64) -> Result<()> {
+        self.days.sort_by_key(|(actions, day, _)| Reverse((*actions, *day)));
+        let mut read = 0;
+        for (actions, day, hours) in &self.days {
+            if read > 0 && read + actions > max_actions {
+                break;
+            }
+            read += actions;
+            for &hour in hours {
+                let arrivals =
+                    ARRIVALS.get(db, *day..day + 1, &Arrivals::name(&self.name, hour))?;
+                self.arrivals.entry(hour).or_default().merge(&arrivals);
+            }
+        }
+        Ok(())
+    }
+
+    fn pool(&self, wait: Wait) -> Pool {
+        Pool { name: self.name.clone(), load: self.during(self.hours(), wait) }
+    }
+
+    /// The load during some hours since 1970, which are in order.
+    fn during(&self, hours: impl Iterator<Item = u64> + Clone, wait: Wait) -> Load {
+        let each = || hours.clone().filter_map(|number| self.load.hours.get(&number));
+        let mut queue_ms = Histogram::default();
+        each().for_each(|hour| queue_ms.merge(&hour.queue_ms));
+        let peak = each().map(peak_slots).max().unwrap_or(0);
+        let replay =
+            Replay::of(hours.clone().filter_map(|number| self.arrivals.get_key_value(&number)));
+        Load {
+            actions: queue_ms.count(),
+            queue_p50_us: queue_ms.percentile(50) * 1000,
+            queue_p95_us: queue_ms.percentile(95) * 1000,
+            used_us: each().map(used_ms).sum::<u64>() * 1000,
+            supply_us: each().map(|hour| hour.supply_us).sum(),
+            slots: each().map(|hour| hour.slots.0).max().unwrap_or(0),
+            slots_needed: if replay.len() == 0 { peak } else { replay.slots_needed(wait, peak) },
+            replayed: replay.len(),
         }
     }
-    Load {
-        actions: queue_ms.count(),
-        queue_p50_us: queue_ms.percentile(50) * 1000,
-        queue_p95_us: queue_ms.percentile(95) * 1000,
-        used_us: used_ms * 1000,
-        supply_us: each().map(|hour| hour.supply_us).sum(),
-        slots: each().map(|hour| hour.slots.0).max().unwrap_or(0),
-        slots_needed: enough,
-    }
+}
+
+fn used_ms(hour: &PoolHour) -> u64 {
+    hour.demand_ms.iter().sum()
 }
 
 fn peak_slots(hour: &PoolHour) -> u64 {
     hour.demand_ms.iter().max().map_or(0, |peak| peak.div_ceil(SLICE_MS))
-}
-
-/// The work that would have waited too long with this many slots.
-fn late_work_ms(hours: &[(&u64, &PoolHour)], slots: u64, wait: Wait) -> u64 {
-    let tolerated = slots * (wait.0 / 1000);
-    let mut backlog: u64 = 0;
-    let mut late = 0;
-    let mut next_hour = 0;
-    for &(number, hour) in hours.iter().filter(|it| !it.1.demand_ms.is_empty()) {
-        backlog = backlog.saturating_sub((number - next_hour).saturating_mul(HOUR_MS * slots));
-        next_hour = number + 1;
-        for &demand in &hour.demand_ms {
-            backlog = (backlog + demand).saturating_sub(slots * SLICE_MS);
-            late += demand.min(backlog.saturating_sub(tolerated));
-        }
-    }
-    late
 }

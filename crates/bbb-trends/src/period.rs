@@ -91,6 +91,12 @@ impl Period {
         Self::new(self.to, days.clamp(1, self.days))
     }
 
+    /// The last day of the point of a series that begins on `day`.
+    pub fn end_of_step(self, day: Day) -> Day {
+        let step_days = i64::from(self.step_days);
+        Day(day.0 + step_days - 1 - (day.0 + 3).rem_euclid(step_days)).min(self.to)
+    }
+
     /// The numbers of the days.
     pub fn range(self) -> Range<i64> {
         self.from.0..self.to.0 + 1

@@ -1,5 +1,7 @@
 //! The changes that would have saved the most. Estimates can overlap, so they are never added up.
 
+mod downloads;
+
 use bbb_facts::MissReason;
 use bbb_index::rollup::{self, HOUR_US, Tally, Usage};
 use rusqlite::{Connection, Result};
@@ -114,7 +116,9 @@ pub fn of_tests_and_cluster(
     prices: Option<&Prices>,
 ) -> Result<Vec<Saving>> {
     let mut ranking = Ranking { prices, top: Top::new(MAX_SAVINGS) };
-    ranking.cluster(&Measured::read(db, period.range())?);
+    let whole = Measured::read(db, period.range())?;
+    ranking.evictions(&whole);
+    ranking.downloads(db, period, &whole)?;
     ranking.tests(db, period)?;
     ranking.workers(db, period)?;
     Ok(ranking.top.into_vec())
@@ -137,6 +141,10 @@ struct Ranking<'a> {
 
 impl Ranking<'_> {
     fn target(&mut self, target: &str, usage: &Usage) {
+        // Actions without a target or an output cannot be told apart.
+        if target.is_empty() {
+            return;
+        }
         for Avoidable { kind, change, reasons, because, percent } in AVOIDABLE {
             let ran = usage.missed_for(reasons);
             self.offer(kind, target, slot_time(scaled(ran.sum, percent, 100)), || {
@@ -149,26 +157,40 @@ impl Ranking<'_> {
         }
     }
 
-    fn cluster(&mut self, whole: &Measured) {
+    fn evictions(&mut self, whole: &Measured) {
         let ran = whole.usage.missed_for(EVICTED);
         self.offer("evictions", "", slot_time(ran.sum), || {
             let method = format!("{} because a result or an output had been removed.", runs(ran));
             ("Raise --cache_size or --expire_after", Subject::Cluster, method)
         });
-        let Resources { downloaded_bytes, .. } = whole.used;
-        // Clients that fetch less than half of the outputs already skip intermediate files.
-        if downloaded_bytes as f64 >= GIB && downloaded_bytes > whole.usage.output_bytes / 2 {
-            let used = Resources { downloaded_bytes: downloaded_bytes / 2, ..Resources::default() };
+    }
+
+    fn downloads(&mut self, db: &Connection, period: Period, whole: &Measured) -> Result<()> {
+        // Reading the flags of all builds is not worth it if clients fetch less than half of the outputs.
+        let downloaded_bytes = whole.used.downloaded_bytes;
+        if (downloaded_bytes as f64) < GIB || downloaded_bytes <= whole.usage.output_bytes / 2 {
+            return Ok(());
+        }
+        let (builds, bytes) = downloads::of_everything(db, period)?;
+        let gib = bytes as f64 / GIB;
+        if gib >= 1.0 {
+            let used = Resources { downloaded_bytes: bytes / 2, ..Resources::default() };
             self.offer("downloads", "", used, || {
-                let gib = downloaded_bytes as f64 / GIB;
-                let method = format!("Clients downloaded {gib:.0} GiB, most of all outputs; assumes that 50% is not needed.");
+                let builds = format!("{builds} build{}", if builds == 1 { "" } else { "s" });
+                let method = format!(
+                    "{builds} downloaded all outputs, {gib:.0} GiB; assumes that 50% is not needed."
+                );
                 ("Build with --remote_download_toplevel", Subject::Cluster, method)
             });
         }
+        Ok(())
     }
 
     fn tests(&mut self, db: &Connection, period: Period) -> Result<()> {
+        // A failure that no build event reported is not among a test's results.
+        let mut flaky = Vec::new();
         for test in flaky::report(db, period, "")?.tests {
+            flaky.push(test.target.clone());
             let failed = Tally { count: test.flakes, sum: test.failed_runs_us };
             self.offer("flaky_test", &test.target, slot_time(failed.sum), || {
                 let method = format!("{} failed on inputs that also passed.", runs(failed));
@@ -178,11 +200,13 @@ impl Ranking<'_> {
         let days = recorded_days(db, period)?;
         rollup::TESTS.by_name(db, period.range(), |target, totals| {
             let passed = totals.passed;
-            if totals.failed.count == 0 && passed.count >= MIN_RUNS {
+            if totals.failed.count == 0 && passed.count >= MIN_RUNS && !flaky.contains(&target) {
                 let spared_us = scaled(passed.sum, passed.count.saturating_sub(days), passed.count);
                 self.offer("stable_test", &target, slot_time(spared_us), || {
-                    let method =
-                        format!("{} without a failure, less one run for each day.", runs(passed));
+                    let method = format!(
+                        "{} without a failure; assumes that one run a day remains.",
+                        runs(passed)
+                    );
                     ("Run the test only once a day", Subject::Target(target.clone()), method)
                 });
             }
@@ -193,19 +217,15 @@ impl Ranking<'_> {
         for worker in slowdown::slow_workers(db, period.range())? {
             let [usual, own] = worker.work_us.map(|sum| Tally { count: worker.actions, sum });
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {
-                let method = format!(
-                    "{}, less the {} that other workers take.",
-                    runs(own),
-                    seconds(usual.mean())
-                );
+                let method =
+                    format!("{}, where other workers take {}.", runs(own), seconds(usual.mean()));
                 ("Repair or replace the slow worker", Subject::Node(worker.name.clone()), method)
             });
         }
         let idle_us = capacity::idle_slot_time_us(db, period)?;
         if idle_us >= HOUR_US {
             self.offer("idle_slots", "", slot_time(idle_us), || {
-                let method = "For each hour, the slots above that hour's peak demand. \
-                              Idle slots come on top of the usage.";
+                let method = "The time of the slots that exceeded the peak demand of their hour.";
                 ("Run fewer workers in quiet hours", Subject::Cluster, method.into())
             });
         }

@@ -1,5 +1,7 @@
 //! One week at a glance, beside the week before.
 
+mod movement;
+
 use bbb_index::rollup::TESTS;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
@@ -14,6 +16,7 @@ use crate::savings::{self, Saving};
 use crate::slowdown::{self, Change, Detector};
 use crate::test_history::Results;
 use crate::times::{TimeSums, Times};
+pub use movement::{Figure, Movement};
 
 /// The length of each list.
 const MAX_ITEMS: usize = 3;
@@ -38,8 +41,12 @@ pub struct Weeks {
     pub week: Week,
     /// The week before.
     pub previous: Week,
-    /// The clearest slowdown of the week.
+    /// The figures that differ clearly between them, the most important first.
+    pub moved: Vec<Movement>,
+    /// The first slowdown of the week: the largest that lasts, or the latest.
     pub change: Option<Change>,
+    /// Further slowdowns.
+    pub other_changes: Vec<Change>,
 }
 
 /// The first lines of three other reports.
@@ -95,8 +102,9 @@ pub fn weeks(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Weeks>
     };
     let previous = week(period.previous())?;
     let week = week(period)?;
-    let change = detector.clearest(period.from).map(|window| slowdown::explain(db, &all, &window));
-    Ok(Weeks { week, previous, change: change.transpose()?.filter(|change| change.slower) })
+    let mut changes = slowdown::since(db, &all, &detector, period.from)?.into_iter();
+    let moved = movement::between(&previous, &week);
+    Ok(Weeks { week, previous, moved, change: changes.next(), other_changes: changes.collect() })
 }
 
 /// The advice for the seven days that end with `to`.
@@ -105,7 +113,7 @@ pub fn advice(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Advic
     Ok(Advice {
         flaky: first(flaky::report(db, period, "")?.tests),
         savings: first(savings::report(db, period, prices)?.savings),
-        pools: first(capacity::pools(db, period, Wait::default())?),
+        pools: capacity::pools(db, period, Wait::default(), MAX_ITEMS)?,
     })
 }
 

@@ -19,6 +19,8 @@ pub struct Report {
     pub period: Period,
     /// The number of tests.
     pub tests: u64,
+    /// How many of them had a failed run.
+    pub failing: u64,
     /// The results of all of them.
     pub total: Results,
     /// The first day of each column of `grid`.
@@ -76,6 +78,7 @@ pub struct Test {
 pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     let days: Vec<_> = period.steps().iter().map(|step| Day(step.start)).collect();
     let mut tests = 0;
+    let mut failing = 0;
     let mut total = TestTotals::default();
     let mut grid = Top::new(MAX_ROWS);
     let [mut slowest, mut never_failed] = [MAX_ROWS; 2].map(Top::new);
@@ -91,6 +94,7 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         let mut sum = TestTotals::default();
         steps.iter().for_each(|step| sum.merge(step));
         tests += 1;
+        failing += u64::from(sum.failed.count > 0);
         total.merge(&sum);
         let row =
             || GridRow { target: target.clone(), results: steps.iter().map(Results::of).collect() };
@@ -109,6 +113,7 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     Ok(Report {
         period,
         tests,
+        failing,
         total: Results::of(&total),
         days,
         grid: grid.into_vec(),

@@ -23,8 +23,12 @@ pub struct Report {
     pub by: Dimension,
     /// The groups whose builds took the most time in all.
     pub groups: Vec<Group>,
-    /// What changed on the day that was asked for, or else on the day of the clearest slowdown.
+    /// What changed on the day that was asked for, or else the first slowdown: the largest that lasts, or the latest.
     pub change: Option<Change>,
+    /// Further slowdowns, those that last first.
+    pub other_changes: Vec<Change>,
+    /// Whether there are enough days with builds to find a slowdown.
+    pub has_trend: bool,
 }
 
 /// The wall times of some finished builds.
@@ -58,7 +62,7 @@ pub struct Point {
     pub times: Times,
 }
 
-/// The builds of one command, branch, repository or user.
+/// The builds of one value of a [`Dimension`].
 #[derive(Debug, Serialize)]
 pub struct Group {
     /// Empty if the client did not send it.
@@ -81,12 +85,14 @@ pub fn report(
         period.steps().iter().map(|days| (Day(days.start), TimeSums::default())).collect();
     let mut groups = Groups::<TimeSums>::default();
     let mut detector = Detector::default();
-    builds::scan(db, period.range(), Purpose::Times, |build| {
+    builds::scan(db, slowdown::days_to_examine(period), Purpose::Times, |build| {
         if selection.admits(build) {
-            total.add(build);
-            steps[period.step_of(build.day)].1.add(build);
-            groups.update(build.get(by), |group| group.add(build));
             detector.add(build);
+            if build.day >= period.from.0 {
+                total.add(build);
+                steps[period.step_of(build.day)].1.add(build);
+                groups.update(build.get(by), |group| group.add(build));
+            }
         }
     })?;
     let mut top = Top::new(MAX_ROWS);
@@ -94,17 +100,20 @@ pub fn report(
         let score = (sums.wall_us.sum(), sums.wall_us.count());
         top.offer(score, name, || Group { name: name.to_owned(), times: sums.times() });
     }
-    let window = day.map(slowdown::window_of).or_else(|| detector.clearest(period.from));
+    let mut changes = match day {
+        Some(day) => vec![slowdown::on_day(db, selection, &detector, day)?],
+        None => slowdown::since(db, selection, &detector, period.from)?,
+    }
+    .into_iter();
     Ok(Report {
         period,
         total: total.times(),
         series: steps.iter().map(|(day, sums)| Point { day: *day, times: sums.times() }).collect(),
         by,
         groups: top.into_vec(),
-        change: window
-            .map(|window| slowdown::explain(db, selection, &window))
-            .transpose()?
-            .filter(|change| change.slower || day.is_some()),
+        change: changes.next(),
+        other_changes: changes.collect(),
+        has_trend: detector.has_trend(),
     })
 }
 

@@ -29,6 +29,7 @@ mod urls;
 mod visit;
 
 pub use access::{Access, Secret};
+pub use analytics::S3Server;
 pub use memo::BuildMemos;
 pub use router::router;
 pub use site::{Cluster, Endpoint, Finding, Node, Site};

@@ -47,6 +47,8 @@ pub struct Site {
     pub prices: Option<bbb_trends::Prices>,
     /// The root of the recorded data, as other tools name it.
     pub data_location: String,
+    /// Where that is, if it is in an S3 bucket.
+    pub data_server: Option<crate::S3Server>,
 }
 
 /// What the pages need to print flags and commands for clients.

@@ -11,7 +11,8 @@ use bbb_journal::{Journal, Schedule, Store};
 
 use crate::speedup::COMPACTION;
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Disk};
+use bbb_storage::{Bucket, BucketLocation, Disk};
+use bbb_web::S3Server;
 use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
 
 use crate::flags::Settings;
@@ -75,6 +76,17 @@ pub(crate) fn location(settings: &Settings) -> String {
         None => settings.cache_dir.display().to_string(),
     };
     format!("{}/{FOLDER}/{VERSION}", root.trim_start_matches("file://"))
+}
+
+/// The server that other tools must ask for the [`location`], if that is in an S3 bucket.
+pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
+    let flags =
+        settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }))?;
+    Some(S3Server {
+        endpoint: flags.endpoint.clone().or_else(bbb_storage::aws_endpoint),
+        region: flags.region.clone(),
+        virtual_hosted_style: flags.virtual_hosted_style,
+    })
 }
 
 fn objects(bucket: Option<&Arc<Bucket>>, disk: &Disk) -> anyhow::Result<Arc<dyn ObjectStore>> {

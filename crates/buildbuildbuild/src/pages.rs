@@ -85,6 +85,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
         build_memos: bbb_web::BuildMemos::new(node.memory.events_bytes / 2),
         prices: settings.pages.prices.clone(),
         data_location: crate::insight::location(settings),
+        data_server: crate::insight::server(settings),
     }
 }
 

@@ -39,7 +39,7 @@ mergeable! {
 
 impl PoolLoad {
     pub(super) fn add_action(&mut self, row: &ActionRow) {
-        let arrival = row.ts.0.unsigned_abs().saturating_sub(row.total_us.min(MAX_DURATION_US));
+        let arrival = arrival_us(row);
         let queue_ms = row.queue_us.min(MAX_DURATION_US) / 1000;
         self.hours.entry(arrival / HOUR_US).or_default().queue_ms.add(queue_ms);
         let run = arrival..arrival + row.exec_us.min(MAX_DURATION_US);
@@ -59,6 +59,11 @@ impl PoolLoad {
             hour.supply_us.merge(&row.slots.saturating_mul(overlap_us));
         }
     }
+}
+
+/// When an execution was queued, in microseconds since 1970.
+pub(super) fn arrival_us(row: &ActionRow) -> u64 {
+    row.ts.0.unsigned_abs().saturating_sub(row.total_us.min(MAX_DURATION_US))
 }
 
 /// The number of each interval of length `step` that `span` touches, and the length of the overlap.

@@ -160,6 +160,10 @@ impl<V: Merge> Sums<V> {
         }
     }
 
+    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
+        self.values.values()
+    }
+
     pub(super) fn heap_bytes(&self, bytes_per_value: usize) -> usize {
         self.name_bytes + self.values.len() * bytes_per_value
     }

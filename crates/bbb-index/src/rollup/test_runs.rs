@@ -69,6 +69,8 @@ pub struct Flake {
     pub target: String,
     /// The failed runs and their time in microseconds.
     pub failures: Tally,
+    /// How many of them the client answered with another attempt. Only build events say so.
+    pub retries: u64,
     /// The last of them.
     pub failed: TestRun,
     /// The pass.
@@ -93,8 +95,8 @@ pub enum Same {
 /// One failure is visited once for each of its keys under which a pass is found.
 pub fn flakes(db: &Connection, days: Range<i64>, mut visit: impl FnMut(Flake)) -> Result<bool> {
     let mut failures = db.prepare_cached(
-        "SELECT ts, invocation, log, day, inputs, variant, target, runs, duration_us
-         FROM test_failures WHERE day >= ?1 AND day < ?2 ORDER BY day DESC LIMIT ?3",
+        "SELECT ts, invocation, log, day, inputs, variant, target, runs, duration_us, retries
+         FROM test_failures WHERE day >= ?1 AND day < ?2 AND runs > 0 ORDER BY day DESC LIMIT ?3",
     )?;
     let mut pass = db.prepare_cached(
         "SELECT ts, invocation, log FROM test_passes WHERE day = ?1 AND inputs = ?2 AND variant = ?3",
@@ -118,7 +120,7 @@ pub fn flakes(db: &Connection, days: Range<i64>, mut visit: impl FnMut(Flake)) -
                     }
                     _ => Same::InputsHash,
                 };
-                visit(Flake { target, failures, failed, passed, same });
+                visit(Flake { target, failures, retries: number(9)?, failed, passed, same });
                 break;
             }
         }
@@ -150,7 +152,15 @@ const NO_VARIANT: i64 = 0;
 pub(super) struct TestRuns {
     passes: BTreeMap<Key, Max<TestRun>>,
     /// By key, invocation and target.
-    failures: BTreeMap<(Key, String, String), (Max<TestRun>, Tally)>,
+    failures: BTreeMap<(Key, String, String), Failures>,
+}
+
+/// The failed runs under one key in one invocation.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Failures {
+    latest: Max<TestRun>,
+    runs: Tally,
+    retries: u64,
 }
 
 impl TestRuns {
@@ -163,6 +173,10 @@ impl TestRuns {
         for inputs in known_inputs.iter().chain([&row.invocation]) {
             let key = (fingerprint(&row.target, inputs), variant);
             self.add(key, &row.target, &run, passed, row.duration_us);
+            if row.attempt > 1 {
+                let key = (key, row.invocation.clone(), row.target.clone());
+                self.failures.entry(key).or_default().retries += 1;
+            }
         }
     }
 
@@ -188,13 +202,14 @@ impl TestRuns {
             pass.execute((day, key.0, key.1, run.ts, &run.invocation, &run.log))?;
         }
         let mut failure = db.prepare_cached(
-            "INSERT INTO test_failures VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) ON CONFLICT DO UPDATE
+            "INSERT INTO test_failures VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10) ON CONFLICT DO UPDATE
              SET ts = max(ts, ?4), log = iif((?4, ?6) > (ts, log), ?6, log),
-                 runs = runs + ?8, duration_us = duration_us + ?9",
+                 runs = runs + ?8, duration_us = duration_us + ?9, retries = retries + ?10",
         )?;
-        for ((key, id, target), (Max(run), tally)) in &self.failures {
-            let [runs, time] = [tally.count, tally.sum].map(u64::cast_signed);
-            failure.execute((day, key.0, key.1, run.ts, id, &run.log, target, runs, time))?;
+        for ((key, id, target), Failures { latest: Max(run), runs, retries }) in &self.failures {
+            let [runs, time, retries] = [runs.count, runs.sum, *retries].map(u64::cast_signed);
+            failure
+                .execute((day, key.0, key.1, run.ts, id, &run.log, target, runs, time, retries))?;
         }
         Ok(())
     }
@@ -204,9 +219,9 @@ impl TestRuns {
             self.passes.entry(key).or_default().merge(run);
         } else {
             let key = (key, run.0.invocation.clone(), target.to_owned());
-            let (latest, tally) = self.failures.entry(key).or_default();
-            latest.merge(run);
-            tally.merge(&Tally::one(time_us.min(MAX_DURATION_US)));
+            let failures = self.failures.entry(key).or_default();
+            failures.latest.merge(run);
+            failures.runs.merge(&Tally::one(time_us.min(MAX_DURATION_US)));
         }
     }
 }

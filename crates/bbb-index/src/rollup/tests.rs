@@ -20,6 +20,7 @@ fn fact() -> impl Strategy<Value = Fact> {
                 target,
                 status,
                 log,
+                attempt: time % 3,
                 duration_us: time,
                 ..TestRow::default()
             }

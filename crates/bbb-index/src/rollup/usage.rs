@@ -1,14 +1,10 @@
 //! What actions used and saved.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use bbb_facts::{ActionRow, MissReason, Outcome};
 
 use super::merge::{MAX_DURATION_US, Max, Merge, Tallies, Tally, mergeable};
-
-/// The time that one worker took to fetch, run and upload, by mnemonic, in microseconds.
-pub type WorkerTimes = BTreeMap<String, Tally>;
 
 mergeable! {
     /// The sums of some rows of `actions`.

@@ -45,12 +45,17 @@ const USUAL_FLAGS: &str = "--config=remote\n--remote_executor=grpc://build.examp
     --remote_download_toplevel\n--compilation_mode=fastbuild";
 
 /// What can change in the course of a history. Unless stated otherwise, numbers are factors on times.
+#[derive(Clone)]
 pub(crate) struct Conditions {
     pub(crate) analysis: f64,
     pub(crate) fetch: f64,
     pub(crate) run: f64,
     pub(crate) upload: f64,
     pub(crate) download: f64,
+    /// Applies to the actions of the larger repository, as a commit does.
+    pub(crate) product_run: f64,
+    /// Applies to the analysis of `dev1`.
+    pub(crate) first_user: f64,
     /// Applies to `worker-1`.
     pub(crate) first_worker: f64,
     /// Applies to the most popular target.
@@ -121,6 +126,8 @@ impl Simulation {
             run: 1.0,
             upload: 1.0,
             download: 1.0,
+            product_run: 1.0,
+            first_user: 1.0,
             first_worker: 1.0,
             first_target: 1.0,
             slots: (jobs + actions / 25_000).next_multiple_of(WORKERS),
@@ -175,7 +182,9 @@ impl Simulation {
         let person = (!full && random.random_bool(0.5)).then(|| 1 + skewed(random, 40));
         let trial = conditions.trial_flag.filter(|_| random.random());
         let started = Timestamp(hour * HOUR_US as i64 + random.random_range(0..HOUR_US as i64));
-        let analysis_us = (3e6 * conditions.analysis * spread(random, 0.3)) as u64;
+        let machine = if person == Some(1) { conditions.first_user } else { 1.0 };
+        let in_product = random.random_bool(0.8);
+        let analysis_us = (3e6 * machine * conditions.analysis * spread(random, 0.3)) as u64;
         let id = hash(random.random());
         let size = if full { 2.6 } else { 0.6 };
         let actions = (self.actions_per_build as f64 * size * spread(random, 0.2)).ceil() as u64;
@@ -183,10 +192,8 @@ impl Simulation {
             ts: later(started, analysis_us),
             invocation: [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..32]].join("-"),
             user_name: person.map_or("ci".into(), |number| format!("dev{number}")),
-            repo: format!(
-                "git.example/{}",
-                if random.random_bool(0.85) { "product" } else { "tools" }
-            ),
+            role: if person.is_none() { "CI" } else { "" }.into(),
+            repo: format!("git.example/{}", if in_product { "product" } else { "tools" }),
             branch: person.map_or("main".into(), |number| {
                 format!("change-{}", hour / 72 % 100 * 40 + number as i64)
             }),
@@ -205,7 +212,8 @@ impl Simulation {
         // Small builds have no large cached part.
         let usual_misses = 0.15 + 8.0 / self.actions_per_build as f64;
         let miss_rate = (usual_misses * spread(random, 0.3)).min(1.0);
-        let run = conditions.run * trial.map_or(1.0, |trial| trial.1);
+        let sources = if in_product { conditions.product_run } else { 1.0 };
+        let run = conditions.run * sources * trial.map_or(1.0, |trial| trial.1);
         Build { row, actions_left: actions, miss_rate, run, output_bytes: 0 }
     }
 
@@ -311,7 +319,8 @@ impl Simulation {
         }
     }
 
-    /// Reports the result. Some tests are flaky and pass when repeated; others are broken on some days.
+    /// Reports the result. Some tests are broken on some days. Others are flaky and pass the second time:
+    /// as a retry, or on CI as a second run, which leaves the build failed.
     fn test(&mut self, build: &mut Build, mut row: ActionRow, number: usize) -> ActionRow {
         let ran = row.outcome == Outcome::Executed;
         let day = row.ts.0.unsigned_abs() / (24 * HOUR_US);
@@ -323,6 +332,14 @@ impl Simulation {
             let run_us = self.targets[number].run_us;
             row = self.execute(ActionRow { miss_reason: MissReason::FailedBefore, ..row }, run_us);
             attempt += 1;
+            if build.row.role == "CI" && build.row.analysis_us.is_multiple_of(2) {
+                build.row.status = BuildStatus::Failed;
+                build.row.tests_failed += 1;
+                self.rows.push(
+                    TestRow { run: 2, attempt: 1, ..test_result(&build.row, &row, attempt) }.into(),
+                );
+                return row;
+            }
         } else if broken {
             row.exit_code = Some(1);
             build.row.status = BuildStatus::Failed;

@@ -15,6 +15,8 @@ pub struct Cause {
     pub unit: Unit,
     /// The usual value and the changed one.
     pub values: [u64; 2],
+    /// If several commits fit about as well as the named one, the first and the last of them.
+    pub range: Option<[String; 2]>,
 }
 
 /// What changed, from the most specific evidence to the least.
@@ -35,6 +37,10 @@ pub enum CauseKind {
     Target,
     /// More actions miss the cache, for the named reason.
     CacheMisses,
+    /// The slow builds are those of the named branch.
+    Branch,
+    /// The slow builds are those of the named user.
+    User,
     /// Actions wait longer for the named pool.
     Queue,
     /// Fetching inputs takes longer.
@@ -54,6 +60,11 @@ pub enum CauseKind {
 }
 
 impl CauseKind {
+    /// Whether it only says where the time went, and not what changed.
+    pub fn is_unspecific(self) -> bool {
+        matches!(self, Self::Running | Self::Client)
+    }
+
     pub(super) fn is_infrastructure(self) -> bool {
         matches!(self, Self::Node | Self::Slots)
     }
@@ -65,7 +76,7 @@ impl CauseKind {
         unit: Unit,
         values: [u64; 2],
     ) -> Cause {
-        Cause { kind: self, name: name.to_owned(), measure, unit, values }
+        Cause { kind: self, name: name.to_owned(), measure, unit, values, range: None }
     }
 }
 

@@ -3,26 +3,27 @@
 //! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all
 //! builds, because the selected builds share them with the others.
 
-use std::ops::Range;
-
 use bbb_facts::MissReason;
-use bbb_index::rollup::{
-    Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage, WORKERS,
-};
+use bbb_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
 use rusqlite::{Connection, Result};
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::detect::Window;
 use super::evidence::Evidence;
+use super::statistics::{shift, slowdown};
+use super::workers::{SLOW_WORKER, SlowWorker, slow_workers};
 use crate::top::{Top, scaled};
 
-/// The percentage of the added time that a cause must account for.
+/// The percentage of the added time that a phase or the cache must account for.
 const MIN_SHARE: u64 = 40;
-/// A slow worker takes at least this percentage of the time that the others take.
-const SLOW_WORKER: u64 = 150;
-/// The fewest actions by which a worker is judged.
-const MIN_WORKER_ACTIONS: u64 = 20;
-const MAX_SLOW_WORKERS: usize = 10;
+/// Likewise for a worker or a target. These must also stand out from their peers.
+const MIN_OUTLIER_SHARE: u64 = 25;
+/// A target stands out if it grew by this percentage of the factor by which the others grew.
+const OUTGROWS: u64 = 150;
+/// The fewest runs by which a target is judged.
+const MIN_TARGET_RUNS: u64 = 5;
+/// The standard deviations by which the runs of a target must exceed their expected number.
+const MIN_Z: f64 = 5.0;
 
 pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> Result<Vec<Cause>> {
     let mut causes = Vec::new();
@@ -33,7 +34,7 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     };
     for (part, kind) in phases.into_iter().enumerate() {
         let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
-        if accounts_for(waited_us, wall_us) {
+        if accounts_for(waited_us, wall_us, MIN_SHARE) {
             let cause = kind.shown_by("", "Wait per build", Unit::Us, waited_us);
             causes.push(if kind == CauseKind::Queue {
                 name_pool(db, window, cause)?
@@ -44,7 +45,7 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     }
     let all = [MNEMONICS.total(db, window[0].clone())?, MNEMONICS.total(db, window[1].clone())?];
     causes.extend(workers(db, window, &all)?);
-    causes.extend(match longest_target(evidence, wall_us) {
+    causes.extend(match longest_target(db, window, &all, evidence, wall_us)? {
         // This reads all targets, which is not worth it if the cluster is at fault.
         None if !causes.iter().any(|cause| cause.kind.is_infrastructure()) => {
             busiest_target(db, window, &all, evidence)?
@@ -53,41 +54,6 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     });
     causes.extend(misses(evidence));
     Ok(causes)
-}
-
-/// A worker that takes much longer than the others for the same kinds of actions.
-pub(crate) struct SlowWorker {
-    pub(crate) name: String,
-    pub(crate) actions: u64,
-    /// What the others would have taken for these actions, and what it took.
-    pub(crate) work_us: [u64; 2],
-}
-
-pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<SlowWorker>> {
-    let all = WORKERS.total(db, days.clone())?;
-    let mut slow = Top::new(MAX_SLOW_WORKERS);
-    WORKERS.by_name(db, days, |name, times| {
-        let mut compared = Tally::default();
-        let mut expected_us = 0;
-        for (mnemonic, own) in &times {
-            if let Some(all) = all.get(mnemonic).filter(|all| all.count > own.count) {
-                compared.merge(own);
-                expected_us +=
-                    scaled(all.sum.saturating_sub(own.sum), own.count, all.count - own.count);
-            }
-        }
-        if compared.count >= MIN_WORKER_ACTIONS
-            && compared.sum >= scaled(expected_us, SLOW_WORKER, 100)
-        {
-            let work_us = [expected_us, compared.sum];
-            slow.offer(growth(work_us), &name, || SlowWorker {
-                name: name.clone(),
-                actions: compared.count,
-                work_us,
-            });
-        }
-    })?;
-    Ok(slow.into_vec())
 }
 
 fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cause>> {
@@ -99,10 +65,11 @@ fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cau
         slowness(worker) >= scaled(before, SLOW_WORKER, 100)
     });
     let excess_us = slow.iter().map(|worker| growth(worker.work_us)).sum();
-    if !accounts_for([0, excess_us], at_equal_load(all, all.each_ref().map(Usage::work_us))) {
+    let work_us = at_equal_load(all, all.each_ref().map(Usage::work_us));
+    if !accounts_for([0, excess_us], work_us, MIN_OUTLIER_SHARE) {
         return Ok(Vec::new());
     }
-    let measure = "Mean action, on other workers and on this one";
+    let measure = "Mean action on other workers and on this one";
     let cause = |it: &SlowWorker| {
         CauseKind::Node.shown_by(&it.name, measure, Unit::Us, it.work_us.map(|us| us / it.actions))
     };
@@ -113,7 +80,8 @@ fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cau
 fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
     // For each side, the waits of the actions and the slots that they found.
     let add = |sides: &mut [[Tally; 2]; 2], day, load: PoolLoad| {
-        let [waits, slots] = &mut sides[usize::from(window[1].contains(&day))];
+        let Some(side) = side_of(window, day) else { return };
+        let [waits, slots] = &mut sides[side];
         for hour in load.hours.values() {
             let count = hour.queue_ms.count();
             waits.merge(&Tally { count, sum: hour.queue_ms.sum() });
@@ -136,19 +104,30 @@ fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
 }
 
 /// One long action delays a build even if it is a small part of all work.
-fn longest_target(evidence: &Evidence, wall_us: [u64; 2]) -> Option<Cause> {
-    let run_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
+fn longest_target(
+    db: &Connection,
+    window: &Window,
+    all: &[Usage; 2],
+    evidence: &Evidence,
+    wall_us: [u64; 2],
+) -> Result<Option<Cause>> {
     let mut best = Top::new(1);
     for (name, sums) in evidence.longest_us.iter().filter(|it| !it.0.is_empty()) {
         let own_us = evidence.per_build(*sums);
-        if accounts_for(own_us, wall_us) && outgrows(own_us, run_us) {
-            let measure = "Time per build as the longest action";
-            best.offer(growth(own_us), name, || {
-                CauseKind::Target.shown_by(name, measure, Unit::Us, own_us)
-            });
+        if accounts_for(own_us, wall_us, MIN_OUTLIER_SHARE) {
+            let usage = [
+                TARGETS.get(db, window[0].clone(), name)?,
+                TARGETS.get(db, window[1].clone(), name)?,
+            ];
+            if stands_out(&usage, all) {
+                let measure = "Time per build as the longest action";
+                best.offer(growth(own_us), name, || {
+                    CauseKind::Target.shown_by(name, measure, Unit::Us, own_us)
+                });
+            }
         }
     }
-    best.into_vec().pop()
+    Ok(best.into_vec().pop())
 }
 
 /// Many short actions of one target.
@@ -162,14 +141,20 @@ fn busiest_target(
     if growth(selected_us) * 10 <= selected_us[0] {
         return Ok(None);
     }
-    let add = |sums: &mut [u64; 2], day, usage: Usage| {
-        sums[usize::from(window[1].contains(&day))].merge(&usage.exec_us);
+    let add = |sides: &mut [Usage; 2], day, usage: Usage| {
+        if let Some(side) = side_of(window, day) {
+            sides[side].merge(&usage);
+        }
     };
     let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
     let mut best = Top::new(1);
-    TARGETS.fold(db, window[0].start..window[1].end, add, |name, sums| {
+    TARGETS.fold(db, window[0].start..window[1].end, add, |name, usage| {
+        let sums = usage.each_ref().map(|side| side.exec_us);
         let own_us = at_equal_load(all, sums);
-        if !name.is_empty() && accounts_for(own_us, run_us) && outgrows(own_us, run_us) {
+        if !name.is_empty()
+            && accounts_for(own_us, run_us, MIN_OUTLIER_SHARE)
+            && stands_out(&usage, all)
+        {
             let daily_us =
                 [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
             best.offer(growth(own_us), &name, || {
@@ -180,19 +165,42 @@ fn busiest_target(
     Ok(best.into_vec().pop())
 }
 
+/// Whether the actions of a target became longer or more numerous, and much more so than all others.
+fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
+    let runs = |usage: &Usage| Tally { count: usage.ran, sum: usage.exec_us };
+    let own = own.each_ref().map(runs);
+    let rest = [0, 1].map(|side| Tally {
+        count: all[side].ran.saturating_sub(own[side].count),
+        sum: all[side].exec_us.saturating_sub(own[side].sum),
+    });
+    let expected = |of: fn(Tally) -> u64| scaled(of(own[0]), of(rest[1]), of(rest[0]));
+    let outgrows = |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), OUTGROWS, 100);
+    let expected_runs = expected(|runs| runs.count) as f64;
+    let noise = (expected_runs + expected_runs * expected_runs / own[0].count.max(1) as f64).sqrt();
+    let runs_more =
+        outgrows(|runs| runs.count) && own[1].count as f64 >= expected_runs + MIN_Z * noise;
+    own[1].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
+}
+
 fn misses(evidence: &Evidence) -> Option<Cause> {
     let usage = evidence.usage.each_ref();
     let count = |of: &dyn Fn(&Usage) -> u64| at_equal_load(&evidence.usage, usage.map(of));
-    let misses = count(&Usage::misses);
     let hit_rates = usage.map(|side| scaled(100, side.hits, side.actions()));
-    // A quarter more misses, and enough of them to move the hit rate.
-    if growth(misses) * 4 <= misses[0] || hit_rates[1] + 2 > hit_rates[0] {
+    let more_misses = slowdown(evidence.miss_rates)?;
+    if more_misses * 100.0 < shift(evidence.adjusted) * MIN_SHARE as f64
+        || hit_rates[1] >= hit_rates[0]
+    {
         return None;
     }
     let reasons = MissReason::ALL.iter().chain([&MissReason::Unknown]);
     let reason =
         reasons.max_by_key(|&&reason| growth(count(&|side| side.missed_for(&[reason]).count)))?;
     Some(CauseKind::CacheMisses.shown_by(reason.as_str(), "Hit rate", Unit::Percent, hit_rates))
+}
+
+/// The sides of a gradual change have days between them.
+fn side_of(window: &Window, day: i64) -> Option<usize> {
+    window.iter().position(|days| days.contains(&day))
 }
 
 /// Scales the earlier sum to the number of actions on the later days.
@@ -204,13 +212,7 @@ fn growth([before, after]: [u64; 2]) -> u64 {
     after.saturating_sub(before)
 }
 
-/// Whether `whole` grew by more than a twentieth, and `part` by [`MIN_SHARE`] of that.
-fn accounts_for(part: [u64; 2], whole: [u64; 2]) -> bool {
-    growth(whole) > whole[0] / 20 && growth(part) >= scaled(growth(whole), MIN_SHARE, 100)
-}
-
-/// Whether `part` grew by a factor that is a quarter above that of the rest of `whole`.
-fn outgrows(part: [u64; 2], whole: [u64; 2]) -> bool {
-    let rest = [0, 1].map(|side| whole[side].saturating_sub(part[side]));
-    scaled(part[1], 4, 5) > scaled(part[0], rest[1], rest[0])
+/// Whether `whole` grew by more than a twentieth, and `part` by `percent` of that.
+fn accounts_for(part: [u64; 2], whole: [u64; 2], percent: u64) -> bool {
+    growth(whole) > whole[0] / 20 && growth(part) >= scaled(growth(whole), percent, 100)
 }

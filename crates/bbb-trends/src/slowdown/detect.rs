@@ -1,91 +1,238 @@
-//! Finds the clearest step up in build times.
+//! Finds the steps up and the gradual rise in build times, and whether each has ended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
-use super::statistics::{Baseline, Moments, log_time, separation};
-use crate::builds::Build;
-use crate::period::Day;
+use bbb_index::rollup::{Histogram, Merge};
 
-/// The days with builds that a day is compared with. A week, so that Mondays are not slowdowns.
-const DAYS_BEFORE: usize = 7;
-/// Fewer days could be a weekend.
-const MIN_DAYS_BEFORE: usize = 3;
-const MAX_DAYS_AFTER: usize = 3;
-/// The builds of a day that are kept. A day with more is thinned evenly.
-const MAX_BUILDS_PER_DAY: usize = 2048;
-/// How far the slow days must exceed the slowest day before: ln 1.05.
-const MARGIN: f64 = 0.05;
+use super::Shape;
+use super::fit::{self, Level};
+use super::statistics::{Baseline, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
+use crate::builds::Build;
+
+/// The most days with builds on each side of a comparison.
+const MAX_SIDE_DAYS: usize = 7;
+/// Fewer days before a step could be a weekend.
+const MIN_SIDE_DAYS: usize = 3;
+/// The days after a step are extended until they have so many builds.
+const ENOUGH_BUILDS: f64 = 200.0;
+/// The kinds of builds that one day tells apart.
+const MAX_KINDS_PER_DAY: usize = 512;
+/// Levels this close are equal, for finding where a gradual rise begins and ends.
+const SAME_LEVEL: f64 = 0.0001;
 
 /// The days before and after a change.
-pub(crate) type Window = [Range<i64>; 2];
+pub(super) type Window = [Range<i64>; 2];
 
-/// Compares one day with the week before it.
-pub(crate) fn window_of(Day(day): Day) -> Window {
-    [day - DAYS_BEFORE as i64..day, day..day + 1]
+/// A slowdown.
+#[derive(Debug)]
+pub(super) struct Rise {
+    pub(super) shape: Shape,
+    pub(super) day: i64,
+    pub(super) window: Window,
+    /// The logarithm of the factor.
+    pub(super) size: f64,
+    pub(super) like_for_like: bool,
+    pub(super) ended: Option<i64>,
 }
 
+/// Collects the times of builds by day and kind.
 #[derive(Default)]
 pub(crate) struct Detector {
-    days: BTreeMap<i64, DaySample>,
+    days: BTreeMap<i64, DayTimes>,
 }
 
 #[derive(Default)]
-struct DaySample {
-    seen: usize,
-    halvings: u32,
-    /// Kind and time.
-    builds: Vec<(u64, f64)>,
+struct DayTimes {
+    wall_us: Histogram,
+    by_kind: HashMap<u64, Moments>,
 }
 
 impl Detector {
     pub(crate) fn add(&mut self, build: &Build<'_>) {
         let day = self.days.entry(build.day).or_default();
-        if day.seen.trailing_zeros() >= day.halvings {
-            if day.builds.len() == MAX_BUILDS_PER_DAY {
-                day.builds = day.builds.iter().step_by(2).copied().collect();
-                day.halvings += 1;
-            }
-            day.builds.push((build.kind(), log_time(build.wall_us)));
-        }
-        day.seen += 1;
+        let kind = build.kind();
+        let has_space = day.by_kind.len() < MAX_KINDS_PER_DAY || day.by_kind.contains_key(&kind);
+        day.by_kind
+            .entry(if has_space { kind } else { 0 })
+            .or_default()
+            .add(log_time(build.wall_us));
+        day.wall_us.add(build.wall_us);
     }
 
-    /// The clearest slowdown from `earliest` on: of comparable builds, or else of all builds.
-    pub(crate) fn clearest(&self, earliest: Day) -> Option<Window> {
-        let baseline = Baseline::of(self.days.values().flat_map(|day| &day.builds).copied());
-        let adjusted = self.daily(|kind, time| baseline.adjust(kind, time));
-        clearest_step(&adjusted, MIN_DAYS_BEFORE, earliest)
-            .or_else(|| clearest_step(&self.daily(|_, time| time), DAYS_BEFORE, earliest))
+    /// Whether there are enough days to find a slowdown.
+    pub(crate) fn has_trend(&self) -> bool {
+        self.days.len() > MIN_SIDE_DAYS
     }
 
-    fn daily(&self, value: impl Fn(u64, f64) -> f64) -> Vec<(i64, Moments)> {
-        let sum = |sample: &DaySample| {
-            let mut moments = Moments::default();
-            sample.builds.iter().for_each(|&(kind, time)| moments.add(value(kind, time)));
-            moments
+    /// Those that last by size, then those that ended, the latest first.
+    pub(super) fn rises(&self) -> Vec<Rise> {
+        let cells =
+            self.days.values().map(|day| day.by_kind.iter().map(|(kind, times)| (*kind, *times)));
+        let baseline = Baseline::of(cells);
+        let adjusted = self.course(|kind| baseline.offset(kind));
+        let mut rises = adjusted.rises();
+        // A rise of all builds together is a change of their mix, unless comparable builds account for it.
+        let mut of_mix = self.course(|_| 0.0).rises();
+        of_mix.retain(|mix| {
+            let overlaps = |rise: &Rise| {
+                rise.window[0].end <= mix.window[1].end
+                    && mix.window[0].start <= rise.window[1].start
+            };
+            adjusted.shift(&mix.window) < mix.size.min(2.0 * MIN_SHIFT) / 2.0
+                && !rises.iter().any(overlaps)
+        });
+        rises.extend(of_mix.into_iter().map(|rise| Rise { like_for_like: false, ..rise }));
+        let ended = |rise: &Rise| rise.ended.unwrap_or(i64::MAX);
+        rises.sort_by(|a, b| ended(b).cmp(&ended(a)).then(b.size.total_cmp(&a.size)));
+        rises
+    }
+
+    pub(super) fn times(&self, window: &Window) -> [Histogram; 2] {
+        window.clone().map(|days| {
+            let mut times = Histogram::default();
+            self.days.range(days).for_each(|(_, day)| times.merge(&day.wall_us));
+            times
+        })
+    }
+
+    /// `offset` is what to subtract from the times of a kind.
+    fn course(&self, offset: impl Fn(u64) -> f64) -> Course {
+        let sum = |day: &DayTimes| {
+            day.by_kind.iter().map(|(kind, times)| times.shifted(-offset(*kind))).sum()
         };
-        self.days.iter().map(|(day, sample)| (*day, sum(sample))).collect()
+        let days: Vec<_> = self.days.iter().map(|(number, day)| (*number, sum(day))).collect();
+        Course { levels: fit::levels(&days), days }
     }
 }
 
-fn clearest_step(days: &[(i64, Moments)], min_before: usize, earliest: Day) -> Option<Window> {
-    let sum = |days: &[(i64, Moments)]| {
-        days.iter().map(|day| day.1).fold(Moments::default(), Moments::with)
-    };
-    let mut steps = Vec::new();
-    for first in (min_before..days.len()).filter(|&first| days[first].0 >= earliest.0) {
-        let (day, times) = days[first];
-        let before = &days[first.saturating_sub(DAYS_BEFORE)..first];
-        let slowest_before = before.iter().map(|day| day.1.mean()).fold(0.0, f64::max);
-        for last in first..days.len().min(first + MAX_DAYS_AFTER) {
-            let [fast, slow] = [sum(before), sum(&days[first..=last])];
-            let begins_here = times.mean() >= fast.mean().midpoint(slow.mean());
-            if begins_here && slow.mean() > slowest_before + MARGIN {
-                let window = [before[0].0..day, day..days[last].0 + 1];
-                steps.extend(separation([fast, slow]).map(|score| (score, window)));
+/// The days with builds, and the level of each. Positions are indices into both.
+struct Course {
+    days: Vec<(i64, Moments)>,
+    levels: Vec<Level>,
+}
+
+/// A sudden change up or down, between the level at one position and that at a later one.
+#[derive(Clone, Copy)]
+struct Jump {
+    from: usize,
+    to: usize,
+}
+
+impl Course {
+    fn rises(&self) -> Vec<Rise> {
+        let jumps = self.jumps();
+        let step = |at: usize| {
+            let first = at.checked_sub(1).map_or(0, |earlier| jumps[earlier].to);
+            let end = jumps.get(at + 1).map_or(self.days.len(), |later| later.from + 1);
+            self.step(jumps[at], first..end)
+        };
+        (0..jumps.len()).filter_map(step).chain(self.gradual(&jumps)).collect()
+    }
+
+    /// A change in the middle of a day takes two days, and is one jump.
+    fn jumps(&self) -> Vec<Jump> {
+        let mut jumps: Vec<Jump> = Vec::new();
+        for to in (1..self.levels.len()).filter(|&at| self.levels[at].begins) {
+            let jump = Jump { from: to - 1, to };
+            match jumps.last_mut() {
+                Some(last)
+                    if last.to == jump.from && self.height(*last) * self.height(jump) > 0.0 =>
+                {
+                    last.to = to;
+                }
+                _ => jumps.push(jump),
             }
         }
+        jumps.retain(|jump| self.height(*jump).abs() >= MIN_SHIFT);
+        jumps
     }
-    steps.into_iter().max_by(|a, b| a.0.total_cmp(&b.0)).map(|step| step.1)
+
+    /// `between` are the positions between the neighbouring jumps.
+    fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Rise> {
+        let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
+        // The return from a few fast days is no slowdown.
+        let usual = median(week.clone().map(|at| self.value(at))).max(self.value(from));
+        let size = self.value(to) - usual;
+        let before = week.start.max(between.start)..week.end;
+        let mut after = from + 1..(from + 1 + MIN_SIDE_DAYS).min(between.end);
+        while after.end < between.end
+            && after.len() < MAX_SIDE_DAYS
+            && self.builds(&after) < ENOUGH_BUILDS
+        {
+            after.end += 1;
+        }
+        let is_clear =
+            size >= MIN_SHIFT && week.len() >= MIN_SIDE_DAYS && self.builds(&after) >= MIN_BUILDS;
+        is_clear.then(|| {
+            self.rise(Shape::Step, from + 1, [before, after], size, self.end(to, usual, size))
+        })
+    }
+
+    /// The largest rise that remains when the jumps are taken out.
+    fn gradual(&self, jumps: &[Jump]) -> Option<Rise> {
+        let mut smooth = vec![0.0];
+        for at in 1..self.levels.len() {
+            let in_jump = jumps.iter().any(|jump| jump.from < at && at <= jump.to);
+            smooth.push(
+                smooth[at - 1] + if in_jump { 0.0 } else { self.value(at) - self.value(at - 1) },
+            );
+        }
+        let mut lowest = 0;
+        let mut best = (0.0, 0, 0);
+        for (at, &level) in smooth.iter().enumerate() {
+            if level <= smooth[lowest] + SAME_LEVEL {
+                lowest = at;
+            } else if level - smooth[lowest] > best.0 + SAME_LEVEL {
+                best = (level - smooth[lowest], lowest, at);
+            }
+        }
+        let (size, first, last) = best;
+        // Slopes on both sides of a jump down are no rise.
+        if size < MIN_SHIFT || self.value(last) - self.value(first) < MIN_SHIFT {
+            return None;
+        }
+        let side = ((last + 1 - first) / 3).clamp(1, MAX_SIDE_DAYS);
+        let sides = [first..first + side, last + 1 - side..last + 1];
+        Some(self.rise(Shape::Gradual, first, sides, size, self.end(last, self.value(first), size)))
+    }
+
+    /// The first position after `slow` from which a rise by `size` above `usual` is gone.
+    fn end(&self, slow: usize, usual: f64, size: f64) -> Option<usize> {
+        let is_fast = |at: &usize| self.value(*at) < usual + (size / 2.0).min(MIN_SHIFT);
+        (slow..self.levels.len()).find(is_fast)
+    }
+
+    fn rise(
+        &self,
+        shape: Shape,
+        first: usize,
+        sides: [Range<usize>; 2],
+        size: f64,
+        end: Option<usize>,
+    ) -> Rise {
+        let day = |at: usize| self.days[at].0;
+        let window = sides.map(|side| day(side.start)..day(side.end - 1) + 1);
+        Rise { shape, day: day(first), window, size, like_for_like: true, ended: end.map(day) }
+    }
+
+    /// How much slower the later builds of `window` are.
+    fn shift(&self, window: &Window) -> f64 {
+        let times = |days: &Range<i64>| {
+            self.days.iter().filter(|day| days.contains(&day.0)).map(|day| day.1).sum::<Moments>()
+        };
+        times(&window[1]).mean() - times(&window[0]).mean()
+    }
+
+    fn value(&self, at: usize) -> f64 {
+        self.levels[at].value
+    }
+
+    fn height(&self, jump: Jump) -> f64 {
+        self.value(jump.to) - self.value(jump.from)
+    }
+
+    fn builds(&self, positions: &Range<usize>) -> f64 {
+        self.days[positions.clone()].iter().map(|day| day.1.count).sum()
+    }
 }

@@ -1,10 +1,12 @@
 //! What the builds around a change have in common. Pairs are `[before, after]`.
 
+use std::collections::HashMap;
+
 use bbb_index::rollup::{Histogram, Merge, Usage};
 use rusqlite::{Connection, Result};
 
 use super::detect::Window;
-use super::statistics::{Baseline, Moments, log_time, separation};
+use super::statistics::{Baseline, Moments, log_time};
 use crate::builds::{self, Build, Purpose, Selection, Waits};
 use crate::top::Groups;
 
@@ -23,50 +25,49 @@ struct Sample {
 #[derive(Default)]
 pub(super) struct Evidence {
     samples: Vec<Sample>,
-    overall: [Moments; 2],
+    by_kind: [HashMap<u64, Moments>; 2],
     flag_uses: usize,
+    pub(super) overall: [Moments; 2],
     /// Times adjusted for the kind of build.
     pub(super) adjusted: [Moments; 2],
     pub(super) wall_us: [Histogram; 2],
     pub(super) waits: [Waits; 2],
     pub(super) usage: [Usage; 2],
+    /// The logarithm of each build's miss rate.
+    pub(super) miss_rates: [Moments; 2],
     /// The run time of each build's longest action, by its target.
     pub(super) longest_us: Groups<[u64; 2]>,
     /// By command and pattern.
     pub(super) workloads: Groups<[Moments; 2]>,
     pub(super) flags: Groups<Members>,
     pub(super) versions: Groups<Members>,
-    /// By repository and branch, then by commit.
-    pub(super) commits: Groups<Groups<Members>>,
+    pub(super) branches: Groups<Members>,
+    pub(super) users: Groups<Members>,
+    /// By repository, branch and commit.
+    pub(super) commits: Groups<Groups<Groups<Members>>>,
 }
 
 impl Evidence {
     pub(super) fn gather(db: &Connection, selection: &Selection, window: &Window) -> Result<Self> {
         let mut evidence = Self::default();
-        builds::scan(db, window[0].start..window[1].end, Purpose::Causes, |build| {
-            if selection.admits(build) {
-                evidence.add(usize::from(window[1].contains(&build.day)), build);
-            }
-        })?;
+        for (side, days) in window.iter().enumerate() {
+            builds::scan(db, days.clone(), Purpose::Causes, |build| {
+                if selection.admits(build) {
+                    evidence.add(side, build);
+                }
+            })?;
+        }
         if evidence.flag_uses > MAX_FLAG_USES {
             // Incomplete lists would make every flag look removed.
             evidence.flags = Groups::default();
         }
-        let baseline = Baseline::of(evidence.samples.iter().map(|it| (it.kind, it.time)));
+        let baseline =
+            Baseline::of(std::mem::take(&mut evidence.by_kind).into_iter().map(HashMap::into_iter));
         for sample in &mut evidence.samples {
-            sample.time = baseline.adjust(sample.kind, sample.time);
+            sample.time -= baseline.offset(sample.kind);
             evidence.adjusted[sample.side].add(sample.time);
         }
         Ok(evidence)
-    }
-
-    /// Whether builds became slower after adjusting their times for the kind of build.
-    pub(super) fn slower_like_for_like(&self) -> bool {
-        separation(self.adjusted).is_some()
-    }
-
-    pub(super) fn slower_overall(&self) -> bool {
-        separation(self.overall).is_some()
     }
 
     /// The adjusted times of some builds.
@@ -90,20 +91,28 @@ impl Evidence {
             }
         };
         let time = log_time(build.wall_us);
-        self.samples.push(Sample { side, kind: build.kind(), time });
+        let kind = build.kind();
+        self.samples.push(Sample { side, kind, time });
+        self.by_kind[side].entry(kind).or_default().add(time);
         self.overall[side].add(time);
         self.wall_us[side].add(build.wall_us);
         self.waits[side].add(build.waits());
-        self.usage[side].merge(&build.cluster.usage);
+        let usage = &build.cluster.usage;
+        self.usage[side].merge(usage);
+        self.miss_rates[side]
+            .add(((usage.misses() + 1) as f64 / (usage.actions() + 1) as f64).ln());
         let (longest_us, target) = &build.cluster.longest.0;
         self.longest_us.update(target, |sums| sums[side].merge(longest_us));
         self.workloads
             .update([build.command, build.pattern].join(" ").trim(), |it| it[side].add(time));
         self.versions.update(build.tool_version, join);
-        self.commits
-            .update(&[build.repo, build.branch].join("\n"), |it| it.update(build.commit, join));
+        self.branches.update(build.branch, join);
+        self.users.update(build.user, join);
+        self.commits.update(build.repo, |repo| {
+            repo.update(build.branch, |it| it.update(build.commit, join));
+        });
         if self.flag_uses <= MAX_FLAG_USES {
-            for flag in build.flags.lines().filter(|flag| !only_labels_the_build(flag)) {
+            for flag in build.flags.lines().filter(|flag| !is_cosmetic(flag)) {
                 self.flag_uses += 1;
                 self.flags.update(flag, join);
             }
@@ -111,8 +120,21 @@ impl Evidence {
     }
 }
 
-fn only_labels_the_build(flag: &str) -> bool {
-    ["--build_metadata", "--invocation_id", "--build_request_id", "--bes_keywords"]
-        .iter()
-        .any(|name| flag.starts_with(name))
+/// Whether a flag only labels the build or changes the console.
+fn is_cosmetic(flag: &str) -> bool {
+    const PREFIXES: [&str; 12] = [
+        "--announce_rc",
+        "--bes_keywords",
+        "--bes_results_url",
+        "--build_metadata",
+        "--build_request_id",
+        "--color",
+        "--curses",
+        "--invocation_id",
+        "--isatty",
+        "--show_",
+        "--terminal_columns",
+        "--ui_",
+    ];
+    PREFIXES.iter().any(|prefix| flag.starts_with(prefix))
 }

@@ -1,22 +1,42 @@
-//! Causes in what was built and how: a flag, a version, a commit, the mix of builds.
+//! Causes in what was built and how: a flag, a version, a branch, a user, the mix of builds.
 //!
-//! A property is a cause if it separates slow from fast builds about as well as the date does.
+//! A setting is a cause if it separates slow from fast builds at least as well as the date does.
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::evidence::Evidence;
-use super::statistics::{Moments, separation};
+use super::statistics::{Moments, separation, shift, shift_error, slowdown};
 use crate::top::Top;
 
-/// The part of the date's separation that a property must reach.
+/// The part of the best separation that a setting must reach.
 const MIN_FIT: f64 = 0.9;
-/// By how much the share of the builds that have a property must change.
+/// Separations that differ by fewer variances are equally good.
+const TIE_VARIANCES: f64 = 5.0;
+/// By how much the share of the builds that have a setting must change.
 const MIN_ADOPTION: f64 = 0.2;
 /// Flags that change together cannot be told apart, so several are named.
 const MAX_SETTINGS: usize = 3;
+/// The part of a slowdown that may remain without the builds of the branch or user that it is attributed to.
+const MAX_REMAINING: f64 = 0.3;
+/// The part of a slowdown that a kind of build must account for.
+const MIN_WORKLOAD_SHARE: f64 = 0.25;
 
-pub(super) fn setting(evidence: &Evidence) -> Vec<Cause> {
+/// Whether a split is about as good as another, or better.
+pub(super) fn rivals(fit: f64, other: f64, variance: f64) -> bool {
+    fit >= (MIN_FIT * other).max(other - TIE_VARIANCES * variance)
+}
+
+/// If the cluster explains the slowdown, a setting that only shares its date is a coincidence.
+pub(super) fn settings(evidence: &Evidence, is_explained: bool) -> Vec<Cause> {
     let [before, after] = evidence.adjusted;
-    let by_date = separation(evidence.adjusted).unwrap_or_default();
+    let Some(by_date) = separation(evidence.adjusted) else { return Vec::new() };
+    let variance = Moments::pooled_variance(evidence.adjusted);
+    let fits = |fit: &f64| {
+        if is_explained {
+            !rivals(by_date, *fit, variance)
+        } else {
+            rivals(*fit, by_date, variance)
+        }
+    };
     let versions = evidence.versions.iter().map(|it| (CauseKind::ToolVersion, it));
     let flags = evidence.flags.iter().map(|it| (CauseKind::FlagAdded, it));
     let mut best = Top::new(MAX_SETTINGS);
@@ -26,47 +46,40 @@ pub(super) fn setting(evidence: &Evidence) -> Vec<Cause> {
         let with = early.with(late);
         let without = before.with(after).without(with);
         let (kind, measure, split) = if adoption >= MIN_ADOPTION {
-            (kind, "Typical build, without and with it", [without, with])
+            (kind, "Typical build without it and with it", [without, with])
         } else if adoption <= -MIN_ADOPTION && kind == CauseKind::FlagAdded {
-            (CauseKind::FlagRemoved, "Typical build, with and without it", [with, without])
+            (CauseKind::FlagRemoved, "Typical build with it and without it", [with, without])
         } else {
             continue;
         };
-        if let Some(fit) = separation(split).filter(|fit| *fit >= MIN_FIT * by_date) {
+        if let Some(fit) = separation(split).filter(fits) {
             let values = split.map(Moments::typical_us);
             best.offer(fit, name, || (fit, kind.shown_by(name, measure, Unit::Us, values)));
         }
     }
     let best = best.into_vec();
     let best_fit = best.first().map_or(0.0, |first| first.0);
-    best.into_iter().filter(|it| it.0 >= MIN_FIT * best_fit).map(|it| it.1).collect()
+    best.into_iter().filter(|it| rivals(it.0, best_fit, variance)).map(|it| it.1).collect()
 }
 
-/// The first slow commit, on the branch that shows it most clearly. Commits are ordered by their first build.
-pub(super) fn commit(evidence: &Evidence) -> Option<Cause> {
+/// The branch or user whose builds are slow while all others are as fast as before.
+pub(super) fn scope(evidence: &Evidence) -> Option<Cause> {
+    let whole = shift(evidence.adjusted);
+    let branches = evidence.branches.iter().map(|it| (CauseKind::Branch, it));
+    let users = evidence.users.iter().map(|it| (CauseKind::User, it));
     let mut best = Top::new(1);
-    for (_, branch) in evidence.commits.iter() {
-        let mut commits: Vec<_> = branch.iter().filter(|commit| !commit.0.is_empty()).collect();
-        commits.sort_unstable_by_key(|commit| commit.1.first());
-        let times: Vec<_> = commits.iter().map(|commit| evidence.times_of(commit.1)).collect();
-        let sides = [0, 1]
-            .map(|side| times.iter().map(|it| it[side]).fold(Moments::default(), Moments::with));
-        let Some(by_date) = separation(sides) else { continue };
-        let mut earlier = Moments::default();
-        for ((name, _), [early, late]) in commits.into_iter().zip(times) {
-            let split = [earlier, sides[0].with(sides[1]).without(earlier)];
-            if let Some(fit) = separation(split).filter(|fit| *fit >= MIN_FIT * by_date) {
-                let measure = "Typical build, before it and from it on";
-                best.offer(fit, name, || {
-                    CauseKind::Commit.shown_by(
-                        name,
-                        measure,
-                        Unit::Us,
-                        split.map(Moments::typical_us),
-                    )
-                });
-            }
-            earlier = earlier.with(early).with(late);
+    for (kind, (name, members)) in branches.chain(users).filter(|(_, it)| !it.0.is_empty()) {
+        let own = evidence.times_of(members);
+        let rest = [0, 1].map(|side| evidence.adjusted[side].without(own[side]));
+        let split = [rest[1], own[1]];
+        let is_confined = shift_error(rest).is_some() && shift(rest) <= MAX_REMAINING * whole;
+        if is_confined && slowdown(split).is_some() {
+            let measure = "Typical build of the others and of this one";
+            // A user's only branch has the same builds, and stays first.
+            let fit = (separation(split), kind == CauseKind::Branch);
+            best.offer(fit, name, || {
+                kind.shown_by(name, measure, Unit::Us, split.map(Moments::typical_us))
+            });
         }
     }
     best.into_vec().pop()
@@ -74,14 +87,17 @@ pub(super) fn commit(evidence: &Evidence) -> Option<Cause> {
 
 /// The slow kind of build whose share grew most.
 pub(super) fn workload(evidence: &Evidence) -> Option<Cause> {
-    let usual = evidence.workloads.iter().map(|it| it.1[0]).fold(Moments::default(), Moments::with);
+    let least = MIN_WORKLOAD_SHARE * shift(evidence.overall);
     let mut best = Top::new(1);
     for (name, times) in evidence.workloads.iter().filter(|it| !it.0.is_empty()) {
         let shares = evidence.per_build(times.map(|side| side.count as u64 * 100));
-        let effect = shares[1].saturating_sub(shares[0]) as f64 * (times[1].mean() - usual.mean());
-        best.offer(effect, name, || {
-            CauseKind::Workload.shown_by(name, "Share of builds", Unit::Percent, shares)
-        });
+        let slowness = times[1].mean() - evidence.overall[0].mean();
+        let effect = shares[1].saturating_sub(shares[0]) as f64 / 100.0 * slowness;
+        if effect >= least {
+            best.offer(effect, name, || {
+                CauseKind::Workload.shown_by(name, "Share of builds", Unit::Percent, shares)
+            });
+        }
     }
     best.into_vec().pop()
 }

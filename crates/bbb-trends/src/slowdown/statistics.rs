@@ -1,15 +1,18 @@
 //! Compares build times. They are skewed, so all values here are logarithms.
 
 use std::collections::HashMap;
+use std::iter::Sum;
 
 /// The least slowdown worth reporting: ln 1.15.
-const MIN_SHIFT: f64 = 0.14;
-/// The least t statistic. It is high because every day of a year is tested.
+pub(super) const MIN_SHIFT: f64 = 0.14;
+/// The least t statistic. It is high because many flags and commits are tested.
 const MIN_T: f64 = 4.5;
 /// The fewest builds on each side of a comparison.
-const MIN_BUILDS: f64 = 3.0;
+pub(super) const MIN_BUILDS: f64 = 3.0;
 /// Rarer kinds of builds are compared with each other.
 const MIN_BUILDS_OF_KIND: f64 = 8.0;
+/// The rounds in which the effects of kinds and of days are told apart.
+const BASELINE_ROUNDS: usize = 6;
 
 pub(super) fn log_time(wall_us: u64) -> f64 {
     (wall_us.max(1000) as f64).ln()
@@ -39,6 +42,23 @@ impl Moments {
         self.with(Self { count: -part.count, sum: -part.sum, squares: -part.squares })
     }
 
+    /// With `offset` added to each value.
+    pub(super) fn shifted(self, offset: f64) -> Self {
+        let squares = self.squares + offset * (2.0 * self.sum + self.count * offset);
+        Self { count: self.count, sum: self.sum + self.count * offset, squares }
+    }
+
+    /// The variance within groups that may have different means.
+    pub(super) fn pooled_variance(groups: impl IntoIterator<Item = Self>) -> f64 {
+        let mut deviations = 0.0;
+        let mut freedom = 0.0;
+        for group in groups.into_iter().filter(|group| group.count > 0.0) {
+            deviations += group.squares - group.sum * group.mean();
+            freedom += group.count - 1.0;
+        }
+        deviations.max(0.0) / f64::max(freedom, 1.0)
+    }
+
     pub(super) fn mean(self) -> f64 {
         self.sum / self.count.max(1.0)
     }
@@ -47,47 +67,90 @@ impl Moments {
     pub(super) fn typical_us(self) -> u64 {
         self.mean().exp() as u64
     }
+}
 
-    fn squared_deviations(self) -> f64 {
-        self.squares - self.sum * self.mean()
+impl Sum for Moments {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), Self::with)
     }
 }
 
-/// The sum of squares that the split explains, if `slow` is significantly slower by Student's t-test.
-pub(super) fn separation([fast, slow]: [Moments; 2]) -> Option<f64> {
-    let shift = slow.mean() - fast.mean();
-    if fast.count.min(slow.count) < MIN_BUILDS || shift < MIN_SHIFT {
-        return None;
-    }
-    let count = fast.count + slow.count;
-    let explained = shift * shift * fast.count * slow.count / count;
-    let variance = (fast.squared_deviations() + slow.squared_deviations()) / (count - 2.0);
-    (explained >= MIN_T * MIN_T * variance).then_some(explained)
+/// The upper one of an even number of values; 0 of none.
+pub(super) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut values: Vec<_> = values.into_iter().collect();
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// Removes the differences between kinds of builds, so that a change of their mix is no slowdown.
-#[derive(Default)]
+pub(super) fn shift([before, after]: [Moments; 2]) -> f64 {
+    after.mean() - before.mean()
+}
+
+/// The standard error of [`shift`], if both sides have enough builds.
+pub(super) fn shift_error(sides @ [before, after]: [Moments; 2]) -> Option<f64> {
+    let error = (Moments::pooled_variance(sides) * (1.0 / before.count + 1.0 / after.count)).sqrt();
+    (before.count.min(after.count) >= MIN_BUILDS).then_some(error)
+}
+
+/// The [`shift`], if it is a slowdown worth reporting and significant by Student's t-test.
+pub(super) fn slowdown(sides: [Moments; 2]) -> Option<f64> {
+    let least = MIN_SHIFT.max(MIN_T * shift_error(sides)?);
+    Some(shift(sides)).filter(|shift| *shift >= least)
+}
+
+/// The sum of squares that the split explains, if it is a [`slowdown`].
+pub(super) fn separation(sides @ [fast, slow]: [Moments; 2]) -> Option<f64> {
+    slowdown(sides).map(|shift| shift * shift * fast.count * slow.count / (fast.count + slow.count))
+}
+
+/// The differences between kinds of builds, so that a change of their mix is no slowdown.
 pub(super) struct Baseline {
-    kinds: HashMap<u64, Moments>,
-    rare: Moments,
-    all: Moments,
+    /// The position in `offsets`. Rare kinds share position 0.
+    positions: HashMap<u64, usize>,
+    offsets: Vec<f64>,
 }
 
 impl Baseline {
-    /// Learns from the kind and the time of each build.
-    pub(super) fn of(builds: impl Iterator<Item = (u64, f64)>) -> Self {
-        let mut baseline = Self::default();
-        for (kind, time) in builds {
-            baseline.kinds.entry(kind).or_default().add(time);
-            baseline.all.add(time);
+    /// Learns from the times by kind of several periods.
+    ///
+    /// Kinds are compared within a period, so that a kind that is frequent on slow days does not look slow.
+    pub(super) fn of(periods: impl Iterator<Item = impl Iterator<Item = (u64, Moments)>>) -> Self {
+        let periods: Vec<Vec<_>> = periods.map(Iterator::collect).collect();
+        let mut counts: HashMap<u64, f64> = HashMap::new();
+        periods
+            .iter()
+            .flatten()
+            .for_each(|(kind, times)| *counts.entry(*kind).or_default() += times.count);
+        let frequent = counts.into_iter().filter(|it| it.1 >= MIN_BUILDS_OF_KIND).map(|it| it.0);
+        let positions: HashMap<_, _> = frequent.zip(1..).collect();
+        let position =
+            |(kind, times): &(u64, Moments)| (positions.get(kind).copied().unwrap_or(0), *times);
+        let periods: Vec<Vec<_>> =
+            periods.iter().map(|cells| cells.iter().map(position).collect()).collect();
+        let all: Moments = periods.iter().flatten().map(|cell| cell.1).sum();
+        let mut levels = vec![all.mean(); periods.len()];
+        let mut offsets = Vec::new();
+        for _ in 0..BASELINE_ROUNDS {
+            let mut kinds = vec![Moments::default(); positions.len() + 1];
+            for (cells, level) in periods.iter().zip(&levels) {
+                cells
+                    .iter()
+                    .for_each(|&(at, times)| kinds[at] = kinds[at].with(times.shifted(-level)));
+            }
+            offsets = kinds.into_iter().map(Moments::mean).collect();
+            for (cells, level) in periods.iter().zip(&mut levels) {
+                *level = cells
+                    .iter()
+                    .map(|&(at, times)| times.shifted(-offsets[at]))
+                    .sum::<Moments>()
+                    .mean();
+            }
         }
-        let rare = baseline.kinds.extract_if(|_, times| times.count < MIN_BUILDS_OF_KIND);
-        baseline.rare = rare.map(|(_, times)| times).fold(Moments::default(), Moments::with);
-        baseline
+        Self { positions, offsets }
     }
 
-    /// The time as if the build were of an average kind.
-    pub(super) fn adjust(&self, kind: u64, time: f64) -> f64 {
-        time - self.kinds.get(&kind).unwrap_or(&self.rare).mean() + self.all.mean()
+    /// How much slower than the average kind this one is.
+    pub(super) fn offset(&self, kind: u64) -> f64 {
+        self.offsets[self.positions.get(&kind).copied().unwrap_or(0)]
     }
 }

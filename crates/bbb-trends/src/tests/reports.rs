@@ -1,15 +1,11 @@
 //! Reports on a few rows in a real index, checked against arithmetic.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-
 use bbb_facts::{
     ActionRow, BuildStatus, ConflictRow, EntryKind, EvictionRow, Fact, InvocationRow, MissReason,
     Outcome, Peer, PoolRow, TestRow, TestStatus, Timestamp, TransferRow,
 };
 use bbb_index::Index;
 use bbb_lifecycle::TaskGroup;
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rusqlite::{Connection, Result};
 
 use crate::capacity::Wait;
@@ -94,7 +90,8 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
 
 #[tokio::test]
 async fn a_test_is_flaky_only_on_equal_inputs() {
-    let mut rows = vec![build("a", "ci", 600).into()];
+    let mut rows =
+        vec![InvocationRow { status: BuildStatus::Failed, ..build("a", "ci", 600) }.into()];
     // Build, target, action, shard, and whether it passed.
     for (id, target, action, shard, passed) in [
         ("a", "//:retried", "1", 1, false),
@@ -111,7 +108,8 @@ async fn a_test_is_flaky_only_on_equal_inputs() {
         let exit_code = Some((!passed).into());
         let run = ActionRow { ts, exit_code, action: action.into(), ..ran(id, target, 10) };
         rows.push(ActionRow { mnemonic: "TestRunner".into(), ..run }.into());
-        rows.push(TestRow { ts, shard, ..tested(id, target, status) }.into());
+        let attempt = 1 + u64::from(passed && target == "//:retried");
+        rows.push(TestRow { ts, shard, attempt, ..tested(id, target, status) }.into());
     }
     let tests = ask(rows, |db, period| flaky::report(db, period, "")).await.tests;
     let found: Vec<_> = tests
@@ -121,6 +119,84 @@ async fn a_test_is_flaky_only_on_equal_inputs() {
     assert_eq!(found, [("//:rebuilt", 1, 1, 600), ("//:retried", 1, 0, 10)]);
     let logs = [&tests[0].failed, &tests[0].passed].map(|run| run.log.clone().unwrap().digest);
     assert_eq!(logs, ["a-failed/1", "b-passed/1"]);
+}
+
+#[tokio::test]
+async fn a_flake_breaks_its_build_unless_its_own_run_is_retried() {
+    let mut rows = Vec::new();
+    // Build, its status, and shard, run, attempt and verdict of each result.
+    for (id, status, results) in [
+        (
+            "retried",
+            BuildStatus::Failed,
+            &[(1, 1, 1, false), (1, 1, 2, false), (1, 1, 3, true)][..],
+        ),
+        ("two runs", BuildStatus::Failed, &[(1, 1, 1, false), (1, 2, 1, true)]),
+        ("tolerated", BuildStatus::Passed, &[(1, 1, 1, false), (1, 2, 1, true)]),
+        ("two shards", BuildStatus::Failed, &[(1, 1, 1, false), (1, 1, 2, true), (2, 1, 1, false)]),
+        ("same commit", BuildStatus::Passed, &[(2, 1, 1, true)]),
+    ] {
+        rows.push(InvocationRow { status, ..build(id, "ci", 600) }.into());
+        for &(shard, run, attempt, passed) in results {
+            let status = if passed { TestStatus::Passed } else { TestStatus::Failed };
+            rows.push(
+                TestRow { shard, run, attempt, inputs_hash: 1, ..tested(id, "//:t", status) }
+                    .into(),
+            );
+        }
+    }
+    let flakes = ask(rows, |db, period| flaky::flakes(db, period, "//:t")).await.unwrap();
+    let broken: Vec<_> =
+        flakes.builds.iter().filter(|it| it.broken).map(|it| &it.invocation).collect();
+    assert_eq!(broken, ["two runs", "two shards"]);
+    assert_eq!((flakes.test.flakes, flakes.test.broken_builds), (6, 2));
+}
+
+#[tokio::test]
+async fn advises_smaller_downloads_only_for_builds_that_download_everything() {
+    let mut rows = Vec::new();
+    for (id, command, flags) in
+        [("all", "build", "--remote_download_all"), ("default", "build", ""), ("silent", "", "")]
+    {
+        let tool_version = if command.is_empty() { "6.5.0" } else { "9.0.0" }.into();
+        let row = InvocationRow {
+            command: command.into(),
+            flags: flags.into(),
+            tool_version,
+            ..build(id, "ci", 1)
+        };
+        let read = TransferRow {
+            ts: at(1),
+            invocation: id.into(),
+            peer: Peer::Client,
+            op: "read".into(),
+            bytes: 4 << 30,
+            ..TransferRow::default()
+        };
+        rows.extend([row.into(), read.into()]);
+    }
+    let saved = ask(rows, |db, period| savings::report(db, period, None)).await.savings;
+    let saved: Vec<_> =
+        saved.iter().map(|it| (it.kind, it.estimate.used.downloaded_bytes)).collect();
+    assert_eq!(saved, [("downloads", 2 << 30)]);
+}
+
+#[tokio::test]
+async fn a_worker_is_not_slow_for_one_long_action_or_for_its_pool() {
+    let mut rows = Vec::new();
+    for (worker, pool, seconds, count) in [
+        ("usual", "", 2, 400),
+        ("unlucky", "", 2, 50),
+        ("unlucky", "", 300, 1),
+        ("large", "gpu", 60, 50),
+        ("slow", "", 9, 50),
+    ] {
+        let row = ActionRow { worker: worker.into(), pool: pool.into(), ..ran("", "", seconds) };
+        rows.extend(vec![Fact::from(row); count]);
+    }
+    let saved = ask(rows, |db, period| savings::report(db, period, None)).await.savings;
+    let subjects: Vec<_> = saved.into_iter().map(|it| it.subject).collect();
+    assert_eq!(subjects, [savings::Subject::Node("slow".into())]);
 }
 
 #[tokio::test]
@@ -222,45 +298,16 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
 }
 
 #[tokio::test]
-async fn slots_needed_agree_with_an_exact_replay() {
-    let mut random = StdRng::seed_from_u64(1);
-    let mut actions: Vec<(u64, u64)> = Vec::new();
-    for _ in 0..20 {
-        let burst = random.random_range(0..7200);
-        actions.extend(
-            (0..random.random_range(20..200))
-                .map(|_| (burst + random.random_range(0..30), random.random_range(1..20))),
-        );
-    }
-    actions.sort_by_key(|action| action.0);
-    let row = |&(arrival, run): &(u64, u64)| {
-        ActionRow { ts: at((arrival + run) as i64), ..ran("", "", run) }.into()
-    };
-    let estimates = ask(actions.iter().map(row).collect(), |db, period| {
-        let needed = |wait| {
-            capacity::report(db, period, Wait(wait * SECOND), None).unwrap().pools[0]
-                .load
-                .slots_needed
-        };
-        Ok([5, 30, 120].map(|wait| (wait, needed(wait))))
+async fn an_action_holds_its_slot_until_it_ends() {
+    // Spread evenly, this work would fit into 9 slots. The twelfth action cannot share one.
+    let burst =
+        |number: i64| vec![Fact::from(ActionRow { ts: at(number * 1800), ..ran("", "", 30) }); 12];
+    let needed = ask((0..20).flat_map(burst).collect(), |db, period| {
+        let needed = |wait| capacity::report(db, period, Wait(wait * SECOND), None).unwrap();
+        Ok([10, 30, 60].map(|wait| needed(wait).pools[0].load.slots_needed))
     })
     .await;
-    for (wait, estimate) in estimates {
-        let suffices = |slots: &u64| {
-            let mut free = BinaryHeap::from(vec![Reverse(0); *slots as usize]);
-            let late = actions.iter().filter(|&&(arrival, run)| {
-                let start = arrival.max(free.pop().unwrap().0);
-                free.push(Reverse(start + run));
-                start > arrival + wait
-            });
-            late.count() <= actions.len() / 20
-        };
-        let exact = (1..1000).find(suffices).unwrap();
-        assert!(
-            estimate.abs_diff(exact) <= exact.div_ceil(10),
-            "{wait} s: {estimate}, not {exact}"
-        );
-    }
+    assert_eq!(needed, [12, 6, 4]);
 }
 
 #[tokio::test]
@@ -284,4 +331,25 @@ async fn the_summary_separates_weeks_and_bounds_what_clients_report() {
     .await;
     assert_eq!((report.week.misses, report.week.times.total_us), (2, 7 * 86_400 * SECOND));
     assert_eq!(report.previous.times.total_us, 3 * SECOND);
+}
+
+#[tokio::test]
+async fn selects_and_groups_by_role_and_pattern() {
+    let row = |id, role: &str, pattern: &str| {
+        InvocationRow { role: role.into(), pattern: pattern.into(), ..build(id, "", 1) }.into()
+    };
+    let rows = vec![
+        row("a", "CI", "//..."),
+        row("b", "ci", "//a"),
+        row("c", "", "//a"),
+        row("d", "", "//a"),
+    ];
+    let report = ask(rows, |db, period| {
+        let selection = Selection(vec![(Dimension::Pattern, "//a".into())]);
+        times::report(db, period, &selection, Dimension::Role, None)
+    })
+    .await;
+    let groups: Vec<_> =
+        report.groups.iter().map(|it| (it.name.as_str(), it.times.builds)).collect();
+    assert_eq!(groups, [("local", 2), ("ci", 1)]);
 }

@@ -1,13 +1,9 @@
 //! Simulated histories in which the cause of a slowdown is known. `BBB_HISTORIES=N` tries N seeds.
 
-use std::collections::BTreeMap;
+use bbb_facts::MissReason;
 
-use bbb_facts::{Fact, MissReason, Table, Value};
-use bbb_index::rollup::{Rollup, SCHEMA};
-use rusqlite::{Connection, params_from_iter, types};
-
+use super::history::record;
 use super::simulation::{Conditions, Simulation, commit_at};
-use crate::period::DAY_US;
 use crate::slowdown::{CauseKind, Change};
 use crate::{Day, Dimension, Period, Selection, times};
 
@@ -21,10 +17,12 @@ macro_rules! histories {
 }
 
 histories! {
-    names_a_commit_that_slows_compiling: |it| it.run = 2.0
+    names_a_commit_that_slows_compiling: |it| it.product_run = 2.5
         => Some((CauseKind::Commit, &commit_at(CHANGED * 24)));
-    names_a_commit_that_slows_analysis: |it| it.analysis = 5.0
-        => Some((CauseKind::Commit, &commit_at(CHANGED * 24)));
+    names_no_commit_when_all_repositories_slow: |it| it.run = 2.0
+        => Some((CauseKind::Running, ""));
+    names_slow_analysis: |it| it.analysis = 5.0
+        => Some((CauseKind::Analysis, ""));
     names_a_changed_flag: |it| { it.flags = it.flags.replace("fastbuild", "opt"); it.run = 2.0 }
         => Some((CauseKind::FlagAdded, "--compilation_mode=opt"));
     names_the_flag_of_the_slow_half_and_not_a_harmless_one:
@@ -71,39 +69,13 @@ fn check(change: fn(&mut Conditions), expected: Option<(CauseKind, &str)>) {
     assert!(wrong.is_empty(), "{} of {seeds} seeds: {wrong:?}", wrong.len());
 }
 
-/// The rows go straight into SQLite, because the journal would take most of the time.
 fn found(seed: u64, change: fn(&mut Conditions)) -> Option<Change> {
-    let db = Connection::open_in_memory().unwrap();
-    let columns: Vec<_> = Table::Invocations.columns().iter().map(|column| column.name).collect();
-    db.execute_batch(&format!("BEGIN; CREATE TABLE builds ({}); {SCHEMA}", columns.join(",")))
-        .unwrap();
-    let mut insert = db
-        .prepare(&format!("INSERT INTO builds VALUES ({})", vec!["?"; columns.len()].join(",")))
-        .unwrap();
     let period = Period::new(Day(CHANGED + 3), 12);
-    let mut simulation = Simulation::new(seed, 30, 30);
-    let mut rollups: BTreeMap<i64, Rollup> = BTreeMap::new();
-    for hour in period.from.0 * 24..period.range().end * 24 {
-        if hour == CHANGED * 24 {
-            change(&mut simulation.conditions);
+    let conditions = |day, conditions: &mut Conditions| {
+        if day >= CHANGED {
+            change(conditions);
         }
-        for row in simulation.hour(hour) {
-            rollups.entry(row.ts().0 / DAY_US).or_default().add(&row);
-            if let Fact::Invocation(_) = row {
-                insert
-                    .execute(params_from_iter((0..columns.len()).map(|at| to_sql(row.get(at)))))
-                    .unwrap();
-            }
-        }
-    }
-    rollups.iter().for_each(|(day, rollup)| rollup.apply(&db, *day).unwrap());
+    };
+    let db = record(Simulation::new(seed, 30, 30), period, conditions, |_| ());
     times::report(&db, period, &Selection::default(), Dimension::Command, None).unwrap().change
-}
-
-fn to_sql(value: Value<'_>) -> types::Value {
-    match value {
-        Value::Int(number) => number.into(),
-        Value::Text(text) => text.to_owned().into(),
-        Value::Bool(_) | Value::Null => types::Value::Null,
-    }
 }

@@ -1,14 +1,17 @@
 //! `/cost`: who used what, and what could be saved.
 
 use bbb_html::chart::{Mark, Unit};
-use bbb_html::format::{bytes, count};
-use bbb_html::{Column, Figures, Filters, Nav, Table, Url, empty, section, section_with};
+use bbb_html::format::{bytes, count, percent};
+use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, empty, section, section_with};
 use bbb_trends::cost::{self, Grouping, Report, Spending};
 use bbb_trends::savings::{self, Saving, Subject};
-use bbb_trends::{Prices, Resources};
-use maud::{Markup, Render, html};
+use bbb_trends::{Day, Prices, Resources};
+use maud::{Markup, html};
 
+use super::answer::{self, also_opens, conclude, opens, with_name};
 use super::layout::{self, Choice, amount, hours, remark};
+use super::queries::doubled;
+use crate::conclusion::{Conclusion, Sentence};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 
@@ -32,18 +35,21 @@ pub(super) async fn usage(visit: Visit) -> Answer {
         .index
         .read(move |db| cost::report(db, period, prices.as_ref(), by.2, target.as_deref()))
         .await?;
-    visit.answer(&report, |report| {
-        let page = layout::page(&visit, Nav::Cost, period);
+    let page = layout::page(&visit, Nav::Cost, period);
+    answer::send(&visit, page, usage_conclusion(&report).as_slice(), &report, || {
         let filters = Filters::new(&visit.url).keep("days").keep("to").text("target", "Target");
         if report.total.used == Resources::default() {
             return match report.target {
-                Some(_) => page.body(filters).body(empty("This target used nothing", "Give its whole label, or choose a longer period.")),
-                None => page.body(layout::nothing_recorded(&visit, "usage")),
+                Some(_) => {
+                    html! { (filters) (empty("This target used nothing", "Give its whole label, or choose a longer period.")) }
+                }
+                None => layout::nothing_recorded(&visit, "usage"),
             };
         }
-        page.body(html! {
+        let report = &report;
+        html! {
             (filters)
-            (figures(report))
+            (figures(&visit, report))
             (chart(report))
             @if !report.groups.is_empty() { (groups(&visit, report, by)) }
             p.muted {
@@ -53,8 +59,43 @@ pub(super) async fn usage(visit: Visit) -> Answer {
                     " To see money, start the node with " code { "--price=slot_hour=0.04,gib_out=0.09" } "."
                 }
             }
-        })
+        }
     })
+}
+
+fn usage_conclusion(report: &Report) -> Option<Conclusion> {
+    let Report { total, prices, .. } = report;
+    if total.used == Resources::default() {
+        return None;
+    }
+    let who = match &report.target {
+        Some(target) => with_name(Sentence::default(), target),
+        None => Sentence::new("Builds"),
+    };
+    // What the groups are ranked by: millionths of the currency, or slot time.
+    let size = |it: &Spending| it.cost.map_or(it.used.slot_us, |cost| (cost * 1e6) as u64);
+    let daily = per_day(report, total);
+    let mut text = who.words(match prices {
+        Some(prices) => {
+            format!(" cost {} in this period, {daily} a day", amount(total, Some(prices)))
+        }
+        None if total.used.slot_us > 0 => format!(
+            " used {} of slot time in this period, {daily} a day",
+            hours(total.used.slot_us)
+        ),
+        None => format!(
+            " used no slot time in this period, and clients downloaded {}",
+            bytes(total.used.downloaded_bytes)
+        ),
+    });
+    if let Some(group) =
+        report.groups.first().filter(|it| !it.name.is_empty() && size(&it.spending) > 0)
+    {
+        let share = percent(size(&group.spending).min(size(total)), size(total));
+        text =
+            with_name(text.words(format!("; the largest share, {share}, went to ")), &group.name);
+    }
+    Some(conclude("usage", Tone::Info, text.words("."), None))
 }
 
 pub(super) async fn savings(visit: Visit) -> Answer {
@@ -66,33 +107,55 @@ pub(super) async fn savings(visit: Visit) -> Answer {
     let [targets, rest] = halves;
     let halves = tokio::try_join!(targets, rest)?;
     let report = savings::merge(period, visit.site.prices.as_ref(), halves.into());
-    visit.answer(&report, |report| {
-        let page = layout::page(&visit, Nav::Cost, period);
+    let page = layout::page(&visit, Nav::Cost, period);
+    let largest =
+        report.savings.first().map(|saving| saving_conclusion(saving, report.prices.as_ref()));
+    answer::send(&visit, page, largest.as_slice(), &report, || {
         if report.savings.is_empty() {
             let when = "Suggestions come from avoidable cache misses, repeated tests, slow workers and idle slots.";
-            return page.body(empty("Nothing to save in this period", when));
+            return empty("No savings found in this period", when);
         }
         let body = html! {
-            (savings_table(&report.savings, report.prices.as_ref()))
+            (savings_table(&report.savings, report.prices.as_ref(), &layout::same_period(&visit, "/")))
             (remark("Estimates are for the whole period. They can overlap, so do not add them up."))
         };
-        page.body(section("The changes that would save most", body))
+        section("The changes that would save most", body)
     })
 }
 
-pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>) -> Table {
+fn saving_conclusion(saving: &Saving, prices: Option<&Prices>) -> Conclusion {
+    let saved = amount(&saving.estimate, prices);
+    let unit = match saving.estimate {
+        Spending { cost: Some(_), .. } => "",
+        Spending { used: Resources { slot_us: 0, .. }, .. } => " of downloads",
+        _ => " of slot time",
+    };
+    let (initial, rest) = saving.change.split_at(1);
+    let mut text = Sentence::new(format!(
+        "To save the most, an estimated {saved}{unit}, {}{rest}",
+        initial.to_lowercase()
+    ));
+    if let Some(name) = subject_of(&saving.subject) {
+        text = with_name(text.words(": "), name);
+    }
+    conclude("largest_saving", Tone::Info, text.words("."), None)
+}
+
+/// `period` has the parameters that select the period.
+pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>, period: &Url) -> Table {
     let mut table = Table::new(
         "Savings",
         [Column::prose("Change, and how it is estimated"), Column::number("Would save")],
     );
-    for Saving { change, subject, estimate, method, .. } in savings {
+    for saving @ Saving { change, subject, estimate, method, .. } in savings {
+        let url = evidence(saving, period);
         let change = html! {
             (change)
-            @if let Some((name, url)) = subject_of(subject) { ": " (layout::named(&name, Some(url))) }
+            @if let Some(name) = subject_of(subject) { ": " (layout::named(name, Some(url.clone()))) }
             span.sub { (method) }
         };
         let saved = html! {
-            (amount(estimate, prices))
+            (opens(&url, amount(estimate, prices)))
             @if prices.is_some() { span.sub { (amount(estimate, None)) } }
         };
         table.row(&[&change, &saved]);
@@ -100,13 +163,38 @@ pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>) -> Tabl
     table
 }
 
-/// The name of what a change applies to, and its page.
-pub(super) fn subject_of(subject: &Subject) -> Option<(String, Url)> {
+/// The name of what a change applies to.
+pub(super) fn subject_of(subject: &Subject) -> Option<&str> {
     match subject {
         Subject::Cluster => None,
-        Subject::Target(name) => Some((name.clone(), Url::new("/cost").with("target", name))),
-        Subject::Node(name) => Some((name.clone(), urls::node(name))),
+        Subject::Target(name) | Subject::Node(name) => Some(name),
     }
+}
+
+/// The page that shows what a saving is estimated from.
+fn evidence(saving: &Saving, period: &Url) -> Url {
+    let page = |path| layout::with_period(Url::new(path), period);
+    match (saving.kind, &saving.subject) {
+        (_, Subject::Node(name)) => urls::node(name),
+        ("flaky_test", Subject::Target(label)) => page("/tests/flaky/logs").with("label", label),
+        ("stable_test", Subject::Target(label)) => page("/tests/stable").with("q", label),
+        (_, Subject::Target(label)) => page("/cache/targets").with("q", label),
+        ("evictions", _) => page("/cache/evictions"),
+        ("idle_slots", _) => page("/capacity"),
+        _ => page("/cost").with("by", "user"),
+    }
+}
+
+/// The builds of some days, or the actions of the report's target until the last of them.
+fn behind(report: &Report, from: Day, to: Day) -> Url {
+    match &report.target {
+        Some(label) => actions_of(label, to),
+        None => answer::builds(from, to),
+    }
+}
+
+fn actions_of(label: &str, to: Day) -> Url {
+    answer::target_until(label, to).with("view", "actions")
 }
 
 fn per_day(report: &Report, spending: &Spending) -> String {
@@ -118,31 +206,34 @@ fn per_day(report: &Report, spending: &Spending) -> String {
     }
 }
 
-fn figures(report: &Report) -> Figures {
+fn figures(visit: &Visit, report: &Report) -> Figures {
     let used = report.total.used;
-    let daily = format!("{} a day", per_day(report, &report.total));
-    let figures = match &report.prices {
-        Some(prices) => Figures::new()
-            .figure("Cost of usage", amount(&report.total, Some(prices)), daily)
-            .figure("Slot time", hours(used.slot_us), ""),
-        None => Figures::new().figure(
-            "Slot time",
-            hours(used.slot_us),
-            html! { @if used.slot_us > 0 { (daily) } },
-        ),
-    };
+    let url = behind(report, report.period.from, report.period.to);
+    let mut figures = Figures::new();
+    if let Some(prices) = &report.prices {
+        figures = figures.figure(
+            "Cost of usage",
+            also_opens(&url, amount(&report.total, Some(prices))),
+            "",
+        );
+    }
     let figures = figures
-        .figure("Downloads", bytes(used.downloaded_bytes), "")
-        .figure("Outputs", bytes(used.written_bytes), "")
-        .figure("Bucket requests", count(used.bucket_reads + used.bucket_writes), "");
+        .figure("Slot time", opens(&url, hours(used.slot_us)), "")
+        .figure("Downloads", also_opens(&url, bytes(used.downloaded_bytes)), "")
+        .figure("Outputs", also_opens(&url, bytes(used.written_bytes)), "")
+        .figure(
+            "Bucket requests",
+            also_opens(&url, count(used.bucket_reads + used.bucket_writes)),
+            "",
+        );
     if report.idle.used.slot_us == 0 {
         return figures;
     }
-    figures.figure(
-        "Idle slots",
+    let idle = opens(
+        &layout::same_period(visit, "/capacity"),
         amount(&report.idle, report.prices.as_ref()),
-        "on top of the usage",
-    )
+    );
+    figures.figure("Idle slots", idle, "not part of the usage")
 }
 
 fn chart(report: &Report) -> Markup {
@@ -152,7 +243,13 @@ fn chart(report: &Report) -> Markup {
         .as_ref()
         .map_or(("Slot time", Unit::Hours), |it| ("Cost", Unit::Money(&it.currency)));
     let title = format!("{subject} per {}", if period.step_days == 1 { "day" } else { "week" });
-    let mut chart = layout::over_time(&title, unit, *period, series.iter().map(|point| point.day));
+    let mut chart = layout::over_time(&title, unit, *period, series.iter().map(|point| point.day))
+        .links(
+            series
+                .iter()
+                .map(|point| behind(report, point.day, period.end_of_step(point.day)))
+                .collect(),
+        );
     let used = || {
         series
             .iter()
@@ -185,11 +282,18 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): Choice<Grouping>)
     columns.extend([if priced { "Cost" } else { "Slot time" }, "Per day"].map(Column::number));
     let mut table = Table::new(&title, columns);
     for cost::Group { name, spending } in &report.groups {
-        let url = match by {
-            Grouping::Target => Some(visit.url.with(word, name)),
-            Grouping::Mnemonic => None,
-            Grouping::Repo | Grouping::User => Some(urls::history().with(word, name)),
+        let behind = match by {
+            Grouping::Target => actions_of(name, report.period.to),
+            Grouping::Mnemonic => answer::query(&format!(
+                "SELECT target, count(*) AS runs, sum(exec_us) FROM actions\n\
+                 WHERE outcome = 'executed' AND mnemonic = '{}'\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
+                doubled(name)
+            )),
+            Grouping::Repo | Grouping::User => answer::builds_of(report.period).with(word, name),
         };
+        let url = if by == Grouping::Target { visit.url.with(word, name) } else { behind.clone() };
+        // An output path, which stands in for a missing label, has no page.
+        let has_page = !name.is_empty() && (by != Grouping::Target || name.contains(':'));
         let used = spending.used;
         let mut numbers = vec![
             count(used.bucket_reads + used.bucket_writes),
@@ -199,10 +303,8 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): Choice<Grouping>)
         ];
         numbers.extend(priced.then(|| amount(spending, report.prices.as_ref())));
         numbers.push(per_day(report, spending));
-        let name = layout::named(name, url);
-        let mut cells: Vec<&dyn Render> = vec![&name];
-        cells.extend(numbers.iter().map(|number| number as &dyn Render));
-        table.row(&cells);
+        let numbers = answer::row_opening(has_page.then_some(&behind), numbers);
+        answer::add_row(&mut table, layout::named(name, Some(url)), numbers);
     }
     section_with(&title, layout::grouping_switch(visit, GROUPINGS, word), table)
 }

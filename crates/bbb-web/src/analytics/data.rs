@@ -1,15 +1,15 @@
 //! `/data`: the query box, the columns, and how other tools read the tables.
 
-use bbb_html::format::{NONE, bytes, count, plural};
+use bbb_html::format::{bytes, count, plural};
 use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};
 use bbb_index::SqlAnswer;
 use http::StatusCode;
-use maud::{Markup, Render, html};
+use maud::{Markup, html};
 use serde::Serialize;
-use serde_json::Value;
 
 use super::layout::{self, remark};
 use super::queries::{self, EXAMPLES, Query};
+use super::query_result;
 use crate::error::Error;
 use crate::visit::{Answer, Visit};
 
@@ -42,6 +42,13 @@ struct ToolsView<'a> {
 
 pub(super) async fn query(visit: Visit) -> Answer {
     let sql = visit.url.get("q");
+    let wants_csv = match visit.url.get("format") {
+        Some(format) if format.eq_ignore_ascii_case("csv") => true,
+        Some(format) => {
+            return Err(Error::bad_request(format!("Cannot read format={format}: expected csv.")));
+        }
+        None => false,
+    };
     let answer = match sql {
         Some(sql) => visit.site.index.sql(sql).await.map(Some),
         None => Ok(None),
@@ -54,6 +61,11 @@ pub(super) async fn query(visit: Visit) -> Answer {
             let mut response = visit.html(&with_form.body(refusal), false);
             *response.status_mut() = StatusCode::BAD_REQUEST;
             Ok(response)
+        }
+        Ok(Some(answer)) if wants_csv => {
+            let is_whole = !answer.truncated && answer.notes.is_empty();
+            let name = if is_whole { "result.csv" } else { "partial-result.csv" };
+            Ok(crate::raw::file(name, query_result::csv(&answer)))
         }
         answer => visit.answer(&QueryView { sql, answer: answer? }, |view| {
             with_form.body(view.answer.as_ref().map(result).unwrap_or_default())
@@ -71,7 +83,7 @@ pub(super) async fn tables(visit: Visit) -> Answer {
     visit.answer(&TablesView { tables: bbb_facts::Table::ALL.iter().map(view).collect() }, |view| {
         let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
                           `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
-view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
+        view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
     })
 }
 
@@ -82,6 +94,7 @@ pub(super) async fn tools(visit: Visit) -> Answer {
     let stored: Vec<_> = counts.iter().filter(|it| it.bytes > 0).map(|it| it.table).collect();
     let tools = queries::definitions(
         location,
+        visit.site.data_server.as_ref(),
         if stored.is_empty() { bbb_facts::Table::ALL } else { &stored },
     );
     let wanted = visit.url.get("tool").unwrap_or(tools[0].name);
@@ -121,7 +134,7 @@ fn form(sql: &str) -> Markup {
                 span { "One SELECT statement in the SQL of SQLite" }
                 textarea name="q" rows="7" spellcheck="false" autocapitalize="off" { (sql) }
             }
-            div.row { button.primary { "Run" } }
+            div.row { button.primary { "Run" } button name="format" value="csv" { "Download CSV" } }
             ul.meta {
                 li { "Examples:" }
                 @for example in EXAMPLES {
@@ -133,33 +146,12 @@ fn form(sql: &str) -> Markup {
 }
 
 fn result(answer: &SqlAnswer) -> Markup {
-    let column = |(index, name): (usize, &String)| {
-        if answer.rows.iter().any(|row| row[index].is_number()) {
-            Column::number(name)
-        } else {
-            Column::text(name)
-        }
-    };
-    let mut table =
-        Table::new("Result", answer.columns.iter().enumerate().map(column).collect::<Vec<_>>());
-    for row in &answer.rows {
-        let cells: Vec<_> = row.iter().map(cell).collect();
-        table.row(&cells.iter().map(|cell| cell as &dyn Render).collect::<Vec<_>>());
-    }
     let rows = html! { @if answer.truncated { "Only the first " } (plural(answer.rows.len() as u64, "row")) };
     let body = html! {
         @for note in &answer.notes { (banner(Tone::Info, "", note)) }
-        (table.or(remark("No rows match.")))
+        (query_result::table(answer).or(remark("No rows match.")))
     };
     section_with("Result", rows, body)
-}
-
-fn cell(value: &Value) -> Markup {
-    match value {
-        Value::Null => NONE.render(),
-        Value::String(text) => html! { span title=(text) { (text) } },
-        other => other.to_string().render(),
-    }
 }
 
 fn columns(view: &TableView) -> Markup {

@@ -2,16 +2,22 @@
 
 use bbb_cas::Wanted;
 use bbb_digest::Digest;
+use bbb_facts::Timestamp;
 use bbb_html::format::{self, count, plural};
-use bbb_html::{Column, Figures, Nav, Page, Table, Tone, ansi, empty, meter, section_with, status};
-use bbb_trends::flaky::{self, FlakyTest, Run};
+use bbb_html::{
+    Column, Nav, Page, Table, Tone, Url, ansi, empty, meter, section, section_with, status,
+};
+use bbb_trends::flaky::{self, Flakes, FlakyBuild, FlakyTest, Report, Run};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::answer::{self, also_opens, conclude, opens, with_name};
 use super::layout::{self, hours};
+use crate::conclusion::{Conclusion, Sentence};
 use crate::error::{Error, Result};
+use crate::parts::{build_link, when};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 
@@ -22,6 +28,7 @@ const MAX_LOG_LINES: usize = 200;
 #[derive(Serialize)]
 struct Logs {
     test: FlakyTest,
+    builds: Vec<FlakyBuild>,
     failed_log: Option<String>,
     passed_log: Option<String>,
 }
@@ -31,30 +38,52 @@ pub(super) async fn ranking(visit: Visit) -> Answer {
     let filter = layout::filter(&visit);
     let filtered = !filter.is_empty();
     let report = visit.site.index.read(move |db| flaky::report(db, period, &filter)).await?;
-    visit.answer(&report, |report| {
-        let page = layout::page(&visit, Nav::Tests, period);
+    let page = layout::page(&visit, Nav::Tests, period);
+    let logs = layout::same_period(&visit, "/tests/flaky/logs");
+    answer::send(&visit, page, conclusion(&report, &logs).as_slice(), &report, || {
         if report.count == 0 && !filtered {
             let how = html! {
                 p { "A test is flaky if it fails and passes on the same inputs. To look for such tests:" }
                 (bbb_html::command("bazel test --runs_per_test=10 //..."))
             };
-            return page.body(empty("No flaky tests in this period", how));
+            return empty("No test was seen to flake in this period", how);
         }
-        let logs = layout::same_period(&visit, "/tests/flaky/logs");
         let body = html! {
             (table(&report.tests, &logs).or(layout::no_match("flaky tests")))
             p.muted {
                 "A flake is a failed run whose inputs also passed. "
-                "It costs the whole build, or only its own time if a retry passed."
+                "If it broke its build, it costs the time of that build; otherwise it costs only its own time."
                 @if report.truncated { " The period has too many failures; the oldest are left out." }
             }
         };
-        let lost = html! { @if report.lost_us > 0 { (hours(report.lost_us)) " lost" } };
-        page.body(layout::label_filter(&visit)).body(section_with(&plural(report.count, "flaky test"), lost, body))
+        html! { (layout::label_filter(&visit)) (section_with("Flaky tests", "By the time that they cost", body)) }
     })
 }
 
-pub(super) fn table(tests: &[FlakyTest], logs: &bbb_html::Url) -> Table {
+fn conclusion(report: &Report, logs: &Url) -> Option<Conclusion> {
+    let worst = report.tests.first()?;
+    let at_least = if report.truncated { "at least " } else { "" };
+    let broke = match report.broken_builds {
+        0 => "no build".to_owned(),
+        builds => format!("{at_least}{}", plural(builds, "build")),
+    };
+    let harm = format!(" broke {broke} and cost {at_least}{}", format::micros(report.lost_us));
+    let text = if report.count == 1 {
+        with_name(Sentence::new("The flaky test "), &worst.target).words(harm)
+    } else {
+        let tests = Sentence::new(format!("{}{harm}; ", plural(report.count, "flaky test")));
+        with_name(tests, &worst.target)
+            .words(format!(" cost the most, {}", format::micros(worst.lost_us)))
+    };
+    Some(conclude(
+        "flaky_tests",
+        Tone::Warn,
+        text.words("."),
+        Some(logs.with("label", &worst.target)),
+    ))
+}
+
+pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
     let columns = [
         Column::main("Test"),
         Column::number("Flakes"),
@@ -63,9 +92,11 @@ pub(super) fn table(tests: &[FlakyTest], logs: &bbb_html::Url) -> Table {
     ];
     let mut table = Table::new("Flaky tests", columns);
     for test in tests {
-        let name = layout::named(&test.target, Some(logs.with("label", &test.target)));
+        let url = logs.with("label", &test.target);
         let lost = html! { (hours(test.lost_us)) (meter(test.lost_us, tests[0].lost_us)) };
-        table.row(&[&name, &count(test.flakes), &count(test.broken_builds), &lost]);
+        let numbers = [html! { (count(test.flakes)) }, html! { (count(test.broken_builds)) }, lost]
+            .map(|it| also_opens(&url, it));
+        answer::add_row(&mut table, layout::named(&test.target, Some(url)), numbers);
     }
     table
 }
@@ -73,31 +104,57 @@ pub(super) fn table(tests: &[FlakyTest], logs: &bbb_html::Url) -> Table {
 pub(super) async fn logs(visit: Visit) -> Answer {
     let period = layout::period(&visit)?;
     let label = visit.url.get("label").unwrap_or_default().to_owned();
-    let test = visit.site.index.read(move |db| flaky::test(db, period, &label)).await?;
-    let test = test.ok_or_else(|| {
+    let flakes = visit.site.index.read(move |db| flaky::flakes(db, period, &label)).await?;
+    let Flakes { test, builds } = flakes.ok_or_else(|| {
         Error::not_found("No flake of this test", "Check the label, or choose a longer period.")
     })?;
     let (failed_log, passed_log) =
         tokio::try_join!(read_end(&visit, &test.failed), read_end(&visit, &test.passed))?;
-    visit.answer(&Logs { test, failed_log, passed_log }, |Logs { test, failed_log, passed_log }| {
-        let figures = Figures::new()
-            .figure("Flakes", count(test.flakes), "")
-            .figure("Time of failed runs", hours(test.failed_runs_us), "")
-            .figure("Broken builds", count(test.broken_builds), "")
-            .figure("Time lost", hours(test.lost_us), "");
-        Page::new(Nav::Tests, &test.target)
-            .crumb("Flaky tests", &layout::same_period(&visit, "/tests/flaky"))
-            .meta(status(Tone::Warn, "Flaky"))
-            .meta(layout::dates(period))
-            .action(html! { a.button href=(urls::target(&test.target)) { "All runs" } })
-            .body(figures)
-            .body(html! {
-                div.columns {
-                    (side("Failed", &test.failed, failed_log.as_deref()))
-                    (side("Passed on the same inputs", &test.passed, passed_log.as_deref()))
-                }
-            })
+    let page = Page::new(Nav::Tests, &test.target)
+        .crumb("Flaky tests", &layout::same_period(&visit, "/tests/flaky"))
+        .meta(status(Tone::Warn, "Flaky"))
+        .meta(layout::dates(period))
+        .action(html! { a.button href=(urls::target(&test.target)) { "All runs" } });
+    let text = Sentence::new(format!(
+        "This test failed {} on inputs that also passed, which broke {} and cost {}.",
+        if test.flakes == 1 { "once".to_owned() } else { format!("{} times", count(test.flakes)) },
+        if test.broken_builds == 0 {
+            "no build".to_owned()
+        } else {
+            plural(test.broken_builds, "build")
+        },
+        format::micros(test.lost_us),
+    ));
+    let logs = Logs { test, builds, failed_log, passed_log };
+    answer::send(&visit, page, &[conclude("flaky_test", Tone::Warn, text, None)], &logs, || {
+        html! {
+            div.columns {
+                (side("Failed", &logs.test.failed, logs.failed_log.as_deref()))
+                (side("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+            }
+            (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
+        }
     })
+}
+
+fn builds_table(builds: &[FlakyBuild]) -> Table {
+    let columns = [
+        Column::text("Build"),
+        Column::main("Effect"),
+        Column::number("Flakes"),
+        Column::number("When").wide_only(),
+    ];
+    let mut table = Table::new("Builds", columns);
+    for build in builds.iter().filter(|build| !build.invocation.is_empty()) {
+        let effect = if build.broken {
+            status(Tone::Bad, "Broke it")
+        } else {
+            status(Tone::Warn, "Only cost time")
+        };
+        let flakes = opens(&urls::build(&build.invocation), count(build.flakes));
+        table.row(&[&build_link(&build.invocation), &effect, &flakes, &when(Timestamp(build.ts))]);
+    }
+    table
 }
 
 fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
@@ -117,7 +174,7 @@ fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
             (empty("The log is not in the cache", "It was evicted, or no build event named it."))
         }
     };
-    bbb_html::section(title, body)
+    section(title, body)
 }
 
 fn blob_of(run: &Run) -> Option<(&str, Digest)> {
@@ -133,5 +190,6 @@ async fn read_end(visit: &Visit, run: &Run) -> Result<Option<String>> {
         found => found?,
     };
     let pieces: Vec<Bytes> = blob.into_stream().try_collect().await?;
-    Ok(Some(String::from_utf8_lossy(&pieces.concat()).into_owned()))
+    let text = String::from_utf8_lossy(&pieces.concat()).into_owned();
+    Ok(Some(visit.site.redaction.text(&text).unwrap_or(text)))
 }

@@ -41,7 +41,10 @@ pub(super) fn label_filter(visit: &Visit) -> Filters<'_> {
 pub(super) type Choice<T> = (&'static str, &'static str, T);
 
 /// The choice that `by` names, or the first.
-pub(super) fn grouping<T: Copy>(visit: &Visit, choices: [Choice<T>; 4]) -> Result<Choice<T>> {
+pub(super) fn grouping<T: Copy, const N: usize>(
+    visit: &Visit,
+    choices: [Choice<T>; N],
+) -> Result<Choice<T>> {
     let word = visit.url.get("by").unwrap_or(choices[0].0);
     let named = |it: &Choice<T>| it.0.eq_ignore_ascii_case(word) || it.1.eq_ignore_ascii_case(word);
     choices.into_iter().find(named).ok_or_else(|| {
@@ -50,7 +53,11 @@ pub(super) fn grouping<T: Copy>(visit: &Visit, choices: [Choice<T>; 4]) -> Resul
     })
 }
 
-pub(super) fn grouping_switch<T>(visit: &Visit, choices: [Choice<T>; 4], current: &str) -> Markup {
+pub(super) fn grouping_switch<T, const N: usize>(
+    visit: &Visit,
+    choices: [Choice<T>; N],
+    current: &str,
+) -> Markup {
     let add = |tabs: Tabs, (word, heading, _)| {
         tabs.tab(heading, &visit.url.with("by", word), word == current)
     };
@@ -59,8 +66,14 @@ pub(super) fn grouping_switch<T>(visit: &Visit, choices: [Choice<T>; 4], current
 
 /// Another page for the same period.
 pub(super) fn same_period(visit: &Visit, path: &str) -> Url {
-    let keep = |url: Url, name| url.with(name, visit.url.get(name).unwrap_or_default());
-    ["days", "to"].into_iter().fold(Url::new(path), keep)
+    with_period(Url::new(path), &visit.url)
+}
+
+/// `url` with the parameters of `source` that select the period.
+pub(super) fn with_period(url: Url, source: &Url) -> Url {
+    ["days", "to"]
+        .into_iter()
+        .fold(url, |url, name| url.with(name, source.get(name).unwrap_or_default()))
 }
 
 /// An empty page with the title and the tabs of `nav`.

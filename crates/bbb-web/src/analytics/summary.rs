@@ -1,18 +1,32 @@
 //! `/summary`: one week, as a page and as a message.
 
 use bbb_html::format::{NONE, count, micros, percent, plural};
-use bbb_html::{Figures, Nav, Url, command, section, section_with};
+use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};
 use bbb_trends::Day;
 use bbb_trends::capacity::Wait;
-use bbb_trends::summary::{self, Report, Week, Weeks};
+use bbb_trends::summary::{self, Figure, Movement, Report, Week, Weeks};
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::answer::{self, conclude, opens};
 use super::layout::{self, amount, clipped, hours};
 use super::{capacity, change, cost, flaky};
+use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
+
+/// The figures in the order of the page, with their names.
+const FIGURES: [(Figure, &str); 6] = [
+    (Figure::Builds, "Builds"),
+    (Figure::Failed, "Failed builds"),
+    (Figure::Median, "Median build"),
+    (Figure::P95, "95th percentile"),
+    (Figure::HitRate, "Cache hit rate"),
+    (Figure::Spending, "Slot time"),
+];
+/// The most figures that the answer names.
+const MAX_NAMED: usize = 2;
 
 #[derive(Serialize)]
 struct Summary {
@@ -26,14 +40,21 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let today = layout::today(&visit);
     let to = visit.parsed("to")?.unwrap_or(today);
     let report = read(&visit.site, to).await?;
-    visit.answer(&Summary { text: text(&report), report }, |summary| {
-        let Weeks { week, previous, .. } = &summary.report.weeks;
-        let neighbours = html! {
-            @if is_active(previous) { a.button href=(visit.url.with("to", previous.period.to)) { "Week before" } }
-            @if to < today { a.button href=(visit.url.with("to", Day(to.0 + 7).min(today))) { "Week after" } }
-        };
-        let body = if is_active(week) { body(&visit, summary) } else { layout::nothing_recorded(&visit, "builds") };
-        layout::tabbed(&visit, Nav::Trends).meta(layout::dates(week.period)).action(neighbours).body(body)
+    let Weeks { week, previous, .. } = &report.weeks;
+    let neighbours = html! {
+        @if is_active(previous) { a.button href=(visit.url.with("to", previous.period.to)) { "Week before" } }
+        @if to < today { a.button href=(visit.url.with("to", Day(to.0 + 7).min(today))) { "Week after" } }
+    };
+    let page =
+        layout::tabbed(&visit, Nav::Trends).meta(layout::dates(week.period)).action(neighbours);
+    let conclusions = conclusions(&report);
+    let summary = Summary { text: text(&report, &conclusions), report };
+    answer::send(&visit, page, &conclusions, &summary, || {
+        if is_active(&summary.report.weeks.week) {
+            body(&visit, &summary)
+        } else {
+            layout::nothing_recorded(&visit, "builds")
+        }
     })
 }
 
@@ -46,20 +67,86 @@ async fn read(site: &Site, to: Day) -> Result<Report> {
     Ok(Report { prices: site.prices.clone(), weeks, advice })
 }
 
+/// What moved since the week before, then the week's slowdowns.
+fn conclusions(report: &Report) -> Vec<Conclusion> {
+    let Weeks { week, previous, moved, change, other_changes } = &report.weeks;
+    if week.times.builds == 0 {
+        return Vec::new();
+    }
+    let clause = |&Movement { figure, rose }: &Movement| {
+        let subject = match figure {
+            Figure::Failed => "the share of failed builds",
+            Figure::Median => "the median build time",
+            Figure::P95 => "the 95th percentile of build times",
+            Figure::HitRate => "the cache hit rate",
+            Figure::Spending if report.prices.is_some() => "the cost",
+            Figure::Spending => "slot time",
+            Figure::Builds => "the number of builds",
+        };
+        let [before, now] = [previous, week].map(|week| value(figure, week, report));
+        format!("{subject} {} from {before} to {now}", if rose { "rose" } else { "fell" })
+    };
+    let first = if moved.is_empty() {
+        let took = format!(
+            "The week had {} with a median of {}",
+            plural(week.times.builds, "build"),
+            micros(week.times.p50_us)
+        );
+        let same = if is_active(previous) {
+            ", and no figure differs clearly from the week before"
+        } else {
+            ""
+        };
+        conclude("steady_week", Tone::Info, Sentence::new(format!("{took}{same}.")), None)
+    } else {
+        let clauses: Vec<_> = moved.iter().take(MAX_NAMED).map(clause).collect();
+        let text = Sentence::new(format!("Since the week before, {}.", clauses.join(", and ")));
+        let is_worse = moved.iter().take(MAX_NAMED).any(|movement| tone(*movement) == Tone::Bad);
+        conclude("changed_week", if is_worse { Tone::Warn } else { Tone::Info }, text, None)
+    };
+    let slowdowns =
+        change.iter().chain(other_changes).enumerate().map(|(rank, change)| Conclusion {
+            url: Some(Url::new("/trends").with("days", 14).with("to", week.period.to)),
+            ..change::conclusion(change, week.period.to, rank == 0)
+        });
+    std::iter::once(first).chain(slowdowns).collect()
+}
+
+fn tone(Movement { figure, rose }: Movement) -> Tone {
+    match figure {
+        Figure::Builds | Figure::Spending => Tone::Info,
+        _ if rose == (figure == Figure::HitRate) => Tone::Good,
+        _ => Tone::Bad,
+    }
+}
+
 fn body(visit: &Visit, Summary { text, report }: &Summary) -> Markup {
-    let this_week = |path| Url::new(path).with("days", 7).with("to", report.weeks.week.period.to);
+    let period = report.weeks.week.period;
+    let this_week = |path| Url::new(path).with("days", 7).with("to", period.to);
     let mut figures = Figures::new();
-    for (name, now, before) in comparison(report) {
-        figures = figures.figure(name, now, before.unwrap_or_default());
+    for Comparison { figure, name, now, before, movement } in comparison(report) {
+        let url = match figure {
+            Figure::Builds => answer::builds_of(period),
+            Figure::Failed => answer::builds_of(period).with("status", "failed"),
+            Figure::Median | Figure::P95 => this_week("/trends"),
+            Figure::HitRate => this_week("/cache"),
+            Figure::Spending => this_week("/cost"),
+        };
+        let note = match movement {
+            Some(movement) => html! {
+                b.toned.(tone(movement).class()) { span aria-hidden="true" { @if movement.rose { "▲ " } @else { "▼ " } } (before) }
+            },
+            None => html! { (before) },
+        };
+        figures = figures.figure(name, opens(&url, now), note);
     }
     html! {
-        @if let Some(change) = &report.weeks.change { (change::banner(change)) }
         (figures)
         @if !report.advice.flaky.is_empty() {
             (section("Most expensive flaky tests", flaky::table(&report.advice.flaky, &this_week("/tests/flaky/logs"))))
         }
         @if !report.advice.savings.is_empty() {
-            (section("Largest savings", cost::savings_table(&report.advice.savings, report.prices.as_ref())))
+            (section("Largest savings", cost::savings_table(&report.advice.savings, report.prices.as_ref(), &this_week("/"))))
         }
         @if !report.advice.pools.is_empty() { (capacity::pools(&report.advice.pools, Wait::default(), &this_week("/capacity"))) }
         (section_with("As a message", html! { a href=(visit.url.json()) { "JSON for a bot" } }, command(text)))
@@ -70,36 +157,64 @@ fn is_active(week: &Week) -> bool {
     week.times.builds + week.hits + week.misses > 0
 }
 
-/// The name of each figure, its value, and a remark on the week before.
-fn comparison(report: &Report) -> impl Iterator<Item = (&'static str, String, Option<String>)> {
-    let figures = |week: &Week| {
-        let time = |us| if week.times.builds == 0 { NONE.to_owned() } else { micros(us) };
-        [
-            ("Builds", count(week.times.builds)),
-            ("Failed builds", percent(week.times.failed, week.times.builds)),
-            ("Median build", time(week.times.p50_us)),
-            ("95th percentile", time(week.times.p95_us)),
-            ("Cache hit rate", percent(week.hits, week.hits + week.misses)),
-            match &report.prices {
-                Some(prices) => ("Cost of usage", amount(&week.spending, Some(prices))),
-                None => ("Slot time", hours(week.spending.used.slot_us)),
-            },
-        ]
-    };
-    let comparable = is_active(&report.weeks.previous);
-    let pairs = figures(&report.weeks.week).into_iter().zip(figures(&report.weeks.previous));
-    pairs.map(move |((name, now), (_, before))| {
-        (name, now, comparable.then(|| format!("was {before}")))
+/// One figure in both weeks.
+struct Comparison {
+    figure: Figure,
+    name: &'static str,
+    now: String,
+    /// A remark on the week before; empty if that week has no data.
+    before: String,
+    movement: Option<Movement>,
+}
+
+fn comparison(report: &Report) -> [Comparison; 6] {
+    let Weeks { week, previous, moved, .. } = &report.weeks;
+    FIGURES.map(|(figure, name)| {
+        let name = if figure == Figure::Spending && report.prices.is_some() {
+            "Cost of usage"
+        } else {
+            name
+        };
+        let movement = moved.iter().copied().find(|movement| movement.figure == figure);
+        let was =
+            movement.map_or("was", |movement| if movement.rose { "up from" } else { "down from" });
+        let before =
+            is_active(previous).then(|| format!("{was} {}", value(figure, previous, report)));
+        Comparison {
+            figure,
+            name,
+            now: value(figure, week, report),
+            before: before.unwrap_or_default(),
+            movement,
+        }
     })
 }
 
-fn text(report: &Report) -> String {
+fn value(figure: Figure, week: &Week, report: &Report) -> String {
+    let time = |us| if week.times.builds == 0 { NONE.to_owned() } else { micros(us) };
+    match figure {
+        Figure::Builds => count(week.times.builds),
+        Figure::Failed => percent(week.times.failed, week.times.builds),
+        Figure::Median => time(week.times.p50_us),
+        Figure::P95 => time(week.times.p95_us),
+        Figure::HitRate => percent(week.hits, week.hits + week.misses),
+        Figure::Spending if report.prices.is_some() => {
+            amount(&week.spending, report.prices.as_ref())
+        }
+        Figure::Spending => hours(week.spending.used.slot_us),
+    }
+}
+
+fn text(report: &Report, conclusions: &[Conclusion]) -> String {
     let mut lines = vec![format!("Build summary, {}", layout::dates(report.weeks.week.period))];
-    lines.extend(comparison(report).map(|(name, now, before)| match before {
-        Some(before) => format!("{name}: {now} ({before})"),
-        None => format!("{name}: {now}"),
+    lines.extend(conclusions.iter().map(|conclusion| conclusion.text.to_string()));
+    lines.extend(comparison(report).map(|Comparison { name, now, before, .. }| {
+        if before.is_empty() {
+            format!("{name}: {now}")
+        } else {
+            format!("{name}: {now} ({before})")
+        }
     }));
-    lines.extend(report.weeks.change.as_ref().map(change::sentence));
     for test in &report.advice.flaky {
         let flakes = plural(test.flakes, "flake");
         lines.push(format!(
@@ -109,7 +224,7 @@ fn text(report: &Report) -> String {
         ));
     }
     for saving in &report.advice.savings {
-        let subject = cost::subject_of(&saving.subject).map(|it| format!(" ({})", clipped(&it.0)));
+        let subject = cost::subject_of(&saving.subject).map(|name| format!(" ({})", clipped(name)));
         let saved = amount(&saving.estimate, report.prices.as_ref());
         lines.push(format!("To save {saved}: {}{}", saving.change, subject.unwrap_or_default()));
     }

@@ -1,12 +1,14 @@
 //! `/tests`: results by day, and rankings by time.
 
-use bbb_html::chart::{Grid, Shade};
-use bbb_html::format::{count, percent};
-use bbb_html::{Column, Figures, Nav, Table, empty, meter, section_with};
-use bbb_trends::test_history::{self, MIN_RUNS, NEAR_TIMEOUT, Report, Results, Test};
+use bbb_html::chart::{Cell, Grid, Shade};
+use bbb_html::format::{count, percent, plural};
+use bbb_html::{Column, Figures, Nav, Table, Tone, Url, empty, meter, section_with};
+use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, Test};
 use maud::{Markup, html};
 
+use super::answer::{self, also_opens, conclude, opens, with_name};
 use super::layout::{self, hours};
+use crate::conclusion::{Conclusion, Sentence};
 use crate::visit::{Answer, Visit};
 
 const LEGEND: [(Shade, &str); 4] = [
@@ -16,62 +18,153 @@ const LEGEND: [(Shade, &str); 4] = [
     (Shade::Bad, "All failed"),
 ];
 
-pub(super) async fn page(visit: Visit, view: fn(&Report) -> Markup) -> Answer {
+/// One tab: its answer, and what stands below the filter.
+#[derive(Clone, Copy)]
+pub(super) struct View {
+    conclude: fn(&Report) -> Option<Conclusion>,
+    draw: fn(&Report) -> Markup,
+}
+
+pub(super) const GRID: View = View { conclude: failures_conclusion, draw: grid };
+pub(super) const SLOWEST: View = View { conclude: slowest_conclusion, draw: slowest };
+pub(super) const NEAR_TIMEOUT: View = View { conclude: timeout_conclusion, draw: near_timeout };
+pub(super) const NEVER_FAILED: View =
+    View { conclude: never_failed_conclusion, draw: never_failed };
+
+pub(super) async fn page(visit: Visit, view: View) -> Answer {
     let period = layout::period(&visit)?;
     let filter = layout::filter(&visit);
     let filtered = !filter.is_empty();
     let report = visit.site.index.read(move |db| test_history::report(db, period, &filter)).await?;
-    visit.answer(&report, |report| {
-        let page = layout::page(&visit, Nav::Tests, period);
+    let page = layout::page(&visit, Nav::Tests, period);
+    answer::send(&visit, page, (view.conclude)(&report).as_slice(), &report, || {
         match report.tests {
-            0 if filtered => {
-                page.body(layout::label_filter(&visit)).body(layout::no_match("tests"))
-            }
-            0 => page.body(layout::nothing_recorded(&visit, "tests")),
-            _ => page.body(layout::label_filter(&visit)).body(view(report)),
+            0 if filtered => html! { (layout::label_filter(&visit)) (layout::no_match("tests")) },
+            0 => layout::nothing_recorded(&visit, "tests"),
+            _ => html! { (layout::label_filter(&visit)) ((view.draw)(&report)) },
         }
     })
 }
 
-pub(super) fn grid(report: &Report) -> Markup {
+fn failures_conclusion(report: &Report) -> Option<Conclusion> {
+    let worst = report.grid.first()?;
+    let Results { passed, failed, .. } = report.total;
+    let tests = plural(report.tests, "test");
+    if failed == 0 {
+        let text = match passed {
+            0 => format!(
+                "No test ran to its end in this period; {} came from a cache.",
+                plural(report.total.cached, "result")
+            ),
+            _ => format!("No run failed in {} of {tests}.", plural(passed, "run")),
+        };
+        return Some(conclude(
+            "no_failures",
+            if passed == 0 { Tone::Info } else { Tone::Good },
+            Sentence::new(text),
+            None,
+        ));
+    }
+    let failures: u64 = worst.results.iter().map(|day| day.failed).sum();
+    let runs = failures + worst.results.iter().map(|day| day.passed).sum::<u64>();
+    let text =
+        Sentence::new(format!("{} of {tests} failed at least once; ", count(report.failing)));
+    let most = if report.failing > 1 { " most often," } else { "" };
+    let text = with_name(text, &worst.target).words(format!(
+        " failed{most} in {} of {}.",
+        count(failures),
+        plural(runs, "run")
+    ));
+    Some(conclude("failures", Tone::Warn, text, Some(runs_of(&worst.target, report))))
+}
+
+fn slowest_conclusion(report: &Report) -> Option<Conclusion> {
+    let test = report.slowest.first()?;
+    let text = with_name(Sentence::new("The slowest test is "), &test.target).words(format!(
+        ", with a mean of {} over {}.",
+        hours(test.mean_us),
+        plural(test.runs, "run")
+    ));
+    Some(conclude("slowest_test", Tone::Info, text, Some(runs_of(&test.target, report))))
+}
+
+fn timeout_conclusion(report: &Report) -> Option<Conclusion> {
+    let tests = &report.near_timeout;
+    let test = tests.iter().rev().max_by_key(|test| test.timeouts)?;
+    let text = with_name(Sentence::default(), &test.target).words(match test.timeouts {
+        0 => format!(
+            " took up to {} of its timeout of {}.",
+            hours(test.longest_us),
+            hours(test.timeout_us)
+        ),
+        timeouts => format!(" timed out in {} of {}.", count(timeouts), plural(test.runs, "run")),
+    });
+    Some(conclude("near_timeout", Tone::Warn, text, Some(runs_of(&test.target, report))))
+}
+
+fn never_failed_conclusion(report: &Report) -> Option<Conclusion> {
+    let test = report.never_failed.first()?;
+    let text =
+        with_name(Sentence::new("Of the tests that often ran and never failed, "), &test.target)
+            .words(format!(
+                " took the most time: {} in {}.",
+                hours(test.total_us),
+                plural(test.runs, "run")
+            ));
+    Some(conclude("never_failed", Tone::Info, text, Some(runs_of(&test.target, report))))
+}
+
+fn runs_of(label: &str, report: &Report) -> Url {
+    answer::target_until(label, report.period.to)
+}
+
+fn grid(report: &Report) -> Markup {
     let Results { passed, failed, cached } = report.total;
+    let builds = answer::builds_of(report.period).with("command", "test");
     let figures = Figures::new()
-        .figure("Tests", count(report.tests), "")
-        .figure("Runs", count(passed + failed), "")
+        .figure("Tests", opens(&builds, count(report.tests)), "")
+        .figure("Runs", also_opens(&builds, count(passed + failed)), "")
         .figure(
             "Failed runs",
-            count(failed),
+            opens(&builds.with("status", "failed"), count(failed)),
             format!("{} of runs", percent(failed, (passed + failed).max(1))),
         )
         .figure(
             "Cached results",
-            count(cached),
+            also_opens(&builds, count(cached)),
             format!("{} of results", percent(cached, (passed + failed + cached).max(1))),
         );
     let mut grid = Grid::new("Test", report.days.iter().map(|day| day.short()).collect(), &LEGEND);
     for row in &report.grid {
-        grid.row(layout::target(&row.target), row.results.iter().map(cell));
+        let urls = report
+            .days
+            .iter()
+            .map(|day| answer::target_until(&row.target, report.period.end_of_step(*day)));
+        grid.row(
+            layout::target(&row.target),
+            row.results.iter().zip(urls).map(|(results, url)| cell(results, url)),
+        );
     }
     let title = if report.period.step_days == 1 { "Results by day" } else { "Results by week" };
     let shown = format!("{} of {}, most failures first", report.grid.len(), count(report.tests));
     html! { (figures) (section_with(title, shown, grid)) }
 }
 
-pub(super) fn slowest(report: &Report) -> Markup {
+fn slowest(report: &Report) -> Markup {
     let none = empty("No test ran", "All results came from a cache.");
-    section_with("Slowest tests", "By mean time of a run", times(&report.slowest).or(none))
+    section_with("Slowest tests", "By mean time of a run", times(&report.slowest, report).or(none))
 }
 
-pub(super) fn never_failed(report: &Report) -> Markup {
+fn never_failed(report: &Report) -> Markup {
     let none = empty(
         "No such tests yet",
         format!("A test is listed after {MIN_RUNS} runs without a failure."),
     );
     let order = "By total time; candidates for running less often";
-    section_with("Tests that never failed", order, times(&report.never_failed).or(none))
+    section_with("Tests that never failed", order, times(&report.never_failed, report).or(none))
 }
 
-pub(super) fn near_timeout(report: &Report) -> Markup {
+fn near_timeout(report: &Report) -> Markup {
     let title = "Tests near their timeout";
     let columns = [
         Column::main("Test"),
@@ -84,23 +177,23 @@ pub(super) fn near_timeout(report: &Report) -> Markup {
     for test in &report.near_timeout {
         let used_us = if test.longest_us == 0 { test.timeout_us } else { test.longest_us };
         let used = html! { (percent(used_us, test.timeout_us)) (meter(used_us, test.timeout_us)) };
-        let [longest, timeout] = [test.longest_us, test.timeout_us].map(hours);
-        table.row(&[
-            &layout::target(&test.target),
-            &longest,
-            &timeout,
-            &used,
-            &count(test.timeouts),
-        ]);
+        let [longest, timeout] = [test.longest_us, test.timeout_us].map(|us| html! { (hours(us)) });
+        let url = runs_of(&test.target, report);
+        let numbers = [longest, timeout, used, html! { (count(test.timeouts)) }]
+            .map(|it| also_opens(&url, it));
+        answer::add_row(&mut table, layout::target(&test.target), numbers);
     }
     let none = empty(
-        "All tests have time to spare",
-        format!("No run took {NEAR_TIMEOUT}% of its timeout."),
+        "No test is known to be near its timeout",
+        format!(
+            "A test is listed if it timed out or took {}% of its timeout.",
+            test_history::NEAR_TIMEOUT
+        ),
     );
     section_with(title, "By the share of the timeout that they use", table.or(none))
 }
 
-fn cell(&Results { passed, failed, cached }: &Results) -> (Shade, String) {
+fn cell(&Results { passed, failed, cached }: &Results, url: Url) -> Cell {
     let shade = match (passed, failed, cached) {
         (0, 0, 0) => Shade::Empty,
         (0, 0, _) => Shade::Faint,
@@ -111,10 +204,10 @@ fn cell(&Results { passed, failed, cached }: &Results) -> (Shade, String) {
     let counts = [(passed, "passed"), (failed, "failed"), (cached, "cached")];
     let words: Vec<_> =
         counts.iter().filter(|it| it.0 > 0).map(|(runs, how)| format!("{runs} {how}")).collect();
-    (shade, words.join(", "))
+    Cell { shade, text: words.join(", "), url: Some(url) }
 }
 
-fn times(tests: &[Test]) -> Table {
+fn times(tests: &[Test], report: &Report) -> Table {
     let columns = [
         Column::main("Test"),
         Column::number("Runs").wide_only(),
@@ -125,7 +218,9 @@ fn times(tests: &[Test]) -> Table {
     let mut table = Table::new("Tests", columns);
     for test in tests {
         let [mean, longest, total] = [test.mean_us, test.longest_us, test.total_us].map(hours);
-        table.row(&[&layout::target(&test.target), &count(test.runs), &mean, &longest, &total]);
+        let url = runs_of(&test.target, report);
+        let numbers = answer::row_opening(Some(&url), [count(test.runs), mean, longest, total]);
+        answer::add_row(&mut table, layout::target(&test.target), numbers);
     }
     table
 }

@@ -1,22 +1,30 @@
 //! `/trends`: build times.
 
 use bbb_html::chart::{Mark, Unit};
-use bbb_html::format::{count, micros, percent};
-use bbb_html::{Column, Figures, Filters, Nav, Table, section_with};
+use bbb_html::format::{count, micros, percent, plural};
+use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, section_with};
+use bbb_trends::slowdown::{Change, Shape};
 use bbb_trends::times::{self, Report, Times};
 use bbb_trends::{Day, Dimension, Selection};
 use maud::{Markup, html};
 
+use super::answer::{self, also_opens, conclude, opens};
 use super::change;
 use super::layout::{self, Choice, hours};
+use crate::conclusion::{Conclusion, Sentence};
+use crate::error::Error;
 use crate::visit::{Answer, Visit};
 
-const DIMENSIONS: [Choice<Dimension>; 4] = [
+/// The words are also the filters of the list of builds.
+const DIMENSIONS: [Choice<Dimension>; 6] = [
     ("command", "Command", Dimension::Command),
+    ("pattern", "Pattern", Dimension::Pattern),
+    ("role", "CI or local", Dimension::Role),
     ("branch", "Branch", Dimension::Branch),
     ("repo", "Repository", Dimension::Repo),
     ("user", "User", Dimension::User),
 ];
+const ROLES: [(&str, &str); 3] = [("", "Both"), ("ci", "CI"), ("local", "Local")];
 /// The names of `Waits::parts`.
 const WAITS: [&str; 6] = ["Queue", "Fetching", "Running", "Uploading", "Analysis", "Other"];
 
@@ -24,40 +32,92 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let period = layout::period(&visit)?;
     let by = layout::grouping(&visit, DIMENSIONS)?;
     let day = visit.parsed("day")?;
+    if let Some(role) =
+        visit.url.get("role").filter(|role| !ROLES.iter().any(|it| it.0.eq_ignore_ascii_case(role)))
+    {
+        return Err(Error::bad_request(format!("Cannot read role={role}: expected ci or local.")));
+    }
     let wanted = |(word, _, dimension)| Some((dimension, visit.url.get(word)?.to_owned()));
     let selection = Selection(DIMENSIONS.into_iter().filter_map(wanted).collect());
     let filtered = !selection.0.is_empty();
     let report =
         visit.site.index.read(move |db| times::report(db, period, &selection, by.2, day)).await?;
-    visit.answer(&report, |report| {
-        let page = layout::page(&visit, Nav::Trends, period);
-        let filters = Filters::new(&visit.url).keep("days").keep("to").keep("by");
-        let filters = DIMENSIONS.iter().fold(filters, |form, it| form.text(it.0, it.1));
-        match report.total.builds {
-            0 if filtered => page.body(filters).body(layout::no_match("builds")),
-            0 => page.body(layout::nothing_recorded(&visit, "builds")),
-            _ => page.body(html! {
-                (filters)
-                @if let Some(change) = &report.change { (change::banner(change)) }
-                (figures(&report.total))
-                (charts(&visit, report))
-                (groups(&visit, report, by))
-            }),
-        }
+    let select =
+        |url: Url, (word, ..): Choice<_>| url.with(word, visit.url.get(word).unwrap_or_default());
+    let builds = DIMENSIONS.into_iter().fold(answer::builds_of(period), select);
+    let page = layout::page(&visit, Nav::Trends, period);
+    answer::send(&visit, page, &conclusions(&report), &report, || match report.total.builds {
+        0 if filtered => html! { (filters(&visit)) (layout::no_match("builds")) },
+        0 => layout::nothing_recorded(&visit, "builds"),
+        _ => html! {
+            (filters(&visit))
+            (figures(&report.total, &builds, &layout::same_period(&visit, "/capacity")))
+            (charts(&visit, &report, &builds))
+            div.columns { @for change in changes(&report) { (change::evidence(change, &builds)) } }
+            (groups(&visit, &report, by, &builds))
+        },
     })
 }
 
-fn figures(total: &Times) -> Figures {
+fn changes(report: &Report) -> impl Iterator<Item = &Change> {
+    report.change.iter().chain(&report.other_changes)
+}
+
+fn conclusions(report: &Report) -> Vec<Conclusion> {
+    let Times { builds, p50_us, .. } = report.total;
+    if builds == 0 {
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    if changes(report).all(|change| change.ended.is_some()) {
+        let took = if builds == 1 {
+            "The only build".to_owned()
+        } else {
+            format!("The median of {}", plural(builds, "build"))
+        };
+        let took = format!("{took} took {}", micros(p50_us));
+        let (kind, tone, trend) = match (&report.change, report.has_trend) {
+            (Some(_), _) => ("no_slowdown", Tone::Good, "no slowdown lasts"),
+            (None, true) => ("no_slowdown", Tone::Good, "builds have not become clearly slower"),
+            (None, false) => ("no_trend", Tone::Info, "a trend needs builds on more days"),
+        };
+        found.push(conclude(kind, tone, Sentence::new(format!("{took}, and {trend}.")), None));
+    }
+    found.extend(
+        changes(report)
+            .enumerate()
+            .map(|(rank, it)| change::conclusion(it, report.period.to, rank == 0)),
+    );
+    found
+}
+
+fn filters(visit: &Visit) -> Filters<'_> {
+    let form = Filters::new(&visit.url).keep("days").keep("to").keep("by");
+    DIMENSIONS.into_iter().fold(form, |form, (word, heading, dimension)| match dimension {
+        Dimension::Role => form.select(word, heading, &ROLES),
+        _ => form.text(word, heading),
+    })
+}
+
+fn figures(total: &Times, builds: &Url, capacity: &Url) -> Figures {
     let failed = format!("{} failed", percent(total.failed, total.builds));
     let queued = percent(total.mean.queue_us, total.mean.parts().iter().sum());
     Figures::new()
-        .figure("Builds", count(total.builds), failed)
-        .figure("Median", micros(total.p50_us), "")
-        .figure("95th percentile", micros(total.p95_us), "")
-        .figure("Total time", hours(total.total_us), format!("{queued} in the queue"))
+        .figure(
+            "Builds",
+            opens(builds, count(total.builds)),
+            opens(&builds.with("status", "failed"), failed),
+        )
+        .figure("Median", also_opens(builds, micros(total.p50_us)), "")
+        .figure("95th percentile", also_opens(builds, micros(total.p95_us)), "")
+        .figure(
+            "Total time",
+            also_opens(builds, hours(total.total_us)),
+            opens(capacity, format!("{queued} in the queue")),
+        )
 }
 
-fn charts(visit: &Visit, report: &Report) -> Markup {
+fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
     let Report { period, series, .. } = report;
     let series = layout::since_first(series, |point| point.times.builds > 0);
     let daily = period.step_days == 1;
@@ -68,11 +128,12 @@ fn charts(visit: &Visit, report: &Report) -> Markup {
             visit.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };
-    let changed = report.change.as_ref().map(|change| change.day).filter(|day| *day <= period.to);
-    let chart = |title| {
+    let builds_of = |day: Day| builds.with("from", day).with("to", period.end_of_step(day));
+    let steps = || changes(report).filter(|it| it.shape != Shape::Gradual && it.day <= period.to);
+    let chart = |title, link: &dyn Fn(Day) -> Url| {
         layout::over_time(title, Unit::Micros, *period, series.iter().map(|point| point.day))
             .links(series.iter().map(|point| link(point.day)).collect())
-            .marked(changed.and_then(|day| series.iter().rposition(|point| point.day <= day)))
+            .marked(steps().filter_map(|it| series.iter().rposition(|point| point.day <= it.day)))
     };
     let values = |of: &dyn Fn(&Times) -> u64| -> Vec<_> {
         series
@@ -80,12 +141,12 @@ fn charts(visit: &Visit, report: &Report) -> Markup {
             .map(|point| (point.times.builds > 0).then(|| of(&point.times) as f64))
             .collect()
     };
-    let bands = chart("Build time")
+    let bands = chart("Build time", &link)
         .series("25th percentile", Mark::Hidden, values(&|times| times.p25_us))
         .series("Median", Mark::Line(3), values(&|times| times.p50_us))
         .series("75th percentile", Mark::Band("Middle half"), values(&|times| times.p75_us))
         .series("95th percentile", Mark::OuterBand("Up to 95%"), values(&|times| times.p95_us));
-    let mut waits = chart("What builds waited for");
+    let mut waits = chart("What builds waited for", &builds_of);
     for (part, name) in WAITS.into_iter().enumerate() {
         waits = waits.series(name, Mark::Bars(part + 1), values(&|times| times.mean.parts()[part]));
     }
@@ -94,13 +155,22 @@ fn charts(visit: &Visit, report: &Report) -> Markup {
     html! {
         div.columns {
             (section_with("Build time", hint, bands))
-            (section_with("What builds waited for", "Mean per build", waits))
+            (section_with("What builds waited for", "Mean per build; select a bar to see its builds", waits))
         }
     }
 }
 
-fn groups(visit: &Visit, report: &Report, (word, heading, _): Choice<Dimension>) -> Markup {
-    let title = format!("By {}", heading.to_lowercase());
+fn groups(
+    visit: &Visit,
+    report: &Report,
+    (word, heading, by): Choice<Dimension>,
+    builds: &Url,
+) -> Markup {
+    let title = if by == Dimension::Role {
+        heading.to_owned()
+    } else {
+        format!("By {}", heading.to_lowercase())
+    };
     let mut columns = vec![
         Column::main(heading),
         Column::number("Builds"),
@@ -111,14 +181,18 @@ fn groups(visit: &Visit, report: &Report, (word, heading, _): Choice<Dimension>)
     let mut table = Table::new(&title, columns);
     for times::Group { name, times } in &report.groups {
         let parts = times.mean.parts();
-        let [queue, fetch, run, upload, analysis, other] =
-            parts.map(|part| percent(part, parts.iter().sum()));
-        let name = layout::named(name, Some(visit.url.with(word, name)));
-        let [median, p95] = [times.p50_us, times.p95_us].map(micros);
-        let builds = count(times.builds);
-        table.row(&[
-            &name, &builds, &median, &p95, &queue, &fetch, &run, &upload, &analysis, &other,
-        ]);
+        let shares = parts.map(|part| percent(part, parts.iter().sum()));
+        let numbers = [count(times.builds), micros(times.p50_us), micros(times.p95_us)]
+            .into_iter()
+            .chain(shares);
+        // The list of builds cannot select those without a name.
+        let url = (!name.is_empty()).then(|| builds.with(word, name));
+        let shown = ROLES
+            .iter()
+            .find(|it| by == Dimension::Role && it.0 == name)
+            .map_or(&**name, |it| it.1);
+        let name = layout::named(shown, Some(visit.url.with(word, name)));
+        answer::add_row(&mut table, name, answer::row_opening(url.as_ref(), numbers));
     }
     section_with(&title, layout::grouping_switch(visit, DIMENSIONS, word), table)
 }

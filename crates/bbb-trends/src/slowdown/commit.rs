@@ -1,0 +1,75 @@
+//! The commit from which builds are slow.
+//!
+//! Every slowdown has a first slow commit, so one is named only if nothing speaks against it.
+
+use super::cause::{Cause, CauseKind, Unit};
+use super::evidence::{Evidence, Members};
+use super::statistics::{Moments, separation, shift, shift_error};
+use crate::top::{Groups, Top};
+
+/// A commit is a candidate if its split explains at most so many variances less than the best split.
+const CANDIDATE_VARIANCES: f64 = 10.0;
+/// The standard errors by which other repositories must have slowed less.
+const MIN_Z: f64 = 2.5;
+
+/// Whether a change of the sources fits the other causes.
+pub(super) fn can_explain(causes: &[Cause]) -> bool {
+    use CauseKind::*;
+    let has = |kinds: &[CauseKind]| causes.iter().any(|cause| kinds.contains(&cause.kind));
+    let is_in_transit = has(&[Queue, Fetching, Uploading]) && !has(&[Target, Running, Analysis]);
+    let is_evicted = causes
+        .iter()
+        .any(|it| it.kind == CacheMisses && matches!(&*it.name, "evicted" | "incomplete"));
+    !(has(&[Node, Slots, ToolVersion, FlagAdded, FlagRemoved, User]) || is_in_transit || is_evicted)
+}
+
+/// The first slow commit on the branch that shows it most clearly.
+pub(super) fn first_slow(evidence: &Evidence) -> Option<Cause> {
+    let mut best = Top::new(1);
+    for (repo, branches) in evidence.commits.iter() {
+        let in_repo: [Moments; 2] =
+            sum(branches.iter().flat_map(|it| it.1.iter()).map(|it| evidence.times_of(it.1)));
+        let elsewhere = [0, 1].map(|side| evidence.adjusted[side].without(in_repo[side]));
+        if is_confined(in_repo, elsewhere) {
+            for (fit, cause) in branches.iter().filter_map(|(_, commits)| split(evidence, commits))
+            {
+                best.offer(fit, repo, || cause);
+            }
+        }
+    }
+    best.into_vec().pop()
+}
+
+/// A commit cannot slow the builds of other repositories.
+fn is_confined(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
+    let Some(error) = shift_error(elsewhere) else { return true };
+    shift(elsewhere) < shift(in_repo) / 2.0 && shift(in_repo) - shift(elsewhere) >= MIN_Z * error
+}
+
+/// The commit that best divides the builds of a branch, and how well. Commits are ordered by their first build.
+fn split(evidence: &Evidence, commits: &Groups<Members>) -> Option<(f64, Cause)> {
+    let mut commits: Vec<_> = commits.iter().filter(|commit| !commit.0.is_empty()).collect();
+    commits.sort_unstable_by_key(|commit| commit.1.first());
+    let times: Vec<_> = commits.iter().map(|commit| evidence.times_of(commit.1)).collect();
+    let sides = sum(times.iter().copied());
+    let by_date = separation(sides)?;
+    let mut earlier = Moments::default();
+    let mut splits = Vec::new();
+    for ((name, _), [early, late]) in commits.into_iter().zip(times) {
+        let split = [earlier, sides[0].with(sides[1]).without(earlier)];
+        splits.extend(separation(split).map(|fit| (fit, name, split)));
+        earlier = earlier.with(early).with(late);
+    }
+    let &(fit, name, split) = splits.iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let variance = Moments::pooled_variance(split);
+    splits.retain(|other| other.0 >= fit - CANDIDATE_VARIANCES * variance);
+    let range = [splits.first()?.1, splits.last()?.1].map(str::to_owned);
+    let measure = "Typical build of earlier and of later commits";
+    let cause = CauseKind::Commit.shown_by(name, measure, Unit::Us, split.map(Moments::typical_us));
+    let range = (range[0] != range[1]).then_some(range);
+    super::inputs::rivals(fit, by_date, variance).then_some((fit, Cause { range, ..cause }))
+}
+
+fn sum(times: impl Iterator<Item = [Moments; 2]>) -> [Moments; 2] {
+    times.fold([Moments::default(); 2], |sums, it| [0, 1].map(|side| sums[side].with(it[side])))
+}

@@ -1,0 +1,177 @@
+//! Reduces daily build times to a few constant or linear pieces, without noise and weekly rhythm.
+//!
+//! This is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
+
+use std::ops::Range;
+
+use super::statistics::{Moments, median};
+
+/// What a further piece must explain, in variances. It is high because every day is a candidate.
+const PIECE_PENALTY: f64 = 16.0;
+/// What a slope must explain.
+const SLOPE_PENALTY: f64 = 7.0;
+/// Fewer days cannot tell a slope from a step.
+const MIN_SLOPE_DAYS: usize = 6;
+/// The least standard deviation between days, however many builds they have.
+const MIN_DAILY_NOISE: f64 = 0.025;
+/// A smaller difference between a weekday and the others is left in the noise.
+const MIN_WEEKDAY_EFFECT: f64 = 0.06;
+/// The differences between days that count as noise are within so many of their median.
+const MAX_NOISE_IN_MEDIANS: f64 = 4.5;
+
+/// The fitted logarithm of the build time on one day.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Level {
+    pub(super) value: f64,
+    /// Whether the day is the first of a piece.
+    pub(super) begins: bool,
+}
+
+/// A level for each of `days`, which are in order and have builds.
+pub(super) fn levels(days: &[(i64, Moments)]) -> Vec<Level> {
+    let means: Vec<_> = days.iter().map(|day| day.1.mean()).collect();
+    let around =
+        |at: usize| median(means[at.saturating_sub(3)..means.len().min(at + 4)].iter().copied());
+    let rough: Vec<_> = (0..days.len()).map(around).collect();
+    // A step distorts the rough level around it, so the rhythm is estimated again from the first fit.
+    let first: Vec<_> = partition(&points(days, &rough)).iter().map(|level| level.value).collect();
+    partition(&points(days, &first))
+}
+
+struct Point {
+    day: i64,
+    value: f64,
+    /// The inverse of the variance of `value`.
+    weight: f64,
+}
+
+/// The daily means without the weekly rhythm that they have around `usual`.
+fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<Point> {
+    let rhythm = weekday_effects(days, usual);
+    let values: Vec<_> =
+        days.iter().map(|(day, times)| times.mean() - rhythm[weekday(*day)]).collect();
+    let within = Moments::pooled_variance(days.iter().map(|day| day.1));
+    let sampling: Vec<_> = days.iter().map(|day| within / day.1.count).collect();
+    let between = variance_between_days(&values, &sampling);
+    let point = |at: usize| Point {
+        day: days[at].0,
+        value: values[at],
+        weight: 1.0 / (sampling[at] + between),
+    };
+    (0..days.len()).map(point).collect()
+}
+
+/// For each weekday, the median distance from `usual`. A day that was slow only once has none.
+fn weekday_effects(days: &[(i64, Moments)], usual: &[f64]) -> [f64; 7] {
+    std::array::from_fn(|wanted| {
+        let same = days.iter().zip(usual).filter(|(day, _)| weekday(day.0) == wanted);
+        let mut distances: Vec<_> = same.map(|(day, usual)| day.1.mean() - usual).collect();
+        if distances.len() < 2 {
+            return 0.0;
+        }
+        if distances.len() % 2 == 0 {
+            // Of the two middle values, this selects the one nearer to zero.
+            distances.push(0.0);
+        }
+        Some(median(distances)).filter(|effect| effect.abs() >= MIN_WEEKDAY_EFFECT).unwrap_or(0.0)
+    })
+}
+
+fn weekday(day: i64) -> usize {
+    day.rem_euclid(7) as usize
+}
+
+/// How much neighbouring days differ beyond what their few builds explain. Steps are left out as outliers.
+fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
+    let pairs = || {
+        (1..values.len())
+            .map(|at| ((values[at] - values[at - 1]).abs(), sampling[at] + sampling[at - 1]))
+    };
+    let limit = MAX_NOISE_IN_MEDIANS * median(pairs().map(|pair| pair.0));
+    let mut excess = 0.0;
+    let mut weights = f64::MIN_POSITIVE;
+    for (difference, sampled) in pairs().filter(|pair| pair.0 <= limit) {
+        let weight = 1.0 / (sampled + limit * limit / 10.0 + MIN_DAILY_NOISE.powi(2));
+        excess += weight * (difference * difference - sampled);
+        weights += weight;
+    }
+    (excess / weights / 2.0).max(MIN_DAILY_NOISE.powi(2))
+}
+
+fn partition(points: &[Point]) -> Vec<Level> {
+    // For each number of leading points: the least cost, and the last piece of that solution.
+    let mut best = vec![(0.0, 0..0, Line::default())];
+    for end in 1..=points.len() {
+        let mut sums = Sums::default();
+        let mut least: (f64, Range<usize>, Line) = (f64::INFINITY, 0..end, Line::default());
+        for start in (0..end).rev() {
+            sums.add(points[start].day - points[end - 1].day, &points[start]);
+            let (line, cost) = sums.best_line(end - start >= MIN_SLOPE_DAYS);
+            let cost = best[start].0 + PIECE_PENALTY + cost;
+            if cost < least.0 {
+                least = (cost, start..end, line);
+            }
+        }
+        best.push(least);
+    }
+    let mut levels = Vec::new();
+    let mut end = points.len();
+    while end > 0 {
+        let (_, piece, line) = &best[end];
+        let value =
+            |at: usize| line.last + line.slope * (points[at].day - points[end - 1].day) as f64;
+        levels.extend(
+            piece.clone().rev().map(|at| Level { value: value(at), begins: at == piece.start }),
+        );
+        end = piece.start;
+    }
+    levels.reverse();
+    levels
+}
+
+#[derive(Clone, Copy, Default)]
+struct Line {
+    /// The value on the last day of its piece.
+    last: f64,
+    /// Per day.
+    slope: f64,
+}
+
+/// The weighted sums of a least-squares fit of values `y` to days `x`.
+#[derive(Default)]
+struct Sums {
+    weight: f64,
+    x: f64,
+    y: f64,
+    xx: f64,
+    xy: f64,
+    yy: f64,
+}
+
+impl Sums {
+    fn add(&mut self, day: i64, &Point { value: y, weight, .. }: &Point) {
+        let x = day as f64;
+        self.weight += weight;
+        self.x += weight * x;
+        self.y += weight * y;
+        self.xx += weight * x * x;
+        self.xy += weight * x * y;
+        self.yy += weight * y * y;
+    }
+
+    /// The constant or the sloped line, whichever costs less, and that cost.
+    fn best_line(&self, may_slope: bool) -> (Line, f64) {
+        let [mean_x, mean_y] = [self.x / self.weight, self.y / self.weight];
+        let error = self.yy - self.y * mean_y;
+        let covariance = self.xy - self.x * mean_y;
+        let slope = if may_slope { covariance / (self.xx - self.x * mean_x) } else { 0.0 };
+        if slope * covariance > SLOPE_PENALTY {
+            (
+                Line { last: mean_y - slope * mean_x, slope },
+                error - slope * covariance + SLOPE_PENALTY,
+            )
+        } else {
+            (Line { last: mean_y, slope: 0.0 }, error)
+        }
+    }
+}

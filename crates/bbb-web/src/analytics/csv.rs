@@ -1,0 +1,48 @@
+//! Comma-separated values (RFC 4180) that a spreadsheet reads as data, never as formulas.
+
+/// One field.
+pub(super) enum Field {
+    /// Written as it is.
+    Number(String),
+    /// Quoted. Text that a spreadsheet would evaluate gets an apostrophe in front.
+    Text(String),
+    Empty,
+}
+
+/// Appends one record.
+pub(super) fn write_record(csv: &mut String, fields: impl IntoIterator<Item = Field>) {
+    let written: Vec<_> = fields.into_iter().map(write_field).collect();
+    csv.push_str(&written.join(","));
+    csv.push_str("\r\n");
+}
+
+fn write_field(field: Field) -> String {
+    match field {
+        Field::Number(number) => number,
+        Field::Text(text) => {
+            let guard = if looks_like_a_formula(&text) { "'" } else { "" };
+            format!("\"{guard}{}\"", text.replace('"', "\"\""))
+        }
+        Field::Empty => String::new(),
+    }
+}
+
+/// Some programs skip leading spaces, and some accept the full-width signs.
+fn looks_like_a_formula(text: &str) -> bool {
+    text.starts_with(['\t', '\r', '\n'])
+        || text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_stays_in_its_field_and_is_no_formula() {
+        let mut csv = String::new();
+        let texts =
+            ["=1+1", " @SUM(A1)", "\tx", "a\",=b\nc", "//a:b"].map(|text| Field::Text(text.into()));
+        write_record(&mut csv, texts.into_iter().chain([Field::Empty, Field::Number("-1".into())]));
+        assert_eq!(csv, "\"'=1+1\",\"' @SUM(A1)\",\"'\tx\",\"a\"\",=b\nc\",\"//a:b\",,-1\r\n");
+    }
+}
