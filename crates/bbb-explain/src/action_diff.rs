@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bbb_cas::Cas;
 use bbb_digest::Digest;
 use bbb_events::Redaction;
+use bbb_facts::Change;
 use bbb_reapi::{Action, Command};
 use serde::Serialize;
 
@@ -56,11 +57,7 @@ pub struct ValueChange {
 impl ValueChange {
     /// What happened, to follow the name in a sentence.
     pub fn verb(&self) -> &'static str {
-        match (&self.before, &self.after) {
-            (None, _) => "was added",
-            (_, None) => "was removed",
-            _ => "changed",
-        }
+        Change::between(self.before.as_ref(), self.after.as_ref()).verb()
     }
 }
 
@@ -81,7 +78,7 @@ pub async fn diff_actions(
     let mut arguments = diff_off_reactor(arguments).await?;
     if arguments.is_empty() && old.command.arguments != new.command.arguments {
         arguments = [LineKind::Removed, LineKind::Added]
-            .map(|kind| DiffLine { kind, text: MASK.into() })
+            .map(|kind| DiffLine { kind, text: MASK.into(), note: String::new() })
             .into();
     }
     Ok(ActionDiff {
@@ -96,22 +93,22 @@ pub async fn diff_actions(
     })
 }
 
-struct Side {
-    action: Action,
-    command: Command,
+pub(crate) struct Side {
+    pub(crate) action: Action,
+    pub(crate) command: Command,
 }
 
 impl Side {
-    async fn read(cas: &dyn Cas, digest: Digest) -> Result<Self, Error> {
+    pub(crate) async fn read(cas: &dyn Cas, digest: Digest) -> Result<Self, Error> {
         let action = read_action(cas, digest).await?;
         Ok(Self { command: read_command(cas, action.command).await?, action })
     }
 
-    fn outputs(&self) -> String {
+    pub(crate) fn outputs(&self) -> String {
         self.command.outputs.iter().flat_map(|output| [&*output.declared, "\n"]).collect()
     }
 
-    fn platform(&self) -> Vec<(String, String)> {
+    pub(crate) fn platform(&self) -> Vec<(String, String)> {
         self.action
             .properties(&self.command)
             .iter()
@@ -119,7 +116,7 @@ impl Side {
             .collect()
     }
 
-    fn settings(&self) -> Vec<(String, String)> {
+    pub(crate) fn settings(&self) -> Vec<(String, String)> {
         let mut settings = vec![
             ("working_directory".into(), self.command.working_directory.as_str().into()),
             ("do_not_cache".into(), self.action.do_not_cache.to_string()),
@@ -130,7 +127,7 @@ impl Side {
     }
 }
 
-fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker<'_>) -> Vec<ValueChange> {
+pub(crate) fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker<'_>) -> Vec<ValueChange> {
     // A platform property can have several values.
     let mut by_name = BTreeMap::<String, [Vec<String>; 2]>::new();
     for (side, pairs) in sides.into_iter().enumerate() {

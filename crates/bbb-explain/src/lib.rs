@@ -5,6 +5,9 @@
 
 mod action;
 mod action_diff;
+mod changes;
+mod configuration;
+mod execution_log;
 mod json;
 mod load;
 mod mask;
@@ -15,15 +18,20 @@ mod tests;
 mod text_diff;
 mod tree;
 mod tree_diff;
+mod whitespace;
 mod why;
 
 pub use action::{ActionView, Variable, load_action};
 pub use action_diff::{ActionDiff, ValueChange, diff_actions};
-pub use load::{Error, action_digest, parse_digest, read_action, read_command, read_directory};
+pub use changes::{Changes, compare_actions};
+pub use configuration::around_configuration;
+pub use execution_log::ExecutionLog;
+pub use load::{Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory};
 pub use mask::MASK;
 pub use outputs::{conflict_files, diff_outputs, outputs};
 pub use terminal::Printable;
-pub use text_diff::{DiffLine, LineKind, TextDiff, diff_blobs, diff_text};
+pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};
 pub use tree::{TreeEntry, TreeNode, entries, list_directory};
 pub use tree_diff::{FileChange, TreeDiff, diff_trees};
-pub use why::{Explanation, explain, explain_against};
+pub use whitespace::trailing_whitespace;
+pub use why::{EarlierBuild, Explanation, explain_against};

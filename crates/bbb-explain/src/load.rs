@@ -68,7 +68,10 @@ pub async fn read_directory(cas: &dyn Cas, digest: Digest) -> Result<Directory, 
 }
 
 /// Turns a blob that is missing or invalid into `None`, and keeps faults of the store.
-pub(crate) fn if_readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+///
+/// # Errors
+/// [`Error::Unavailable`].
+pub fn if_readable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Ok(value) => Ok(Some(value)),
         Err(Error::Missing(_) | Error::Invalid(_)) => Ok(None),

@@ -6,6 +6,7 @@ use crate::action_diff::ActionDiff;
 use crate::text_diff::{DiffLine, LineKind, TextDiff};
 use crate::tree::TreeNode;
 use crate::tree_diff::TreeDiff;
+use crate::whitespace::trailing_whitespace;
 use crate::why::Explanation;
 
 /// Displays text with its control characters escaped.
@@ -23,8 +24,12 @@ impl Display for Printable<'_> {
 impl Display for Explanation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", Printable(&self.sentence))?;
-        if let Some(earlier) = self.earlier.as_ref().filter(|row| !row.invocation.is_empty()) {
-            writeln!(f, "Earlier build:  {}", Printable(&earlier.invocation))?;
+        if let Some(build) = &self.earlier_build {
+            let origin = build.origin();
+            writeln!(f, "Earlier build:  {}{}", Printable(&build.id), Printable(&origin))?;
+        }
+        for cause in &self.causes {
+            writeln!(f, "Root cause:     {}", Printable(&cause.clause()))?;
         }
         self.diff.iter().try_for_each(|diff| diff.fmt(f))
     }
@@ -44,7 +49,8 @@ impl Display for ActionDiff {
             for change in changes {
                 for (sign, value) in [('-', &change.before), ('+', &change.after)] {
                     if let Some(value) = value {
-                        writeln!(f, "  {sign} {}={}", Printable(&change.name), Printable(value))?;
+                        write!(f, "  {sign} {}={}", Printable(&change.name), Printable(value))?;
+                        end_line(f, &trailing_whitespace(value).unwrap_or_default())?;
                     }
                 }
             }
@@ -90,6 +96,11 @@ fn write_lines(f: &mut Formatter<'_>, lines: &[DiffLine]) -> fmt::Result {
             LineKind::Removed => '-',
             LineKind::Added => '+',
         };
-        writeln!(f, "  {sign} {}", Printable(&line.text))
+        write!(f, "  {sign} {}", Printable(&line.text))?;
+        end_line(f, &line.note)
     })
+}
+
+fn end_line(f: &mut Formatter<'_>, note: &str) -> fmt::Result {
+    if note.is_empty() { writeln!(f) } else { writeln!(f, "  [{note}]") }
 }

@@ -9,7 +9,8 @@ use bbb_reapi::{Command, ToProto as _, proto::reapi};
 use prost::Message as _;
 
 use crate::mask::Masker;
-use crate::{LineKind, TextDiff, conflict_files, diff_blobs, diff_outputs, diff_text, diff_trees};
+use crate::text_diff::diff_blobs;
+use crate::{LineKind, TextDiff, compare_actions, conflict_files, diff_outputs, diff_text, diff_trees};
 
 struct Store {
     cas: Arc<dyn Cas>,
@@ -107,7 +108,7 @@ async fn says_why_a_file_has_no_text_diff() {
         (Digest::of(Function::Sha256, b"absent"), TextDiff::Missing),
         (Digest::of(Function::Sha256, &vec![b'a'; 2 << 20]), TextDiff::TooLarge),
     ] {
-        assert_eq!(diff_blobs(&*store.cas, text, other).await.unwrap(), expected);
+        assert_eq!(diff_blobs(&*store.cas, text, other).await.unwrap().0, expected);
     }
 }
 
@@ -154,21 +155,60 @@ fn masks_secrets_in_variables_and_arguments() {
 }
 
 #[tokio::test]
-async fn a_lookup_at_another_node_shows_that_the_cache_was_not_skipped() {
-    use bbb_facts::{ActionRow, MissReason, Outcome, Timestamp};
-    let row = |ts, outcome, invocation: &str| ActionRow {
-        ts: Timestamp(ts),
-        outcome,
-        invocation: invocation.into(),
-        exit_code: (outcome != Outcome::Miss).then_some(0),
-        miss_reason: MissReason::Skipped,
-        ..ActionRow::default()
-    };
+async fn says_what_is_invisible_in_a_changed_file() {
     let store = Store::new();
-    let upload = row(3, Outcome::Uploaded, "now");
-    for (lookup_by, expected) in [("now", MissReason::Evicted), ("other", MissReason::Skipped)] {
-        let history = [row(1, Outcome::Hit, "before"), row(2, Outcome::Miss, lookup_by)];
-        let found = crate::explain(&*store.cas, &Arc::default(), &upload, &history).await.unwrap();
-        assert_eq!(found.reason, expected);
+    for (before, after, expected) in [
+        ("a\nend\n", "a\nend", "lost its final newline\n  @ line 1\n    a\n  - end\n  + end  [no newline at the end of the file]"),
+        ("end", "end\n", "gained a final newline\n  @ line 1\n  - end  [no newline at the end of the file]\n  + end"),
+        ("a\n", "a\r\n", "changed only in its line endings\n  @ line 1\n  - a  [LF]\n  + a  [CRLF]"),
+        ("a\r\n", "b\r\n", "changed\n  @ line 1\n  - a\n  + b"),
+        ("a\n", "a  \n", "changed only in trailing whitespace\n  @ line 1\n  - a\n  + a    [2 trailing spaces]"),
+        ("a\n", "b\t\n", "changed\n  @ line 1\n  - a\n  + b\t  [ends with \"\\t\"]"),
+        ("\ta\n", "  a\n", "changed only in whitespace\n  @ line 1\n  - \ta\n  +   a"),
+        ("a\n", "\u{feff}a\n", "gained a byte order mark\n  @ line 1\n  - a\n  + \u{feff}a  [byte order mark]"),
+        ("a\n\n", "a\n", "changed\n  @ line 1\n    a\n  - "),
+    ] {
+        let before = store.put(store.leaf(before).await.encode_to_vec()).await;
+        let after = store.put(store.leaf(after).await.encode_to_vec()).await;
+        let diff = diff_trees(&*store.cas, before, after).await.unwrap();
+        assert_eq!(diff.to_string(), format!("\nfile {expected}\n"));
+    }
+}
+
+#[tokio::test]
+async fn names_a_new_executable_bit_beside_a_changed_content() {
+    let store = Store::new();
+    let mut after = store.leaf("new").await;
+    after.files[0].is_executable = true;
+    let before = store.put(store.leaf("old").await.encode_to_vec()).await;
+    let diff = diff_trees(&*store.cas, before, store.put(after.encode_to_vec()).await).await;
+    assert_eq!(diff.unwrap().changes[0].verb(), "changed and became executable");
+}
+
+#[tokio::test]
+async fn names_changed_options_but_none_of_their_values() {
+    let store = Store::new();
+    let action = async |arguments: &str| {
+        let arguments = arguments.split(' ').map(String::from).collect();
+        let command = reapi::Command { arguments, ..Default::default() };
+        let action = reapi::Action {
+            command_digest: Some(store.put(command.encode_to_vec()).await.to_proto()),
+            input_root_digest: Some(Digest::empty(Function::Sha256).to_proto()),
+            ..Default::default()
+        };
+        store.put(action.encode_to_vec()).await
+    };
+    let before = action("cc -O0 -DKEY=1 a.c").await;
+    for (arguments, expected) in [
+        ("cc -O2 -DKEY=1 a.c", "the option -O0 was removed; the option -O2 was added"),
+        ("cc -O0 -DKEY=planted a.c", "the option -DKEY changed"),
+        ("cc -O0 -DKEY=1 -I/home/planted a.c", "the command changed"),
+        ("cc -DKEY=1 -O0 a.c", "the command changed"),
+        ("cc -O2 -DKEY=1 b.c", "the command changed"),
+    ] {
+        let after = action(arguments).await;
+        let changes = compare_actions(&*store.cas, &Arc::default(), before, after).await.unwrap();
+        let clauses: Vec<_> = changes.settings.iter().map(|cause| cause.clause()).collect();
+        assert_eq!(clauses.join("; "), expected);
     }
 }

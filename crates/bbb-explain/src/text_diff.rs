@@ -8,6 +8,7 @@ use serde::Serialize;
 use similar::{Algorithm, ChangeTag};
 
 use crate::load::{Error, if_readable};
+use crate::whitespace::{LineEnds, invisible_change, without_ending};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_LINES: usize = 200;
@@ -35,8 +36,10 @@ pub enum TextDiff {
 pub struct DiffLine {
     /// Which side has it.
     pub kind: LineKind,
-    /// The text, without the line feed.
+    /// The text, without its ending.
     pub text: String,
+    /// What a reader cannot see in a changed line, such as `CRLF`; usually empty.
+    pub note: String,
 }
 
 /// The role of a [`DiffLine`].
@@ -53,31 +56,37 @@ pub enum LineKind {
     Added,
 }
 
-/// Compares two blobs as text.
-///
-/// # Errors
-/// [`Error::Unavailable`] if the store fails.
-pub async fn diff_blobs(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TextDiff, Error> {
+/// Compares two blobs as text. The second value describes a change that is invisible as a whole.
+pub(crate) async fn diff_blobs(
+    cas: &dyn Cas,
+    before: Digest,
+    after: Digest,
+) -> Result<(TextDiff, Option<&'static str>), Error> {
     if before.size_bytes().max(after.size_bytes()) > MAX_FILE_BYTES {
-        return Ok(TextDiff::TooLarge);
+        return Ok((TextDiff::TooLarge, None));
     }
     let mut texts = [String::new(), String::new()];
     for (text, digest) in texts.iter_mut().zip([before, after]) {
         let read = cas.get_bytes(digest, MAX_FILE_BYTES).await;
         let Some(bytes) = if_readable(read.map_err(Error::from))? else {
-            return Ok(TextDiff::Missing);
+            return Ok((TextDiff::Missing, None));
         };
         match String::from_utf8(bytes.into()) {
             Ok(content) if !content.contains('\0') => *text = content,
-            _ => return Ok(TextDiff::Binary),
+            _ => return Ok((TextDiff::Binary, None)),
         }
     }
-    Ok(TextDiff::Lines(diff_off_reactor(texts).await?))
+    let [before, after] = texts;
+    off_reactor(move || (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))).await
 }
 
 pub(crate) async fn diff_off_reactor([before, after]: [String; 2]) -> Result<Vec<DiffLine>, Error> {
-    let lines = bbb_sync::spawn_blocking(move || diff_text(&before, &after)).await;
-    lines.map_err(|error| bbb_cas::Error::unavailable("comparing text", error.into()).into())
+    off_reactor(move || diff_text(&before, &after)).await
+}
+
+async fn off_reactor<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    let done = bbb_sync::spawn_blocking(work).await;
+    done.map_err(|error| bbb_cas::Error::unavailable("comparing text", error.into()).into())
 }
 
 /// Compares two texts by line, and cuts the result after 200 lines. Blocks for up to half a second.
@@ -86,6 +95,7 @@ pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
     let after: Vec<_> = after.split_inclusive('\n').collect();
     let deadline = Some(Instant::now() + MAX_SEARCH);
     let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
+    let ends = LineEnds::of(&before, &after);
     let mut lines = Vec::new();
     for hunk in similar::group_diff_ops(edits, CONTEXT_LINES) {
         let start = hunk.first().map_or(0, |edit| edit.new_range().start);
@@ -100,14 +110,15 @@ pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
                 ChangeTag::Delete => LineKind::Removed,
                 ChangeTag::Insert => LineKind::Added,
             };
-            lines.push(line(kind, change.value()));
+            let note = if kind == LineKind::Same { String::new() } else { ends.note(change.value()) };
+            lines.push(DiffLine { note, ..line(kind, change.value()) });
         }
     }
     lines
 }
 
 fn line(kind: LineKind, text: &str) -> DiffLine {
-    DiffLine { kind, text: shortened(text.trim_end_matches('\n')) }
+    DiffLine { kind, text: shortened(without_ending(text)), note: String::new() }
 }
 
 pub(crate) fn shortened(text: &str) -> String {

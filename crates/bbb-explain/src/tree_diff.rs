@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bbb_cas::{Cas, CasExt as _};
 use bbb_digest::Digest;
+use bbb_facts::Change;
 use bbb_reapi::{Directory, Tree};
 use serde::Serialize;
 
@@ -11,7 +12,7 @@ use crate::load::{Error, if_readable, read_directory};
 use crate::text_diff::{TextDiff, diff_blobs};
 use crate::tree::{TreeEntry, TreeNode, entries};
 
-const MAX_CHANGES: usize = 100;
+pub(crate) const MAX_CHANGES: usize = 100;
 const MAX_TEXT_DIFFS: usize = 10;
 const MAX_DIRECTORIES: usize = 1000;
 /// The most bytes of directory messages that one comparison reads.
@@ -26,6 +27,33 @@ pub struct TreeDiff {
     pub truncated: bool,
 }
 
+impl TreeDiff {
+    /// Whether the trees differ, but no path below their roots can be named.
+    pub fn is_opaque(&self) -> bool {
+        self.changes.first().is_some_and(|first| first.path == ".")
+    }
+
+    /// Compares the contents of the first changed files.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the store fails.
+    pub async fn add_lines(&mut self, cas: &dyn Cas) -> Result<(), Error> {
+        let mut left = MAX_TEXT_DIFFS;
+        for change in &mut self.changes {
+            if let Some(TreeNode::File { digest: before, .. }) = change.before
+                && let Some(TreeNode::File { digest: after, .. }) = change.after
+                && before != after
+                && left > 0
+            {
+                left -= 1;
+                let (text, invisible) = diff_blobs(cas, before, after).await?;
+                (change.text, change.invisible) = (Some(text), invisible);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// A path that was added, removed or changed. It is a directory only if no differing entry can be named: the
 /// directory is empty or not in the cache, or only modes and times differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -38,26 +66,28 @@ pub struct FileChange {
     pub after: Option<TreeNode>,
     /// The difference in content, for the first ten changed files.
     pub text: Option<TextDiff>,
+    /// What happened to the content, if a reader cannot see it, such as `lost its final newline`.
+    pub invisible: Option<&'static str>,
 }
 
 impl FileChange {
+    pub(crate) fn new(path: String, before: Option<TreeNode>, after: Option<TreeNode>) -> Self {
+        Self { path, before, after, text: None, invisible: None }
+    }
+
     /// What happened, to follow the path in a sentence.
-    pub fn verb(&self) -> &'static str {
-        match (&self.before, &self.after) {
-            (None, _) => "was added",
-            (_, None) => "was removed",
-            (
-                Some(TreeNode::File { digest: before, .. }),
-                Some(TreeNode::File { digest, executable }),
-            ) if before == digest => {
-                if *executable {
-                    "became executable"
-                } else {
-                    "is no longer executable"
-                }
-            }
-            _ => "changed",
-        }
+    pub fn verb(&self) -> String {
+        let (
+            Some(TreeNode::File { digest: before, executable: was_executable }),
+            Some(TreeNode::File { digest: after, executable }),
+        ) = (&self.before, &self.after)
+        else {
+            return Change::between(self.before.as_ref(), self.after.as_ref()).verb().to_owned();
+        };
+        let content = (before != after).then(|| self.invisible.unwrap_or("changed"));
+        let mode = if *executable { "became executable" } else { "is no longer executable" };
+        let mode = (was_executable != executable).then_some(mode);
+        content.into_iter().chain(mode).collect::<Vec<_>>().join(" and ")
     }
 }
 
@@ -66,8 +96,15 @@ impl FileChange {
 /// # Errors
 /// [`Error::Unavailable`] if the store fails.
 pub async fn diff_trees(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TreeDiff, Error> {
+    let mut diff = changed_paths(cas, before, after).await?;
+    diff.add_lines(cas).await?;
+    Ok(diff)
+}
+
+/// Like [`diff_trees`], but reads no file.
+pub(crate) async fn changed_paths(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TreeDiff, Error> {
     let root = |digest| vec![TreeEntry { name: ".".into(), node: TreeNode::Directory { digest } }];
-    diff_entries(cas, root(before), root(after)).await
+    walk(cas, root(before), root(after)).await
 }
 
 pub(crate) async fn diff_entries(
@@ -75,6 +112,12 @@ pub(crate) async fn diff_entries(
     before: Vec<TreeEntry>,
     after: Vec<TreeEntry>,
 ) -> Result<TreeDiff, Error> {
+    let mut diff = walk(cas, before, after).await?;
+    diff.add_lines(cas).await?;
+    Ok(diff)
+}
+
+async fn walk(cas: &dyn Cas, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Result<TreeDiff, Error> {
     let mut reader = Reader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
     let mut changes = Vec::new();
     let mut pending = differing(".", before, after);
@@ -94,7 +137,6 @@ pub(crate) async fn diff_entries(
         // Each pending path gives at least one change, so the others can never be shown.
         pending.drain(..pending.len().saturating_sub(MAX_CHANGES + 1));
     }
-    add_text_diffs(cas, &mut changes).await?;
     Ok(TreeDiff { changes, truncated: !pending.is_empty() || reader.is_exhausted() })
 }
 
@@ -110,25 +152,10 @@ fn differing(parent: &str, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Vec
     let mut changes = Vec::new();
     for (name, (before, after)) in pairs {
         let path = if matches!(parent, "" | ".") { name } else { format!("{parent}/{name}") };
-        changes.push(FileChange { path, before, after, text: None });
+        changes.push(FileChange::new(path, before, after));
     }
     changes.reverse();
     changes
-}
-
-async fn add_text_diffs(cas: &dyn Cas, changes: &mut [FileChange]) -> Result<(), Error> {
-    let mut left = MAX_TEXT_DIFFS;
-    for change in changes {
-        if let Some(TreeNode::File { digest: before, .. }) = change.before
-            && let Some(TreeNode::File { digest: after, .. }) = change.after
-            && before != after
-            && left > 0
-        {
-            left -= 1;
-            change.text = Some(diff_blobs(cas, before, after).await?);
-        }
-    }
-    Ok(())
 }
 
 /// Reads directories until a limit is reached.

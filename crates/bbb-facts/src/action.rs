@@ -33,7 +33,7 @@ table! {
         action: String,
         /// How the request was answered.
         outcome: Outcome,
-        /// Why an action that ran was not cached, judged by what the recording node had seen.
+        /// Why an action that ran was not cached, judged by what the recording node had seen. `misses` has the final reason.
         miss_reason: MissReason,
         /// The digest of the earlier action that `miss_reason` refers to, if that is another one.
         previous: String,
@@ -135,7 +135,7 @@ impl Outcome {
 words! {
     /// Why an action was not served from the cache.
     MissReason {
-        /// No earlier action of this shape is known.
+        /// No earlier action with this target and these outputs is recorded.
         New = "new",
         /// An input file changed.
         Input = "input",

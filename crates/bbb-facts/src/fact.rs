@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::action::{ActionRow, ConflictRow};
 use crate::build::{InvocationRow, TargetRow, TestRow};
 use crate::column::{Column, Row, Timestamp, Value};
+use crate::miss::MissRow;
 use crate::node::{EvictionRow, NodeRow, PoolRow, TransferRow};
 
 macro_rules! tables {
@@ -105,4 +106,5 @@ tables! {
     Evictions = "evictions": Eviction(EvictionRow),
     Nodes = "nodes": Node(NodeRow),
     Pools = "pools": Pool(PoolRow),
+    Misses = "misses": Miss(MissRow),
 }

@@ -2,13 +2,14 @@
 //!
 //! Each table is declared once. The declaration gives the struct, its JSON form, and through [`Row`] the
 //! columns for Parquet, SQL and the manual. Columns and words are only ever added: a reader skips columns
-//! that it does not know, and takes an absent one as empty. No row holds an argument or an environment value.
+//! that it does not know, and takes an absent one as empty. No row holds the value of an option or variable of an action.
 
 mod action;
 mod build;
 mod column;
 mod declare;
 mod fact;
+mod miss;
 mod node;
 mod recorder;
 #[cfg(test)]
@@ -18,5 +19,6 @@ pub use action::{ActionRow, ConflictRow, MissReason, Outcome, QueueCause, misses
 pub use build::{BuildStatus, InvocationRow, TargetRow, TargetStatus, TestRow, TestStatus};
 pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
 pub use fact::{Fact, Table};
+pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
 pub use recorder::{Receiver, Recorder};

@@ -4,6 +4,7 @@
 //! read from the store when asked for. The file is a cache: the first query creates it, and so does the next one
 //! after it was deleted.
 
+mod action_search;
 mod build;
 mod build_search;
 mod database;
@@ -20,6 +21,8 @@ mod summary;
 mod tests;
 mod updater;
 
+pub use action_search::{ActionSearch, FoundActions};
+pub use bbb_journal::Key;
 pub use build::{ActionTotals, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};

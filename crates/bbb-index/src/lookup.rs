@@ -2,11 +2,12 @@
 
 use std::{
     cmp::Reverse,
+    collections::HashMap,
     sync::{Arc, Mutex},
 };
 
 use bbb_facts::{
-    ActionRow, ConflictRow, EvictionRow, Fact, NodeRow, Table, TargetRow, TestRow, Timestamp,
+    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, NodeRow, Table, TargetRow, TestRow, Timestamp,
     TransferRow,
 };
 use bbb_journal::{Key, blocking};
@@ -45,6 +46,7 @@ stored! {
     Actions: Action(ActionRow),
     Conflicts: Conflict(ConflictRow),
     Evictions: Eviction(EvictionRow),
+    Misses: Miss(MissRow),
     Nodes: Node(NodeRow),
     Targets: Target(TargetRow),
     Tests: Test(TestRow),
@@ -91,14 +93,28 @@ impl Index {
         self.of_build(id).await
     }
 
-    /// The requests for an action, given as `hash` or `hash/size`, in all instances.
+    /// The rows that explain the misses of an invocation, earliest first.
+    pub async fn misses_of(&self, id: &str) -> Result<Vec<MissRow>> {
+        self.of_build(id).await
+    }
+
+    /// The rows that explain the misses of all invocations.
+    pub async fn latest_misses(
+        &self,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<MissRow>> {
+        self.latest(None, before, limit).await
+    }
+
+    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with their final miss reasons.
     pub async fn runs(
         &self,
         digest: &str,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.latest(Some(hash_key(digest)), before, limit).await
+        self.with_final_reasons(Some(hash_key(digest)), before, limit).await
     }
 
     /// The actions of a shape.
@@ -111,14 +127,14 @@ impl Index {
         self.latest(Some(Key::Shape(shape.cast_signed())), before, limit).await
     }
 
-    /// The actions of a target.
+    /// The actions of a target, with their final miss reasons.
     pub async fn target_actions(
         &self,
         label: &str,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.latest(Some(Key::Target(label.trim().into())), before, limit).await
+        self.with_final_reasons(Some(Key::Target(label.trim().into())), before, limit).await
     }
 
     /// The builds of a top-level target.
@@ -161,13 +177,13 @@ impl Index {
         self.latest(action.map(hash_key), before, limit).await
     }
 
-    /// The action rows of all invocations.
+    /// The action rows of all invocations, with their final miss reasons.
     pub async fn latest_actions(
         &self,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.latest(None, before, limit).await
+        self.with_final_reasons(None, before, limit).await
     }
 
     /// The load samples of all nodes.
@@ -177,6 +193,27 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<NodeRow>> {
         self.latest(None, before, limit).await
+    }
+
+    /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.
+    async fn with_final_reasons(
+        &self,
+        key: Option<Key>,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        let mut rows: Vec<ActionRow> = self.latest(key.clone(), before, limit).await?;
+        let runs = rows.iter().filter(|row| row.outcome.ran()).count();
+        if runs > 0 {
+            let misses: Vec<MissRow> = self.latest(key, before, runs).await?;
+            let reasons: HashMap<_, _> =
+                misses.iter().map(|miss| ((miss.ts.0, &*miss.action), miss.reason)).collect();
+            for row in rows.iter_mut().filter(|row| row.outcome.ran()) {
+                let reason = reasons.get(&(row.ts.0, &*row.action)).copied();
+                row.miss_reason = reason.unwrap_or(row.miss_reason);
+            }
+        }
+        Ok(rows)
     }
 
     async fn of_build<R: Stored>(&self, id: &str) -> Result<Vec<R>> {

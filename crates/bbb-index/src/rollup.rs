@@ -3,6 +3,7 @@
 //! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
 //! They hold no user names: what belongs to a user is keyed by invocation.
 
+mod causes;
 mod histogram;
 mod merge;
 mod pools;
@@ -13,10 +14,11 @@ mod test_runs;
 mod tests;
 mod usage;
 
-use bbb_facts::{ActionRow, Fact, Outcome, Peer, TransferRow};
+use bbb_facts::{ActionRow, Fact, MissRow, Outcome, Peer, TransferRow};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
+pub use causes::CauseUsage;
 pub use histogram::Histogram;
 pub use merge::{Max, Merge, Tally};
 pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
@@ -29,7 +31,7 @@ use series::Sums;
 use test_runs::TestRuns;
 
 /// Changes whenever the serialized form of a [`Rollup`] or the meaning of a sum does.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// The tables that [`Rollup::apply`] fills.
 pub const SCHEMA: &str = "
@@ -57,6 +59,8 @@ pub const POOLS: Series<PoolLoad> = Series::new("pools", 32);
 pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
 /// Differing outputs by target.
 pub const CONFLICTS: Series<Conflicts> = Series::new("conflicts", 16);
+/// Misses by root cause. The name is the line of [`Cause::any_change`](bbb_facts::Cause::any_change).
+pub const CAUSES: Series<CauseUsage> = Series::new("causes", 16);
 /// Removed entries by tier.
 pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);
 /// Requests to the bucket by operation.
@@ -74,6 +78,7 @@ pub struct Rollup {
     pools: Sums<PoolLoad>,
     tests: Sums<TestTotals>,
     conflicts: Sums<Conflicts>,
+    causes: Sums<CauseUsage>,
     evictions: Sums<Evictions>,
     bucket_requests: Sums<u64>,
     client_bytes: Sums<u64>,
@@ -94,6 +99,7 @@ impl Rollup {
                 let first_output = row.paths.lines().next().unwrap_or_default();
                 self.conflicts.add(target_or(&row.target, first_output), &row.into());
             }
+            Fact::Miss(row) => self.add_miss(row),
             Fact::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
             Fact::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
             Fact::Invocation(_) | Fact::Target(_) | Fact::Node(_) => {}
@@ -108,6 +114,7 @@ impl Rollup {
             + self.workers.heap_bytes(2 << 10)
             + self.pools.heap_bytes(256 << 10)
             + self.tests.heap_bytes(200)
+            + self.causes.heap_bytes(100)
             + self.conflicts.heap_bytes(4 << 10)
             + self.test_runs.heap_bytes()
     }
@@ -121,6 +128,7 @@ impl Rollup {
         POOLS.add(db, day, &self.pools)?;
         TESTS.add(db, day, &self.tests)?;
         CONFLICTS.add(db, day, &self.conflicts)?;
+        CAUSES.add(db, day, &self.causes)?;
         EVICTIONS.add(db, day, &self.evictions)?;
         BUCKET_REQUESTS.add(db, day, &self.bucket_requests)?;
         CLIENT_BYTES.add(db, day, &self.client_bytes)?;
@@ -140,6 +148,17 @@ impl Rollup {
                 let times = [(row.mnemonic.clone(), Tally::one(usage.work_us()))];
                 self.workers.add(&row.worker, &times.into());
             }
+        }
+    }
+
+    fn add_miss(&mut self, row: &MissRow) {
+        let usage = CauseUsage::from(row);
+        row.causes().for_each(|cause| self.causes.add(&cause.any_change().to_string(), &usage));
+        if row.reason != row.first_reason {
+            let correction = Usage::from(row);
+            self.targets.add(target_or(&row.target, &row.output), &correction);
+            self.mnemonics.add(&row.mnemonic, &correction);
+            self.builds.update(&row.invocation, |build| build.usage.merge(&correction));
         }
     }
 

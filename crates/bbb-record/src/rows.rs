@@ -1,5 +1,6 @@
 //! Completes action rows from the history, and hands them to the recorder and to the telemetry.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 /// The most actions whose cached result is yet to be read. Further ones are not compared with it.
 const MAX_UNSEEN: usize = 1024;
 const MAX_OPAQUE_SHAPES: usize = 1024;
+/// The most invocations with new runs that are noted until someone takes them.
+const MAX_ACTIVE: usize = 1024;
 
 pub(crate) struct ActionRows {
     pub(crate) recorder: Recorder,
@@ -41,6 +44,8 @@ pub(crate) struct ActionRows {
     has_unseen: Notify,
     /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
     opaque: Cache<u64, ()>,
+    /// The invocations with new runs.
+    pub(crate) active: Mutex<HashSet<String>>,
 }
 
 /// A result that a client uploads. Nothing is recorded if this is dropped.
@@ -72,6 +77,7 @@ impl ActionRows {
             unseen: Mutex::default(),
             has_unseen: Notify::new(),
             opaque: Cache::new(MAX_OPAQUE_SHAPES),
+            active: Mutex::default(),
         }
     }
 
@@ -174,6 +180,7 @@ impl ActionRows {
         cause: Cause,
     ) {
         self.telemetry.report(&row, client);
+        self.note_active(&row.invocation);
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
         // A client that names neither itself nor a target seldom uploads the action with its result.
@@ -188,6 +195,13 @@ impl ActionRows {
             }
         }
         self.recorder.record(row);
+    }
+
+    fn note_active(&self, invocation: &str) {
+        let mut active = lock(&self.active);
+        if active.len() < MAX_ACTIVE && !active.contains(invocation) {
+            active.insert(invocation.to_owned());
+        }
     }
 
     /// Records the rows that wait for a comparison. After `stop` it reads nothing.

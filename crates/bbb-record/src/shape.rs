@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 
+use bbb_explain::around_configuration;
 use bbb_facts::ActionRow;
 
 /// A hash that is stored in rows, and so must not change between releases.
@@ -40,20 +41,6 @@ pub(crate) fn shape<'a>(row: &ActionRow, paths: impl ExactSizeIterator<Item = &'
         shape.add(after);
     }
     shape.finish()
-}
-
-/// Splits a path around the segment that names the configuration: the second for Bazel, a hash for Buck2.
-fn around_configuration(path: &str) -> Option<(&str, &str)> {
-    match path.split_once('/')? {
-        (root @ "bazel-out", rest) => Some((root, rest.split_once('/')?.1)),
-        ("buck-out", rest) => {
-            let is_hash = |segment: &&str| {
-                segment.len() == 16 && segment.bytes().all(|byte| byte.is_ascii_hexdigit())
-            };
-            path.split_once(rest.split('/').find(is_hash)?)
-        }
-        _ => None,
-    }
 }
 
 #[cfg(test)]

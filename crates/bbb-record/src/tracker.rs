@@ -129,6 +129,12 @@ impl Tracker {
         Some(self.recording.as_ref()?.executions.admit(request, admitted))
     }
 
+    /// The invocations for which an action has run since the last call.
+    pub fn take_active_invocations(&self) -> Vec<String> {
+        let active = self.recording.iter().map(|recording| &recording.rows.active);
+        active.flat_map(|ids| std::mem::take(&mut *bbb_sync::lock(ids))).collect()
+    }
+
     /// A meter for one call of an invocation.
     pub fn meter(&self, invocation: String) -> Meter<'_> {
         Meter(self.recording.as_ref().map(|recording| (&recording.transfers, invocation)))

@@ -41,6 +41,8 @@ pub struct Site {
     pub index: Index,
     /// The build events.
     pub builds: Builds,
+    /// Why actions ran.
+    pub explainer: bbb_misses::Explainer,
     /// What the pages have derived from recent builds.
     pub build_memos: BuildMemos,
     /// What slots, bytes and requests cost.

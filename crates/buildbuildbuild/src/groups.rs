@@ -16,7 +16,7 @@ pub(crate) struct Groups {
     pub(crate) assets: TaskGroup,
     pub(crate) scheduler: TaskGroup,
     pub(crate) cleaning: TaskGroup,
-    /// Summarizes and expires stored build events.
+    /// Summarizes and expires stored build events, and explains cache misses.
     pub(crate) event_upkeep: TaskGroup,
     pub(crate) tiers: TaskGroup,
     /// The journal, its compaction and the index. They stop after all that records rows.

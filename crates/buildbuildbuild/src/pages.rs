@@ -82,6 +82,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
         logs: Arc::clone(&node.logs.all),
         index: insight.index.clone(),
         builds: node.build_events.builds.clone(),
+        explainer: node.explainer.clone(),
         build_memos: bbb_web::BuildMemos::new(node.memory.events_bytes / 2),
         prices: settings.pages.prices.clone(),
         data_location: crate::insight::location(settings),

@@ -54,6 +54,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
     pub(crate) build_events: &'a BuildEvents,
+    pub(crate) explainer: &'a bbb_misses::Explainer,
     pub(crate) cutoff: &'a Arc<Cutoff>,
     pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.

@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::Value;
 
-const LAYERS: [(&str, u8); 38] = [
+const LAYERS: [(&str, u8); 39] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -35,6 +35,7 @@ const LAYERS: [(&str, u8); 38] = [
     ("bbb-explain", 3),
     ("bbb-index", 3),
     ("bbb-logs", 4),
+    ("bbb-misses", 4),
     ("bbb-record", 4),
     ("bbb-timeline", 4),
     ("bbb-trends", 4),

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bbb_facts::{ActionRow, MissReason, Outcome};
+use bbb_facts::{ActionRow, MissReason, MissRow, Outcome};
 
 use super::merge::{MAX_DURATION_US, Max, Merge, Tallies, Tally, mergeable};
 
@@ -39,6 +39,8 @@ mergeable! {
         pub written_entries: u64,
         /// Run time by 1 + the position in `MissReason::ALL`; 0 is `Unknown`.
         reasons: Tallies,
+        /// The part of `reasons` that rows of `misses` have moved to another reason.
+        retracted: Tallies,
     }
 }
 
@@ -60,9 +62,15 @@ impl Usage {
 
     /// The actions that ran and their run time in microseconds, by cause.
     pub fn reasons(&self) -> impl Iterator<Item = (MissReason, Tally)> {
-        self.reasons.0.iter().map(|&(code, tally)| {
+        self.reasons.0.iter().filter_map(|&(code, tally)| {
+            let retracted = self.retracted.0.iter().find(|it| it.0 == code);
+            let Tally { count, sum } = retracted.map(|it| it.1).unwrap_or_default();
+            let tally = Tally {
+                count: tally.count.saturating_sub(count),
+                sum: tally.sum.saturating_sub(sum),
+            };
             let known = usize::from(code).checked_sub(1).and_then(|at| MissReason::ALL.get(at));
-            (known.copied().unwrap_or_default(), tally)
+            (tally.count > 0).then_some((known.copied().unwrap_or_default(), tally))
         })
     }
 
@@ -95,12 +103,26 @@ impl From<&ActionRow> for Usage {
             usage.slot_us = usage.exec_us;
         }
         if row.outcome.ran() {
-            let position = MissReason::ALL.iter().position(|reason| *reason == row.miss_reason);
             usage.ran = 1;
-            usage.reasons.add(position.map_or(0, |at| at as u16 + 1), Tally::one(usage.exec_us));
+            usage.reasons.add(code(row.miss_reason), Tally::one(usage.exec_us));
         }
         usage
     }
+}
+
+/// Moves one action from its first reason to its final one.
+impl From<&MissRow> for Usage {
+    fn from(row: &MissRow) -> Self {
+        let ran = Tally::one(row.exec_us.min(MAX_DURATION_US));
+        let mut usage = Self::default();
+        usage.retracted.add(code(row.first_reason), ran);
+        usage.reasons.add(code(row.reason), ran);
+        usage
+    }
+}
+
+fn code(reason: MissReason) -> u16 {
+    MissReason::ALL.iter().position(|known| *known == reason).map_or(0, |at| at as u16 + 1)
 }
 
 mergeable! {

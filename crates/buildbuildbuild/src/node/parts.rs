@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bbb_asset::Assets;
 use bbb_lifecycle::TaskGroup;
+use bbb_misses::{Explainer, Sources};
 use bbb_record::Tracker;
 use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
 use bbb_storage::Instances;
@@ -35,6 +36,7 @@ pub(super) struct Parts {
     pub(super) telemetry: Arc<Telemetry>,
     tracker: Tracker,
     build_events: BuildEvents,
+    explainer: Explainer,
     assets: Assets,
 }
 
@@ -73,10 +75,11 @@ impl Parts {
         let view = || membership.map(Membership::view);
         let build_events =
             BuildEvents::start(settings, insight, &instances, view(), memory.events_bytes, groups)?;
+        let explainer = explainer(settings, data, &instances, &build_events, &tracker, groups);
         let max_bytes = services::max_blob_bytes(settings);
         let assets =
             assets(&settings.fetch, disk, bucket, view(), &instances, max_bytes, &groups.assets);
-        Ok(Self { work, instances, offer, logs, telemetry, tracker, build_events, assets })
+        Ok(Self { work, instances, offer, logs, telemetry, tracker, build_events, explainer, assets })
     }
 
     /// Lends everything to the services and pages.
@@ -101,6 +104,7 @@ impl Parts {
             logs: &self.logs,
             assets: &self.assets,
             build_events: &self.build_events,
+            explainer: &self.explainer,
             cutoff: &data.cutoff,
             insight: &data.insight,
             cluster: data.membership.as_ref().zip(data.storage.tiered()),
@@ -117,6 +121,31 @@ fn start_scheduling(settings: &Settings, membership: Option<&Membership>, groups
         }
         None => Work::Alone(Scheduler::start(&groups.scheduler, limits)),
     }
+}
+
+/// Starts the analysis of cache misses, which also stores its results if rows are recorded.
+fn explainer(
+    settings: &Settings,
+    NodeData { insight, .. }: &NodeData,
+    instances: &Arc<Instances>,
+    events: &BuildEvents,
+    tracker: &Tracker,
+    groups: &Groups,
+) -> Explainer {
+    let sources = Sources {
+        index: insight.index.clone(),
+        builds: events.builds.clone(),
+        instances: Arc::clone(instances),
+        redaction: Arc::new(crate::build_events::redaction(settings)),
+    };
+    let explainer = Explainer::start(sources, &groups.event_upkeep);
+    if insight.recorder.is_on() {
+        let tracker = tracker.clone();
+        let active = move || tracker.take_active_invocations();
+        let node = settings.node_name.clone();
+        explainer.spawn_recording(node, insight.journal.clone(), active, &groups.event_upkeep);
+    }
+    explainer
 }
 
 /// Starts the export of traces, if configured.

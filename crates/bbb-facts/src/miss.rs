@@ -1,0 +1,180 @@
+//! Rows that explain cache misses, and the root causes that they list.
+
+use std::fmt;
+
+use crate::action::MissReason;
+use crate::column::Timestamp;
+use crate::declare::{table, words};
+
+table! {
+    /// Why an action ran, judged by the rows of all nodes. It is written about 15 seconds after the build.
+    /// Join `actions` on `invocation`, `action` and `ts`.
+    MissRow = "misses" {
+        /// The `ts` of the action's row.
+        ts,
+        /// The id of the invocation.
+        invocation: String,
+        /// The label of the target.
+        target: String,
+        /// The kind of action.
+        mnemonic: String,
+        /// The first output path.
+        output: String,
+        /// The digest of the action, as `hash/size`.
+        action: String,
+        /// Time that the command ran.
+        exec_us: u64,
+        /// Why the action was not cached.
+        reason: MissReason,
+        /// The `miss_reason` of the action's row, which `reason` replaces in all totals.
+        first_reason: MissReason,
+        /// The root causes, one on each line as `KIND CHANGE NAME`, such as `variable changed PATH`.
+        causes: String,
+        /// Whether there are more causes than those listed.
+        more_causes: bool,
+        /// The digest of the earlier action that this one was compared with.
+        previous: String,
+        /// The `ts` of the earlier action's row.
+        previous_ts: Timestamp,
+        /// Whose build the earlier action belongs to.
+        baseline: Baseline,
+    }
+}
+
+impl MissRow {
+    /// The parsed lines of `causes`.
+    pub fn causes(&self) -> impl Iterator<Item = Cause> {
+        self.causes.lines().filter_map(Cause::parse)
+    }
+}
+
+words! {
+    /// How an earlier build is related to a later one, the closest first. `Unknown` without build events.
+    Baseline {
+        /// The same user built the same branch.
+        Own = "own",
+        /// Another user built the same branch.
+        Branch = "branch",
+        /// Any user built `main`, `master` or `trunk`.
+        Main = "main",
+        /// The same user built another branch.
+        User = "user",
+        /// User and branch differ.
+        Other = "other",
+    }
+}
+
+words! {
+    /// What a root cause names.
+    CauseKind {
+        /// An environment variable.
+        Variable = "variable",
+        /// A platform property.
+        Property = "property",
+        /// An option of the command, without the part from `=` on.
+        Option = "option",
+        /// The configuration that the action was built in.
+        Configuration = "configuration",
+        /// The target whose command changed in another way than by options.
+        Command = "command",
+        /// An input that the build does not generate.
+        File = "file",
+        /// A generated input whose change could not be followed further.
+        Generated = "generated",
+        /// Nothing: inputs changed, and their names are not known.
+        Inputs = "inputs",
+    }
+}
+
+words! {
+    /// What happened to the subject of a root cause.
+    Change {
+        /// Both actions have it, with different values.
+        Changed = "changed",
+        /// Only the later action has it.
+        Added = "added",
+        /// Only the earlier action has it.
+        Removed = "removed",
+    }
+}
+
+impl Change {
+    /// The change between two values that differ.
+    pub fn between<T>(before: Option<T>, after: Option<T>) -> Self {
+        match (before, after) {
+            (None, _) => Self::Added,
+            (_, None) => Self::Removed,
+            _ => Self::Changed,
+        }
+    }
+
+    /// What happened, to follow a name in a sentence.
+    pub fn verb(self) -> &'static str {
+        match self {
+            Self::Added => "was added",
+            Self::Removed => "was removed",
+            Self::Changed | Self::Unknown => "changed",
+        }
+    }
+}
+
+/// A difference between two actions that no other action of the build caused. `Display` gives its stored line.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
+pub struct Cause {
+    /// What `name` is.
+    pub kind: CauseKind,
+    /// A path, label or name, on one line.
+    pub name: String,
+    /// What happened.
+    pub change: Change,
+}
+
+impl Cause {
+    const MAX_NAME_BYTES: usize = 300;
+
+    /// A cause whose name is cut and put on one line.
+    pub fn new(kind: CauseKind, change: Change, name: &str) -> Self {
+        let name = &name[..name.floor_char_boundary(Self::MAX_NAME_BYTES)];
+        Self { kind, change, name: name.replace(['\n', '\r'], " ").trim().to_owned() }
+    }
+
+    /// Reads a stored line. `None` for a kind of a later release.
+    pub fn parse(line: &str) -> Option<Self> {
+        let mut parts = line.splitn(3, ' ');
+        let kind = Some(CauseKind::parse(parts.next()?)).filter(|&it| it != CauseKind::Unknown)?;
+        Some(Self::new(kind, Change::parse(parts.next()?), parts.next().unwrap_or_default()))
+    }
+
+    /// The cause that stands for every change of the same subject.
+    pub fn any_change(&self) -> Self {
+        Self { change: Change::Changed, ..self.clone() }
+    }
+
+    /// The words before and after the name, in a clause such as "the variable PATH was added".
+    pub fn words(&self) -> (&'static str, String) {
+        let before = match self.kind {
+            CauseKind::Variable => "the variable ",
+            CauseKind::Property => "the platform property ",
+            CauseKind::Option => "the option ",
+            CauseKind::Command if self.name.is_empty() => "the command",
+            CauseKind::Command => "the command of ",
+            CauseKind::Generated => "the generated file ",
+            CauseKind::Inputs => "inputs",
+            CauseKind::File | CauseKind::Unknown => "",
+            CauseKind::Configuration => return ("the configuration changed to ", String::new()),
+        };
+        (before, format!(" {}", self.change.verb()))
+    }
+
+    /// The whole clause as plain text.
+    pub fn clause(&self) -> String {
+        let (before, after) = self.words();
+        [before, &self.name, &after].concat()
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.kind, self.change, self.name)
+    }
+}
