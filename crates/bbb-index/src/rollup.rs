@@ -4,6 +4,7 @@
 //! They hold no user names: what belongs to a user is keyed by invocation.
 
 mod arrivals;
+mod causes;
 mod histogram;
 mod merge;
 mod pools;
@@ -15,11 +16,12 @@ mod tests;
 mod usage;
 mod workers;
 
-use bbb_facts::{ActionRow, Fact, Outcome, Peer, TransferRow};
+use bbb_facts::{ActionRow, Fact, MissRow, Outcome, Peer, TransferRow};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 pub use arrivals::{Arrival, Arrivals};
+pub use causes::CauseUsage;
 pub use histogram::Histogram;
 pub use merge::{Max, Merge, Tally};
 pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
@@ -63,6 +65,8 @@ pub const ARRIVALS: Series<Arrivals> = Series::new("arrivals", 1024);
 pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
 /// Differing outputs by target.
 pub const CONFLICTS: Series<Conflicts> = Series::new("conflicts", 16);
+/// Misses by root cause. The name is the line of [`Cause::any_change`](bbb_facts::Cause::any_change).
+pub const CAUSES: Series<CauseUsage> = Series::new("causes", 16);
 /// Removed entries by tier.
 pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);
 /// Requests to the bucket by operation.
@@ -81,6 +85,7 @@ pub struct Rollup {
     arrivals: Sums<Arrivals>,
     tests: Sums<TestTotals>,
     conflicts: Sums<Conflicts>,
+    causes: Sums<CauseUsage>,
     evictions: Sums<Evictions>,
     bucket_requests: Sums<u64>,
     client_bytes: Sums<u64>,
@@ -101,6 +106,7 @@ impl Rollup {
                 let first_output = row.paths.lines().next().unwrap_or_default();
                 self.conflicts.add(target_or(&row.target, first_output), &row.into());
             }
+            Fact::Miss(row) => self.add_miss(row),
             Fact::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
             Fact::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
             Fact::Invocation(_) | Fact::Target(_) | Fact::Node(_) => {}
@@ -116,6 +122,7 @@ impl Rollup {
             + self.pools.heap_bytes(256 << 10)
             + self.arrivals.values().map(|hour| size_of_val(&*hour.sample)).sum::<usize>()
             + self.tests.heap_bytes(200)
+            + self.causes.heap_bytes(100)
             + self.conflicts.heap_bytes(4 << 10)
             + self.test_runs.heap_bytes()
     }
@@ -130,6 +137,7 @@ impl Rollup {
         ARRIVALS.add(db, day, &self.arrivals)?;
         TESTS.add(db, day, &self.tests)?;
         CONFLICTS.add(db, day, &self.conflicts)?;
+        CAUSES.add(db, day, &self.causes)?;
         EVICTIONS.add(db, day, &self.evictions)?;
         BUCKET_REQUESTS.add(db, day, &self.bucket_requests)?;
         CLIENT_BYTES.add(db, day, &self.client_bytes)?;
@@ -149,6 +157,17 @@ impl Rollup {
             if !row.worker.is_empty() {
                 self.workers.add(&row.worker, &workers::times_of(row, usage.work_us()));
             }
+        }
+    }
+
+    fn add_miss(&mut self, row: &MissRow) {
+        let usage = CauseUsage::from(row);
+        row.causes().for_each(|cause| self.causes.add(&cause.any_change().to_string(), &usage));
+        if row.reason != row.first_reason {
+            let correction = Usage::from(row);
+            self.targets.add(target_or(&row.target, &row.output), &correction);
+            self.mnemonics.add(&row.mnemonic, &correction);
+            self.builds.update(&row.invocation, |build| build.usage.merge(&correction));
         }
     }
 
