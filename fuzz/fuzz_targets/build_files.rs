@@ -1,7 +1,9 @@
-//! Any bytes can be read as a Bazel profile, as a `test.xml` and as the output of a failed command.
+//! Any bytes can be read as a Bazel profile, as a `test.xml`, as an execution log and as the output of a failed command.
 #![no_main]
 
+use bbb_digest::Function;
 use bbb_events::{FirstError, Profile, TestReport};
+use bbb_explain::ExecutionLog;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|file: &[u8]| {
@@ -10,6 +12,7 @@ fuzz_target!(|file: &[u8]| {
         assert!(spans.is_sorted_by_key(|span| span.start_us));
     }
     assert!(TestReport::read(file).cases.len() <= file.len() / "<error/>".len());
+    assert!(ExecutionLog::read(file, Function::Sha256, 1 << 20).memory_bytes() < 64 << 20);
     let output = String::from_utf8_lossy(file);
     if let Some(error) = FirstError::find(&output) {
         assert!(error.start <= error.line && error.line < output.lines().count());

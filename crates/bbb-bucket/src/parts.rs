@@ -114,6 +114,8 @@ impl Upload {
                         // not find it.
                         Err(error) => match self.store.objects.store.head(&self.key).await {
                             Ok(meta) if meta.size == object_bytes && is_new(&meta) => Ok(()),
+                            // Without that answer, "no such upload" is not final.
+                            Err(unknown) if is_missing(&error) && !is_missing(&unknown) => Err(unknown),
                             _ => Err(error),
                         },
                     }
@@ -154,4 +156,8 @@ impl Drop for Upload {
             }
         });
     }
+}
+
+fn is_missing(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
 }

@@ -102,7 +102,7 @@ fn whole_command() -> Cause {
 }
 
 /// The options that differ; `None` if other arguments differ too, or only their order does.
-fn options(before: &[String], after: &[String], masker: &Masker<'_>) -> Option<Vec<Cause>> {
+fn options(before: &[String], after: &[String], masker: &Masker) -> Option<Vec<Cause>> {
     if before == after {
         return Some(Vec::new());
     }

@@ -150,20 +150,27 @@ impl Cause {
         Self { change: Change::Changed, ..self.clone() }
     }
 
-    /// The words before and after the name, in a clause such as "the variable PATH was added".
-    pub fn words(&self) -> (&'static str, String) {
-        let before = match self.kind {
+    /// The words that precede the name: "the variable ".
+    pub fn subject(&self) -> &'static str {
+        match self.kind {
             CauseKind::Variable => "the variable ",
             CauseKind::Property => "the platform property ",
             CauseKind::Option => "the option ",
             CauseKind::Command if self.name.is_empty() => "the command",
             CauseKind::Command => "the command of ",
+            CauseKind::Configuration => "the configuration to ",
             CauseKind::Generated => "the generated file ",
             CauseKind::Inputs => "inputs",
             CauseKind::File | CauseKind::Unknown => "",
-            CauseKind::Configuration => return ("the configuration changed to ", String::new()),
-        };
-        (before, format!(" {}", self.change.verb()))
+        }
+    }
+
+    /// The words before and after the name, in a clause such as "the variable PATH was added".
+    pub fn words(&self) -> (&'static str, String) {
+        match self.kind {
+            CauseKind::Configuration => ("the configuration changed to ", String::new()),
+            _ => (self.subject(), format!(" {}", self.change.verb())),
+        }
     }
 
     /// The whole clause as plain text.

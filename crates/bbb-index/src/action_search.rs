@@ -7,7 +7,7 @@ use std::{
     vec,
 };
 
-use bbb_facts::{ActionRow, Fact, Table, Timestamp};
+use bbb_facts::{ActionRow, Fact, RunId, Table, Timestamp};
 use bbb_journal::{Key, blocking};
 use rusqlite::{Connection, OptionalExtension as _};
 
@@ -95,7 +95,7 @@ impl Scan {
             "SELECT DISTINCT parts.id, last_us, filter_pages FROM {source}
              of_table = 'actions' AND first_us < ?1 AND filter_pages > 0 ORDER BY last_us DESC"
         ))?;
-        let builds = search.builds.as_ref().map(to_json).transpose()?;
+        let builds = search.builds.as_deref().map(invocations).transpose()?;
         let parts = select.query_map((search.before.0, builds), |row| {
             let last = Timestamp(row.get(1)?);
             Ok((Part { id: row.get(0)?, table: Table::Actions, last }, row.get(2)?))
@@ -174,4 +174,9 @@ impl Scan {
             }
         }
     }
+}
+
+/// The invocation ids of runs, as JSON.
+fn invocations(runs: &[String]) -> rusqlite::Result<String> {
+    to_json(&runs.iter().map(|id| RunId::parse(id).invocation).collect::<Vec<_>>())
 }

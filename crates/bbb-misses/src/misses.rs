@@ -56,6 +56,11 @@ impl Misses {
         &self.groups
     }
 
+    /// The number of runs whose reason is not the one that the recording node gave.
+    pub fn corrections(&self) -> u64 {
+        self.rows.iter().filter(|row| row.reason != row.first_reason).count() as u64
+    }
+
     /// Whether only the first [`MAX_COMPARED`](crate::MAX_COMPARED) runs were compared, or none.
     pub fn is_partial(&self) -> bool {
         self.is_partial

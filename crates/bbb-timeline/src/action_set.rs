@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
-use bbb_facts::{ActionRow, MissReason, Outcome, QueueCause};
+use bbb_facts::{ActionRow, MissReason, Outcome, QueueCause, Timestamp};
 use serde::{Serialize, Serializer};
 
 use crate::action_name::action_name;
@@ -227,6 +227,22 @@ impl ActionSet {
         let mut all: Vec<_> = self.and_unfinished(unfinished).cloned().collect();
         all.sort_by_key(|action| (action.end_us(), Reverse(action.start_us)));
         Self { all, rows: self.rows }
+    }
+
+    /// A copy in which each run has the miss reason that `reason` gives for its end and hash, if any.
+    pub fn with_reasons(&self, reason: impl Fn(Timestamp, &str) -> Option<MissReason>) -> Self {
+        let mut all = self.all.clone();
+        for run in all.iter_mut().filter(|action| action.outcome.ran()) {
+            let known = reason(Timestamp(run.end_us()), run.digest.hex().as_str());
+            run.miss_reason = known.unwrap_or(run.miss_reason);
+        }
+        Self { all, rows: self.rows }
+    }
+
+    /// The actions whose rows have the time `ts`.
+    pub fn ended_at(&self, ts: Timestamp) -> impl Iterator<Item = &Action> {
+        let later = &self.all[self.all.partition_point(|action| action.end_us() < ts.0)..];
+        later.iter().take_while(move |action| action.end_us() == ts.0)
     }
 
     /// About the memory that the set takes.

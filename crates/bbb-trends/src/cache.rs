@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use bbb_facts::MissReason;
-use bbb_index::rollup::{self, Conflict, Merge, Series, Usage};
+use bbb_facts::{Cause, CauseKind, MissReason};
+use bbb_index::rollup::{self, CauseUsage, Conflict, Merge, Series, Usage};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
@@ -12,6 +12,8 @@ use crate::top::{MAX_ROWS, Top, contains};
 
 /// The misses that a larger or longer-lived cache would have avoided.
 pub(crate) const EVICTED: &[MissReason] = &[MissReason::Evicted, MissReason::Incomplete];
+
+const MAX_CAUSES: usize = 15;
 
 /// The cache over a period.
 #[derive(Debug, Serialize)]
@@ -22,6 +24,10 @@ pub struct Report {
     pub total: Lookups,
     /// By day or week.
     pub series: Vec<Point>,
+    /// The root causes that made the most actions run.
+    pub causes: Vec<RootCause>,
+    /// The same among the variables, options and properties, by the actions that had no other cause.
+    pub settings: Vec<RootCause>,
     /// The kinds of actions whose misses took the most time.
     pub mnemonics: Vec<Lookups>,
     /// The targets whose misses took the most time.
@@ -60,6 +66,23 @@ pub struct Misses {
     pub actions: u64,
     /// Their run time.
     pub run_us: u64,
+}
+
+/// The actions that ran because one file, variable or other subject changed.
+#[derive(Clone, Debug, Serialize)]
+pub struct RootCause {
+    /// What `name` is.
+    pub kind: CauseKind,
+    /// The path, label or name.
+    pub name: String,
+    /// The actions that had this cause.
+    pub actions: u64,
+    /// Their run time.
+    pub run_us: u64,
+    /// Those of them that had no other cause, and so would have been hits.
+    pub lost_hits: u64,
+    /// The run time of those.
+    pub lost_us: u64,
 }
 
 /// The lookups of a day or week.
@@ -120,10 +143,13 @@ pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<R
         });
     })?;
     let evicted = total.missed_for(EVICTED);
+    let (causes, settings) = root_causes(db, period)?;
     Ok(Report {
         period,
         total: Lookups::of("", &total),
         series,
+        causes,
+        settings,
         mnemonics: ranking(db, &rollup::MNEMONICS, period, |_| true)?,
         targets: match filter {
             Some(filter) => ranking(db, &rollup::TARGETS, period, |name| {
@@ -139,6 +165,29 @@ pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<R
         },
         evictions: evictions(db, period)?,
     })
+}
+
+/// [`Report::causes`] and [`Report::settings`].
+fn root_causes(db: &Connection, period: Period) -> Result<(Vec<RootCause>, Vec<RootCause>)> {
+    let mut all = Top::new(MAX_CAUSES);
+    let mut settings = Top::new(MAX_CAUSES);
+    rollup::CAUSES.by_name(db, period.range(), |line, CauseUsage { ran, alone, .. }| {
+        let Some(Cause { kind, name, .. }) = Cause::parse(&line) else { return };
+        let cause = RootCause {
+            kind,
+            name,
+            actions: ran.count,
+            run_us: ran.sum,
+            lost_hits: alone.count,
+            lost_us: alone.sum,
+        };
+        let is_setting = matches!(kind, CauseKind::Variable | CauseKind::Option | CauseKind::Property);
+        if is_setting && alone.count > 0 {
+            settings.offer((alone.count, alone.sum), &line, || cause.clone());
+        }
+        all.offer((ran.count, ran.sum), &line, || cause);
+    })?;
+    Ok((all.into_vec(), settings.into_vec()))
 }
 
 fn ranking(

@@ -2,6 +2,7 @@
 
 mod answer;
 mod cache;
+mod cache_causes;
 mod capacity;
 mod change;
 mod cost;
@@ -29,10 +30,10 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/tests/stable", |visit| test_history::page(visit, test_history::NEVER_FAILED));
     routes.get("/tests/flaky", flaky::ranking);
     routes.get("/tests/flaky/logs", flaky::logs);
-    routes.get("/cache", |visit| cache::page(visit, cache::overview));
-    routes.get("/cache/targets", |visit| cache::page(visit, cache::targets));
-    routes.get("/cache/determinism", |visit| cache::page(visit, cache::determinism));
-    routes.get("/cache/evictions", |visit| cache::page(visit, cache::evictions));
+    routes.get("/cache", |visit| cache::page(visit, cache::OVERVIEW));
+    routes.get("/cache/targets", |visit| cache::page(visit, cache::TARGETS));
+    routes.get("/cache/determinism", |visit| cache::page(visit, cache::DETERMINISM));
+    routes.get("/cache/evictions", |visit| cache::page(visit, cache::EVICTIONS));
     routes.get("/cost", cost::usage);
     routes.get("/cost/savings", cost::savings);
     routes.get("/capacity", capacity::page);

@@ -1,6 +1,7 @@
 //! Draws the differences between two actions, trees or texts.
 
-use bbb_explain::{ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange};
+use bbb_explain::{ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange, trailing_whitespace};
+use bbb_facts::Cause;
 use bbb_html::section;
 use maud::{Markup, html};
 
@@ -23,6 +24,12 @@ pub(crate) fn action(instance: &str, diff: &ActionDiff) -> Markup {
     }
 }
 
+/// A root cause as a clause.
+pub(crate) fn cause(cause: &Cause) -> Markup {
+    let (before, after) = cause.words();
+    html! { (before) @if !cause.name.is_empty() { code { (cause.name) } } (after) }
+}
+
 pub(crate) fn files(instance: &str, diff: &TreeDiff) -> Markup {
     html! {
         @for change in &diff.changes { (file(instance, change)) }
@@ -37,8 +44,8 @@ pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
                 @match line.kind {
                     LineKind::Header => span.muted { (line.text) },
                     LineKind::Same => span { "  " (line.text) },
-                    LineKind::Removed => del { "- " (line.text) },
-                    LineKind::Added => ins { "+ " (line.text) },
+                    LineKind::Removed => del { "- " (line.text) (note(&line.note)) },
+                    LineKind::Added => ins { "+ " (line.text) (note(&line.note)) },
                 }
             }
         }
@@ -72,9 +79,14 @@ fn values(changes: &[ValueChange]) -> Markup {
     html! {
         pre.diff {
             @for change in changes {
-                @if let Some(value) = &change.before { del { "- " (change.name) "=" (value) } }
-                @if let Some(value) = &change.after { ins { "+ " (change.name) "=" (value) } }
+                @if let Some(value) = &change.before { del { "- " (change.name) "=" (value) (note(&trailing_whitespace(value).unwrap_or_default())) } }
+                @if let Some(value) = &change.after { ins { "+ " (change.name) "=" (value) (note(&trailing_whitespace(value).unwrap_or_default())) } }
             }
         }
     }
+}
+
+/// Says what a reader cannot see in a line.
+fn note(text: &str) -> Markup {
+    html! { @if !text.is_empty() { "  " em { "[" (text) "]" } } }
 }

@@ -71,6 +71,12 @@ impl From<bbb_explain::Error> for Error {
     }
 }
 
+impl From<bbb_misses::Error> for Error {
+    fn from(error: bbb_misses::Error) -> Self {
+        Self::unavailable(error)
+    }
+}
+
 impl From<bbb_index::Error> for Error {
     fn from(error: bbb_index::Error) -> Self {
         match error {

@@ -277,7 +277,7 @@ pub(crate) fn found_no_worker(row: &ActionRow) -> bool {
 
 pub(crate) fn miss_label(reason: MissReason) -> &'static str {
     match reason {
-        MissReason::New => "Never built",
+        MissReason::New => "No earlier run",
         MissReason::Input => "Input changed",
         MissReason::Command => "Command changed",
         MissReason::Env => "Environment changed",

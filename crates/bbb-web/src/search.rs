@@ -23,7 +23,7 @@ const MAX_QUERY_BYTES: usize = 2048;
 const RECENT_BUILDS: usize = 200;
 const MAX_INSTANCES: usize = 8;
 /// Shorter text would match the beginning of many ids and commits by chance.
-const MIN_PREFIX_BYTES: usize = 4;
+pub(crate) const MIN_PREFIX_BYTES: usize = 4;
 
 /// The filters of the history that a text is tried with.
 const BUILD_FILTERS: [(&str, &str); 9] = [

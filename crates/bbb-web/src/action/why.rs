@@ -1,13 +1,13 @@
 //! Why an action was not cached: the answer in a sentence, then its proof.
 
-use bbb_explain::{ActionDiff, Explanation};
-use bbb_facts::{ActionRow, MissReason, Outcome};
+use bbb_explain::{ActionDiff, EarlierBuild, Explanation};
+use bbb_facts::{ActionRow, Cause, MissReason, Outcome};
 use bbb_html::{Page, Tone, banner, command, format, section};
 use maud::html;
 use serde::Serialize;
 
-use super::subject::{MAX_RUNS, Subject};
-use crate::error::{Error, Result};
+use super::subject::Subject;
+use crate::error::Error;
 use crate::parts::{AllColumns, build_link, run_url};
 use crate::visit::{Answer, Visit};
 use crate::{connect, diff, urls};
@@ -16,7 +16,9 @@ use crate::{connect, diff, urls};
 struct Why<'a> {
     reason: MissReason,
     sentence: &'a str,
+    causes: &'a [Cause],
     earlier: Option<AllColumns<ActionRow>>,
+    earlier_build: Option<&'a EarlierBuild>,
     diff: Option<&'a ActionDiff>,
 }
 
@@ -32,34 +34,21 @@ pub(super) async fn page(visit: Visit) -> Answer {
                 })?;
             bbb_explain::explain_against(cas, &visit.site.redaction, other, digest).await?
         }
-        (None, Some(run)) => {
-            bbb_explain::explain(cas, &visit.site.redaction, run, &history(&visit, run).await?)
-                .await?
-        }
-        (None, None) => Explanation {
-            reason: MissReason::Unknown,
-            sentence: "No finished request for this action is recorded yet.".to_owned(),
-            earlier: None,
-            diff: None,
-        },
+        (None, Some(run)) => visit.site.explainer.explain(run).await?,
+        (None, None) => Explanation::plain(
+            MissReason::Unknown,
+            "No finished request for this action is recorded yet.",
+        ),
     };
     let why = Why {
         reason: explanation.reason,
         sentence: &explanation.sentence,
+        causes: &explanation.causes,
         earlier: explanation.earlier.clone().map(AllColumns),
+        earlier_build: explanation.earlier_build.as_ref(),
         diff: explanation.diff.as_ref(),
     };
     visit.answer(&why, |why| draw(&visit, &subject, why))
-}
-
-/// Earlier requests for the same action or for one of the same shape.
-pub(super) async fn history(visit: &Visit, run: &ActionRow) -> Result<Vec<ActionRow>> {
-    let index = &visit.site.index;
-    let mut rows = index.runs(&run.action, Some(run.ts), MAX_RUNS).await?;
-    if run.shape != 0 {
-        rows.extend(index.of_shape(run.shape, Some(run.ts), MAX_RUNS).await?);
-    }
-    Ok(rows)
 }
 
 fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
@@ -73,11 +62,15 @@ fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
             @if let Some(AllColumns(earlier)) = &explanation.earlier {
                 p.muted {
                     "Compared with " a href=[run_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
-                    @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) } "."
+                    @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) }
+                    @if let Some(build) = explanation.earlier_build { (build.origin()) } "."
                 }
             } @else if let Some(changes) = &explanation.diff {
                 p.muted { "Compared with " a href=(urls::action(instance, &changes.before)) { "this action" } "." }
             }
+        }
+        @if !explanation.causes.is_empty() {
+            (section("Root causes", html! { ul { @for cause in explanation.causes { li { (diff::cause(cause)) } } } }))
         }
         @if let Some(changes) = &explanation.diff { (diff::action(instance, changes)) }
         (section("In a terminal", command(&in_terminal)))

@@ -26,7 +26,7 @@ pub(super) fn send<R: Serialize>(
     body: impl FnOnce() -> Markup,
 ) -> Answer {
     visit.answer(&Answered { conclusions, report }, |_| {
-        page.body(conclusion::draw(visit, conclusions)).body(body())
+        page.findings(conclusion::draw(visit, conclusions)).body(body())
     })
 }
 

@@ -2,13 +2,15 @@
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{self, NONE, bytes, count, percent, plural};
-use bbb_html::{Column, Figures, Nav, Table, empty, meter, section, section_with};
+use bbb_html::{Column, Figures, Nav, Table, Tone, empty, meter, section, section_with};
 use bbb_index::rollup::Conflict;
 use bbb_trends::Resources;
 use bbb_trends::cache::{self, Evictions, Lookups, Report};
 use maud::{Markup, html};
 
 use super::layout::{self, hours, remark};
+use super::{answer, cache_causes};
+use crate::conclusion::{Conclusion, Sentence};
 use crate::parts::miss_label;
 use crate::urls;
 use crate::visit::{Answer, Visit};
@@ -16,19 +18,53 @@ use crate::visit::{Answer, Visit};
 /// The causes of misses that a row of a ranking names.
 const MAIN_CAUSES: usize = 2;
 
-pub(super) async fn page(visit: Visit, view: fn(&Visit, &Report) -> Markup) -> Answer {
+/// The conclusions and the body of one tab.
+type Tab = (fn(&Report) -> Vec<Conclusion>, fn(&Visit, &Report) -> Markup);
+
+pub(super) const OVERVIEW: Tab = (cache_causes::conclusions, overview);
+pub(super) const TARGETS: Tab = (costliest_target, targets);
+pub(super) const DETERMINISM: Tab = (most_differing, determinism);
+pub(super) const EVICTIONS: Tab = (cost_of_evictions, evictions);
+
+pub(super) async fn page(visit: Visit, (conclude, view): Tab) -> Answer {
     let period = layout::period(&visit)?;
     // Ranking the targets is most of the work.
     let shows_targets = visit.wants_json || visit.url.path().contains("/targets");
     let filter = shows_targets.then(|| layout::filter(&visit));
     let report =
         visit.site.index.read(move |db| cache::report(db, period, filter.as_deref())).await?;
-    visit.answer(&report, |report| {
-        layout::page(&visit, Nav::Cache, period).body(view(&visit, report))
-    })
+    let page = layout::page(&visit, Nav::Cache, period);
+    answer::send(&visit, page, &conclude(&report), &report, || view(&visit, &report))
 }
 
-pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
+fn costliest_target(report: &Report) -> Vec<Conclusion> {
+    let Some(first) = report.targets.first().filter(|it| it.run_us > 0) else { return Vec::new() };
+    let text = answer::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
+        .words(format!(" took longest: {} in {}.", hours(first.run_us), plural(first.misses, "action")));
+    let url = first.name.contains(':').then(|| answer::target_until(&first.name, report.period.to));
+    vec![answer::conclude("costliest_target", Tone::Info, text, url)]
+}
+
+fn most_differing(report: &Report) -> Vec<Conclusion> {
+    let Some(first) = report.nondeterministic.first() else { return Vec::new() };
+    let text = answer::with_name(Sentence::default(), &first.target)
+        .words(format!(" gave different outputs for equal inputs {}.", plural(first.count, "time")));
+    vec![answer::conclude("nondeterministic", Tone::Warn, text, None)]
+}
+
+fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
+    let (tone, text) = match report.rerun_after_eviction.actions {
+        0 if report.evictions.is_empty() => return Vec::new(),
+        0 => (Tone::Good, "No action is known to have run again because of an eviction.".to_owned()),
+        actions => (
+            Tone::Info,
+            format!("{} ran again because a result or an output was no longer in the cache.", plural(actions, "action")),
+        ),
+    };
+    vec![answer::conclude("evictions", tone, Sentence::new(text), None)]
+}
+
+fn overview(visit: &Visit, report: &Report) -> Markup {
     let Report { total, series, .. } = report;
     let series = layout::since_first(series, |point| point.hits + point.misses > 0);
     let lookups = total.hits + total.misses;
@@ -38,7 +74,7 @@ pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
     let figures = Figures::new()
         .figure(
             "Action cache hit rate",
-            percent(total.hits, lookups),
+            answer::opens(&answer::builds_of(report.period), percent(total.hits, lookups)),
             format!("of {}", plural(lookups, "action")),
         )
         .figure("Run time saved by hits", hours(total.saved_us), "")
@@ -54,6 +90,7 @@ pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
         report.period,
         series.iter().map(|point| point.day),
     )
+    .links(series.iter().map(|it| answer::builds(it.day, report.period.end_of_step(it.day))).collect())
     .series("Hit rate", Mark::Line(3), series.iter().map(rate));
     let mut causes = Table::new(
         "Causes of misses",
@@ -61,7 +98,8 @@ pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
     );
     for misses in &total.reasons {
         let cause = html! { span title=(misses.reason.doc()) { (miss_label(misses.reason)) } };
-        let actions = html! { (count(misses.actions)) (meter(misses.actions, total.misses)) };
+        let url = cache_causes::reason_url(misses.reason, report.period);
+        let actions = html! { (answer::opens(&url, count(misses.actions))) (meter(misses.actions, total.misses)) };
         causes.row(&[&cause, &actions, &hours(misses.run_us)]);
     }
     let unknown = empty(
@@ -72,11 +110,14 @@ pub(super) fn overview(visit: &Visit, report: &Report) -> Markup {
     html! {
         (figures)
         div.columns { (section("Hit rate", chart)) (section("Causes of misses", causes.or(unknown))) }
+        @if !report.causes.is_empty() {
+            (section_with("Root causes", "An action can have several", cache_causes::table(report)))
+        }
         (section("By kind of action", kinds))
     }
 }
 
-pub(super) fn targets(visit: &Visit, report: &Report) -> Markup {
+fn targets(visit: &Visit, report: &Report) -> Markup {
     if report.targets.is_empty() && layout::filter(visit).is_empty() {
         return layout::nothing_recorded(visit, "targets");
     }
@@ -84,7 +125,7 @@ pub(super) fn targets(visit: &Visit, report: &Report) -> Markup {
     html! { (layout::label_filter(visit)) (section("Targets whose misses took longest", table)) }
 }
 
-pub(super) fn determinism(_: &Visit, report: &Report) -> Markup {
+fn determinism(_: &Visit, report: &Report) -> Markup {
     if report.nondeterministic.is_empty() {
         let how = html! {
             p { "Outputs are compared whenever a cached action runs again. To check all actions:" }
@@ -111,7 +152,7 @@ pub(super) fn determinism(_: &Visit, report: &Report) -> Markup {
     section_with(title, "Each makes the actions that depend on it miss", table)
 }
 
-pub(super) fn evictions(visit: &Visit, report: &Report) -> Markup {
+fn evictions(visit: &Visit, report: &Report) -> Markup {
     let rerun = &report.rerun_after_eviction;
     if report.evictions.is_empty() && rerun.actions == 0 {
         return empty(

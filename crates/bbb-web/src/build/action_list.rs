@@ -2,10 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
-use bbb_facts::{MissReason, Outcome};
+use bbb_facts::{Cause, MissReason, Outcome, Timestamp};
 use bbb_html::{Column, Filters, Table, Tone, format};
-use bbb_timeline::{Action, ActionSet};
+use bbb_misses::Misses;
+use bbb_timeline::Action;
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -13,6 +15,7 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Search, Window, choice};
+use super::why_ran::Explained;
 use super::{progress, time_spent};
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
@@ -51,9 +54,9 @@ struct View {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let actions = build.actions(&visit.site).await?;
+    let explained = Explained::load(&visit, &build).await?;
     let unfinished = unfinished(&visit, &build).await;
-    blocking(move || show(&visit, &build, &actions, &unfinished)).await?
+    blocking(move || show(&visit, &build, &explained, &unfinished)).await?
 }
 
 /// Redirects from the start of a hash, which is all that the timeline has, to the action.
@@ -77,10 +80,13 @@ async fn unfinished(visit: &Visit, build: &Invocation) -> Vec<Action> {
     progress::as_actions(&progress::read(&visit.site, build).await.actions)
 }
 
-fn show(visit: &Visit, build: &Invocation, actions: &ActionSet, unfinished: &[Action]) -> Answer {
-    let all: Vec<_> = actions.and_unfinished(unfinished).collect();
+fn show(visit: &Visit, build: &Invocation, explained: &Explained, unfinished: &[Action]) -> Answer {
+    let all: Vec<_> = explained.actions.and_unfinished(unfinished).collect();
     let order = choice(visit, "sort", &ORDERS)?;
     let mut chosen = filter(visit, &all)?;
+    if let Some(line) = visit.url.get("cause") {
+        retain_cause(&mut chosen, explained.misses.as_deref(), line)?;
+    }
     let conclusions = conclude(&chosen, all.len()).into_iter().collect();
     match order {
         "name" => chosen.sort_by_key(|action| (&action.target, &action.output)),
@@ -181,6 +187,19 @@ fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> 
     Ok(chosen.collect())
 }
 
+/// Keeps the runs that have the root cause in `line`.
+fn retain_cause(actions: &mut Vec<&Action>, misses: Option<&Misses>, line: &str) -> Result<()> {
+    let wanted = Cause::parse(line).ok_or_else(|| {
+        Error::bad_request(format!("Cannot read cause={line}: expected a line such as \"file changed lib/a.h\"."))
+    })?;
+    let misses = misses.ok_or_else(|| Error::unavailable(io::Error::other("the causes of misses are not known yet")))?;
+    actions.retain(|action| {
+        let row = misses.get(Timestamp(action.end_us()), action.digest.hex().as_str());
+        action.outcome.ran() && row.is_some_and(|row| row.causes().any(|cause| cause == wanted))
+    });
+    Ok(())
+}
+
 fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
     let mut mnemonics = BTreeSet::new();
     mnemonics
@@ -188,7 +207,7 @@ fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
     let mut kinds = vec![("", "Any")];
     kinds.extend(mnemonics.into_iter().take(MAX_MNEMONICS).map(|name| (name, name)));
     let mut filters = Filters::new(&visit.url).text("q", "Name or digest");
-    for (name, label) in [("target", "Target"), ("worker", "Worker")] {
+    for (name, label) in [("target", "Target"), ("worker", "Worker"), ("cause", "Root cause")] {
         if visit.url.get(name).is_some() {
             filters = filters.text(name, label);
         }

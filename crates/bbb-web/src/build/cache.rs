@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bbb_facts::{MissReason, Outcome, TransferRow};
 use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
+use bbb_misses::{Group, Wording};
 use bbb_timeline::{Action, ActionSet};
 use maud::{Markup, html};
 use serde::Serialize;
@@ -16,6 +17,8 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
+use super::why_ran::{self, Explained};
+use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
 use crate::memo::blocking;
 use crate::parts::miss_label;
@@ -25,6 +28,9 @@ const PAGE_ROWS: usize = 10;
 
 #[derive(Serialize)]
 struct View<'a> {
+    conclusions: Vec<Conclusion>,
+    /// The runs by their root causes.
+    causes: Paged<&'a Group>,
     action_cache: Rate,
     /// The blobs that the client asked about before uploading.
     cas: Rate,
@@ -78,17 +84,20 @@ impl Rate {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let actions = build.actions(&visit.site).await?;
+    let explained = Explained::load(&visit, &build).await?;
     let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
-    blocking(move || show(&visit, &build, &actions, &transfers)).await?
+    blocking(move || show(&visit, &build, &explained, &transfers)).await?
 }
 
 fn show(
     visit: &Visit,
     build: &Invocation,
-    actions: &ActionSet,
+    Explained { actions, misses: analysis }: &Explained,
     transfers: &[TransferRow],
 ) -> Answer {
+    let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
+    let causes = groups.filter(|group| !group.causes.is_empty()).collect();
+    let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));
     let of_kind = |op: &'static str| transfers.iter().filter(move |row| row.op == op);
     let blobs = |op| of_kind(op).map(|row| row.requests).sum();
     let bytes = |op| of_kind(op).map(|row| row.bytes).sum();
@@ -97,6 +106,8 @@ fn show(
     misses.sort_by_cached_key(|action| action.start_us);
     let totals = &build.summary.actions;
     let view = View {
+        conclusions: why_ran::conclude(visit, analysis.as_deref(), Wording::Build, evidence),
+        causes: Window::named(visit, "causes", PAGE_ROWS)?.cut(causes),
         action_cache: Rate { hits: totals.hits, misses: totals.misses() },
         cas: Rate { hits: blobs("present"), misses: blobs("missing") },
         local_cache: build.events.metrics.as_ref().map_or_else(Rate::default, |metrics| Rate {
@@ -109,7 +120,9 @@ fn show(
         mnemonics: Window::named(visit, "mnemonics", PAGE_ROWS)?.cut(by_mnemonic(actions)),
         misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
     };
-    frame::answer(visit, build, Tab::Cache, &view, |page| page.body(draw(visit, build, &view)))
+    frame::answer(visit, build, Tab::Cache, &view, |page| {
+        page.findings(conclusion::draw(visit, &view.conclusions)).body(draw(visit, build, actions, &view))
+    })
 }
 
 fn by_reason(misses: &[&Action]) -> Vec<Reason> {
@@ -140,13 +153,14 @@ fn by_mnemonic(actions: &ActionSet) -> Vec<Mnemonic<'_>> {
     rows
 }
 
-fn draw(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
+fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>) -> Markup {
     let View { action_cache, cas, local_cache, .. } = view;
+    let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
     let figures = Figures::new()
         .figure(
             "Action cache",
-            action_cache.percent(),
-            action_cache.note("action", "cached", "No lookups"),
+            html! { a.quiet href=(with_outcome("miss")) { (action_cache.percent()) } },
+            html! { a.quiet href=(with_outcome("hit")) { (action_cache.note("action", "cached", "No lookups")) } },
         )
         .figure(
             "Blob store (CAS)",
@@ -163,6 +177,11 @@ fn draw(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
     html! {
         (figures)
         @if action_cache.total() == 0 { (frame::no_actions(visit, build)) }
+        @if view.causes.total > 0 {
+            (section_with("Root causes", "Generated inputs are followed back to what changed them", html! {
+                (why_ran::cause_table(build, actions, &view.causes.items)) (view.causes.links(&visit.url))
+            }))
+        }
         div.columns {
             @if !view.reasons.is_empty() { (section("Why actions missed", reason_table(build, &view.reasons))) }
             @if view.mnemonics.total > 0 {
@@ -190,7 +209,7 @@ fn reason_table(build: &Invocation, reasons: &[Reason]) -> Table {
         };
         table.row(&[
             &html! { a href=(url) { (miss_label(row.reason)) } span.sub { (meaning.replace('`', "")) } },
-            &format::count(row.actions),
+            &html! { a.quiet href=(url) tabindex="-1" { (format::count(row.actions)) } },
             &or_dash(row.exec_us, format::micros),
         ]);
     }
@@ -206,10 +225,12 @@ fn mnemonic_table(build: &Invocation, rows: &[Mnemonic<'_>]) -> Table {
     ];
     let mut table = Table::new("Hits by kind", columns);
     for Mnemonic { mnemonic, rate } in rows {
+        let url = build.url("actions").with("mnemonic", mnemonic);
+        let count = |outcome, count| html! { a.quiet href=(url.with("outcome", outcome)) { (format::count(count)) } };
         table.row(&[
-            &html! { a href=(build.url("actions").with("mnemonic", mnemonic)) { (mnemonic) } },
-            &format::count(rate.hits),
-            &format::count(rate.misses),
+            &html! { a href=(url) { (mnemonic) } },
+            &count("hit", rate.hits),
+            &count("miss", rate.misses),
             &html! { (rate.percent()) (meter(rate.hits, rate.total())) },
         ]);
     }

@@ -1,6 +1,7 @@
 //! Two builds side by side: figures, settings, results, lost cache hits and slowdowns.
 
-use bbb_html::{Column, Nav, Page, Table, format, section, section_with};
+use bbb_html::{Column, Nav, Page, Table, Tone, format, section, section_with};
+use bbb_misses::{Group, Wording};
 use bbb_timeline::Action;
 use maud::{Markup, Render, html};
 use serde::Serialize;
@@ -9,7 +10,9 @@ use super::differences::{self, Change, Pair};
 use super::invocation::Invocation;
 use super::labels::{self, Label, or_dash};
 use super::list::{Paged, Window};
+use super::why_ran::{self, Explained};
 use super::{cache, details, frame};
+use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::Result;
 use crate::memo::blocking;
 use crate::stored::digest_text;
@@ -20,6 +23,7 @@ const PAGE_ROWS: usize = 15;
 
 #[derive(Serialize)]
 struct View<'a> {
+    conclusions: Vec<Conclusion>,
     before: &'a Invocation,
     after: &'a Invocation,
     settings: Paged<Change<String>>,
@@ -34,15 +38,29 @@ struct View<'a> {
 pub(super) async fn page(visit: Visit) -> Answer {
     let (before, after) = tokio::try_join!(load(&visit, "id"), load(&visit, "other"))?;
     let before_actions = before.actions(&visit.site).await?;
-    let after_actions = after.actions(&visit.site).await?;
+    let (explained, changes) = tokio::join!(
+        Explained::load(&visit, &after),
+        after.changes_since(&before, &visit.site, why_ran::PATIENCE),
+    );
+    let after_actions = explained?.actions;
     blocking(move || {
         let window = |name| Window::named(&visit, name, PAGE_ROWS);
         let actions = differences::actions(&before_actions, &after_actions);
+        let results = differences::results(&before, &after);
+        let proof = |group: Option<&Group>| {
+            let (ts, digest) = &group?.first;
+            let earlier = &changes.as_ref()?.get(*ts, digest)?.previous;
+            Some(why_ran::proof_url(&after, &after_actions, group?)?.with("against", earlier))
+        };
+        let mut conclusions: Vec<_> = new_failures(&results).into_iter().collect();
+        conclusions.extend(duration(&before, &after));
+        conclusions.extend(why_ran::conclude(&visit, changes.as_deref(), Wording::Comparison, proof));
         let view = View {
+            conclusions,
             before: &before,
             after: &after,
             settings: window("settings")?.cut(differences::settings(&before, &after)),
-            results: window("results")?.cut(differences::results(&before, &after)),
+            results: window("results")?.cut(results),
             lost_hits: window("lost_hits")?.cut(actions.lost_hits),
             ran_again: window("ran_again")?.cut(actions.ran_again),
             added: window("added")?.cut(actions.added),
@@ -60,6 +78,37 @@ async fn load(visit: &Visit, placeholder: &str) -> Result<Invocation> {
     Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))
 }
 
+/// Names the targets that fail now and passed before.
+fn new_failures(results: &[Change<Label>]) -> Option<Conclusion> {
+    let has_tone = |label: Option<Label>, tone| label.is_some_and(|label| label.0 == tone);
+    let mut broken =
+        results.iter().filter(|it| has_tone(it.before, Tone::Good) && has_tone(it.after, Tone::Bad));
+    let first = Sentence::default().name(&broken.next()?.name);
+    let text = match broken.count() as u64 {
+        0 => first.words(" passed in the first build and fails in the second."),
+        others => first.words(format!(
+            " and {} passed in the first build and fail in the second.",
+            format::plural(others, "other target")
+        )),
+    };
+    Some(Conclusion { kind: "new_failures", tone: Tone::Bad, text, url: None })
+}
+
+/// Compares the durations of two builds that have ended.
+fn duration(before: &Invocation, after: &Invocation) -> Option<Conclusion> {
+    if before.is_running() || after.is_running() {
+        return None;
+    }
+    let [first, second] = [before, after].map(|build| build.summary.duration_ms);
+    let text = if first.abs_diff(second) <= first.max(second) / 10 {
+        format!("Both builds took about {}.", format::millis(second))
+    } else {
+        format!("The second build took {}, the first {}.", format::millis(second), format::millis(first))
+    };
+    let url = Some(after.url("timing"));
+    Some(Conclusion { kind: "duration", tone: Tone::Info, text: Sentence::new(text), url })
+}
+
 fn draw(visit: &Visit, view: &View<'_>) -> Page {
     let View { before, after, .. } = view;
     let misses = |pairs: &[Pair<'_>]| miss_table(visit, after.id(), pairs);
@@ -73,6 +122,7 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
     Page::new(Nav::Builds, "Compare builds")
         .crumb("Builds", &urls::history())
         .action(html! { a.button href=(urls::compare(after.id(), before.id())) { "Swap" } })
+        .findings(conclusion::draw(visit, &view.conclusions))
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
             (figures(before, after))

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use bbb_events::Build;
+use bbb_events::{Build, TestAttempt};
 use bbb_facts::Outcome;
 use bbb_timeline::{Action, ActionSet};
 use serde::Serialize;
@@ -89,10 +89,12 @@ pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Change<Lab
     changes
 }
 
-/// The tests that took longer, in milliseconds, by how much.
+/// The tests that took longer, in milliseconds, by how much. A cached result has the duration of another build's run.
 pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Change<u64>> {
     let times = |build: &Build| {
-        build.tests.iter().map(|test| (test.label.clone(), test.duration_ms)).collect()
+        let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;
+        let ran = build.tests.iter().filter(|test| !test.attempts.iter().any(is_cached));
+        ran.map(|test| (test.label.clone(), test.duration_ms)).collect()
     };
     let loss = |change: &Change<u64>| {
         slowdown(change.before?.saturating_mul(1000), change.after?.saturating_mul(1000))

@@ -1,11 +1,13 @@
 //! Joins a build's events with the rows that the cluster recorded for it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbb_events::{Build, CommitLink, Outcome};
 use bbb_facts::{BuildStatus, RunId, Timestamp};
 use bbb_html::Url;
 use bbb_index::Attempts;
+use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_timeline::{ActionSet, Converter, Summary};
 use serde::Serialize;
@@ -193,6 +195,27 @@ impl Invocation {
         // Another run may take over the id.
         let number = number ^ self.events.start_ms.rotate_left(32);
         Version { number, growing: self.is_running() }
+    }
+
+    /// Why its actions ran. `None` if that is not known within `patience`.
+    pub(super) async fn misses(&self, site: &Site, patience: Duration) -> Option<Arc<Misses>> {
+        if self.summary.action_rows() == 0 {
+            return Some(Arc::default());
+        }
+        site.explainer.of_build(&self.indexed_id, patience).await
+    }
+
+    /// How its actions differ from those of `before`. `None` if that is not known within `patience`.
+    pub(super) async fn changes_since(
+        &self,
+        before: &Self,
+        site: &Site,
+        patience: Duration,
+    ) -> Option<Arc<Misses>> {
+        if self.summary.action_rows() == 0 || before.summary.action_rows() == 0 {
+            return Some(Arc::default());
+        }
+        site.explainer.between(&before.indexed_id, &self.indexed_id, patience).await
     }
 
     pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {

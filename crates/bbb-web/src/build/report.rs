@@ -67,7 +67,7 @@ fn verdict(build: &Invocation, view: &View, links: &Links) -> String {
     let mut document = Document::new(VERDICT_BYTES);
     document.push(&format!("## {}: {}", labels::build(summary.status).1, code(&summary.title())));
     let mut facts = vec![format::millis(summary.duration_ms)];
-    facts.extend(view.counts().iter().map(|count| markdown::words(count)));
+    facts.extend(view.counts(build).iter().map(|count| markdown::words(count)));
     let sources = [&format::clip(&origin.branch, 80), format::short(&origin.commit)];
     facts.extend(sources.into_iter().filter(|text| !text.is_empty()).map(code));
     facts.push(links.to("Open the build", &urls::build(build.id())));
