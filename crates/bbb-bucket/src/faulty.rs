@@ -281,6 +281,10 @@ impl<S: MultipartStore> MultipartStore for Faulty<S> {
         parts: Vec<PartId>,
     ) -> Result<PutResult> {
         self.before(true).await?;
+        if !self.state().uploads.contains(id) {
+            let source = "NoSuchUpload".into();
+            return Err(object_store::Error::NotFound { path: key.to_string(), source });
+        }
         let completed = self.inner.complete_multipart(key, id, parts).await;
         if completed.is_ok() {
             self.state().uploads.remove(id);

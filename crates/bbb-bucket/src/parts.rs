@@ -115,7 +115,9 @@ impl Upload {
                         Err(error) => match self.store.objects.store.head(&self.key).await {
                             Ok(meta) if meta.size == object_bytes && is_new(&meta) => Ok(()),
                             // Without that answer, "no such upload" is not final.
-                            Err(unknown) if is_missing(&error) && !is_missing(&unknown) => Err(unknown),
+                            Err(unknown) if is_missing(&error) && !is_missing(&unknown) => {
+                                Err(unknown)
+                            }
                             _ => Err(error),
                         },
                     }

@@ -123,7 +123,9 @@ fn options(before: &[String], after: &[String], masker: &Masker) -> Option<Vec<C
             *known = Change::Changed;
         }
     }
-    Some(changes.iter().map(|(name, &change)| Cause::new(CauseKind::Option, change, name)).collect())
+    Some(
+        changes.iter().map(|(name, &change)| Cause::new(CauseKind::Option, change, name)).collect(),
+    )
 }
 
 fn option_name(argument: &str) -> Option<&str> {

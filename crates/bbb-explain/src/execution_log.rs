@@ -85,7 +85,12 @@ impl ExecutionLog {
         Some(inputs)
     }
 
-    fn read_entries(&mut self, compressed: &[u8], function: Function, max: usize) -> io::Result<()> {
+    fn read_entries(
+        &mut self,
+        compressed: &[u8],
+        function: Function,
+        max: usize,
+    ) -> io::Result<()> {
         let mut decoder = zstd::Decoder::with_buffer(compressed)?;
         decoder.window_log_max(MAX_WINDOW_LOG)?;
         let mut stream = BufReader::new(decoder.take(MAX_LOG_BYTES));
@@ -124,7 +129,8 @@ impl ExecutionLog {
                 if path.len().saturating_mul(files.len()) > max {
                     return None;
                 }
-                let files = files.into_iter().map(|it| file(format!("{path}/{}", it.path), it.digest));
+                let files =
+                    files.into_iter().map(|it| file(format!("{path}/{}", it.path), it.digest));
                 of_files(files.collect::<Option<_>>()?)
             }
             Some(proto::Kind::Symlink(proto::Symlink { path, target_path })) => {

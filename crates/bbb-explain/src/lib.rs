@@ -26,7 +26,9 @@ pub use action_diff::{ActionDiff, ValueChange, diff_actions};
 pub use changes::{Changes, compare_actions};
 pub use configuration::around_configuration;
 pub use execution_log::ExecutionLog;
-pub use load::{Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory};
+pub use load::{
+    Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory,
+};
 pub use mask::MASK;
 pub use outputs::{conflict_files, diff_outputs, outputs};
 pub use terminal::Printable;

@@ -10,7 +10,9 @@ use prost::Message as _;
 
 use crate::mask::Masker;
 use crate::text_diff::diff_blobs;
-use crate::{LineKind, TextDiff, compare_actions, conflict_files, diff_outputs, diff_text, diff_trees};
+use crate::{
+    LineKind, TextDiff, compare_actions, conflict_files, diff_outputs, diff_text, diff_trees,
+};
 
 struct Store {
     cas: Arc<dyn Cas>,
@@ -158,14 +160,34 @@ fn masks_secrets_in_variables_and_arguments() {
 async fn says_what_is_invisible_in_a_changed_file() {
     let store = Store::new();
     for (before, after, expected) in [
-        ("a\nend\n", "a\nend", "lost its final newline\n  @ line 1\n    a\n  - end\n  + end  [no newline at the end of the file]"),
-        ("end", "end\n", "gained a final newline\n  @ line 1\n  - end  [no newline at the end of the file]\n  + end"),
-        ("a\n", "a\r\n", "changed only in its line endings\n  @ line 1\n  - a  [LF]\n  + a  [CRLF]"),
+        (
+            "a\nend\n",
+            "a\nend",
+            "lost its final newline\n  @ line 1\n    a\n  - end\n  + end  [no newline at the end of the file]",
+        ),
+        (
+            "end",
+            "end\n",
+            "gained a final newline\n  @ line 1\n  - end  [no newline at the end of the file]\n  + end",
+        ),
+        (
+            "a\n",
+            "a\r\n",
+            "changed only in its line endings\n  @ line 1\n  - a  [LF]\n  + a  [CRLF]",
+        ),
         ("a\r\n", "b\r\n", "changed\n  @ line 1\n  - a\n  + b"),
-        ("a\n", "a  \n", "changed only in trailing whitespace\n  @ line 1\n  - a\n  + a    [2 trailing spaces]"),
+        (
+            "a\n",
+            "a  \n",
+            "changed only in trailing whitespace\n  @ line 1\n  - a\n  + a    [2 trailing spaces]",
+        ),
         ("a\n", "b\t\n", "changed\n  @ line 1\n  - a\n  + b\t  [ends with \"\\t\"]"),
         ("\ta\n", "  a\n", "changed only in whitespace\n  @ line 1\n  - \ta\n  +   a"),
-        ("a\n", "\u{feff}a\n", "gained a byte order mark\n  @ line 1\n  - a\n  + \u{feff}a  [byte order mark]"),
+        (
+            "a\n",
+            "\u{feff}a\n",
+            "gained a byte order mark\n  @ line 1\n  - a\n  + \u{feff}a  [byte order mark]",
+        ),
         ("a\n\n", "a\n", "changed\n  @ line 1\n    a\n  - "),
     ] {
         let before = store.put(store.leaf(before).await.encode_to_vec()).await;

@@ -77,14 +77,19 @@ pub(crate) async fn diff_blobs(
         }
     }
     let [before, after] = texts;
-    off_reactor(move || (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))).await
+    off_reactor(move || {
+        (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))
+    })
+    .await
 }
 
 pub(crate) async fn diff_off_reactor([before, after]: [String; 2]) -> Result<Vec<DiffLine>, Error> {
     off_reactor(move || diff_text(&before, &after)).await
 }
 
-async fn off_reactor<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+async fn off_reactor<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
     let done = bbb_sync::spawn_blocking(work).await;
     done.map_err(|error| bbb_cas::Error::unavailable("comparing text", error.into()).into())
 }
@@ -110,7 +115,8 @@ pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
                 ChangeTag::Delete => LineKind::Removed,
                 ChangeTag::Insert => LineKind::Added,
             };
-            let note = if kind == LineKind::Same { String::new() } else { ends.note(change.value()) };
+            let note =
+                if kind == LineKind::Same { String::new() } else { ends.note(change.value()) };
             lines.push(DiffLine { note, ..line(kind, change.value()) });
         }
     }

@@ -102,7 +102,11 @@ pub async fn diff_trees(cas: &dyn Cas, before: Digest, after: Digest) -> Result<
 }
 
 /// Like [`diff_trees`], but reads no file.
-pub(crate) async fn changed_paths(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TreeDiff, Error> {
+pub(crate) async fn changed_paths(
+    cas: &dyn Cas,
+    before: Digest,
+    after: Digest,
+) -> Result<TreeDiff, Error> {
     let root = |digest| vec![TreeEntry { name: ".".into(), node: TreeNode::Directory { digest } }];
     walk(cas, root(before), root(after)).await
 }
@@ -117,7 +121,11 @@ pub(crate) async fn diff_entries(
     Ok(diff)
 }
 
-async fn walk(cas: &dyn Cas, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Result<TreeDiff, Error> {
+async fn walk(
+    cas: &dyn Cas,
+    before: Vec<TreeEntry>,
+    after: Vec<TreeEntry>,
+) -> Result<TreeDiff, Error> {
     let mut reader = Reader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
     let mut changes = Vec::new();
     let mut pending = differing(".", before, after);

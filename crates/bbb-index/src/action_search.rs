@@ -23,13 +23,15 @@ const MAX_ROWS_READ: u64 = 500_000;
 const MAX_PARTS_READ: usize = 1000;
 const MAX_FILTER_TESTS: usize = 1_000_000;
 
+type GroupOf = dyn Fn(&ActionRow) -> Option<u64> + Send + Sync;
+
 /// Asks for the latest action rows of each of many groups. The caller numbers the groups.
 #[derive(Clone)]
 pub struct ActionSearch {
     /// For each group, a key that all its rows have.
     pub keys: HashMap<u64, Key>,
     /// The group that a row belongs to, if any.
-    pub group_of: Arc<dyn Fn(&ActionRow) -> Option<u64> + Send + Sync>,
+    pub group_of: Arc<GroupOf>,
     /// Only rows of these invocations count; `None` for all.
     pub builds: Option<Vec<String>>,
     /// Only rows from before this time count.

@@ -7,8 +7,8 @@ use std::{
 };
 
 use bbb_facts::{
-    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, NodeRow, Table, TargetRow, TestRow, Timestamp,
-    TransferRow,
+    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, NodeRow, Table, TargetRow, TestRow,
+    Timestamp, TransferRow,
 };
 use bbb_journal::{Key, blocking};
 use bbb_sync::lock;

@@ -34,7 +34,11 @@ pub(crate) async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<Mis
 }
 
 /// Explains the runs of `after` that have a different counterpart in `before`.
-pub(crate) async fn between(sources: &Sources, before: &Build, after: &Build) -> Result<Vec<MissRow>> {
+pub(crate) async fn between(
+    sources: &Sources,
+    before: &Build,
+    after: &Build,
+) -> Result<Vec<MissRow>> {
     let all = load(sources, after).await?;
     let mut runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
     let earlier = Earlier::in_build(&load(sources, before).await?, &runs);
@@ -55,7 +59,8 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let mut runs: Vec<_> = all.runs().collect();
     runs.extend((!alone.outcome.ran()).then_some(&alone));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
-    let build = build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
+    let build =
+        build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
     let earlier = Earlier::in_history(index, &build, &runs).await?;
     runs.retain(|run| run.ts == row.ts);
     Ok(explain(sources, &earlier, &all, &runs).await?.pop())
@@ -155,7 +160,9 @@ async fn read<'a>(
     earlier: &'a Earlier,
     run: &Request,
 ) -> Result<Option<(Compared<'a>, Outputs)>> {
-    let Some(compared) = comparer.nearest(run, &earlier.versions(run)).await? else { return Ok(None) };
+    let Some(compared) = comparer.nearest(run, &earlier.versions(run)).await? else {
+        return Ok(None);
+    };
     let mut outputs = Outputs::default();
     if !run.is_test() {
         (outputs.before, outputs.after) =
@@ -164,7 +171,12 @@ async fn read<'a>(
     Ok(Some((compared, outputs)))
 }
 
-fn miss_row(earlier: &Earlier, run: &Request, reason: MissReason, previous: Option<&Request>) -> MissRow {
+fn miss_row(
+    earlier: &Earlier,
+    run: &Request,
+    reason: MissReason,
+    previous: Option<&Request>,
+) -> MissRow {
     let mut row = run.miss_row(reason);
     if let Some(previous) = previous {
         row.previous = previous.action();

@@ -57,7 +57,11 @@ impl<'a> Comparer<'a> {
     }
 
     /// `None` if an action is not in the cache, or the two are different shards of a test.
-    pub(crate) async fn compare(&self, before: &Request, after: &Request) -> Result<Option<Changes>> {
+    pub(crate) async fn compare(
+        &self,
+        before: &Request,
+        after: &Request,
+    ) -> Result<Option<Changes>> {
         let Some(stores) = self.stores(after) else { return Ok(None) };
         let rules = &self.sources.redaction;
         let changes = compare_actions(&*stores.cas, rules, before.digest, after.digest).await;
@@ -106,7 +110,8 @@ impl<'a> Comparer<'a> {
         if logs.len() >= MAX_LOGS || memory_bytes == 0 {
             return Ok(None);
         }
-        let log = self.read_log(&request.invocation, request.digest.function(), memory_bytes).await?;
+        let log =
+            self.read_log(&request.invocation, request.digest.function(), memory_bytes).await?;
         logs.insert(Arc::clone(&request.invocation), log.clone());
         Ok(log)
     }

@@ -30,13 +30,16 @@ impl Explainer {
             let misses = self.of_build(&row.invocation, PATIENCE).await;
             miss = misses.and_then(|misses| misses.get(row.ts, &row.action).cloned());
         }
-        if miss.as_ref().is_none_or(|it| it.reason == MissReason::Unknown && it.previous.is_empty()) {
+        if miss.as_ref().is_none_or(|it| it.reason == MissReason::Unknown && it.previous.is_empty())
+        {
             miss = analysis::of_request(sources, row).await?;
         }
         let miss = miss.unwrap_or_default();
         let earlier = earlier_row(sources, &miss).await?;
         let mut explanation = match &earlier {
-            Some(earlier) if earlier.action != row.action => difference(sources, earlier, row).await?,
+            Some(earlier) if earlier.action != row.action => {
+                difference(sources, earlier, row).await?
+            }
             _ => None,
         }
         .unwrap_or_else(|| Explanation::plain(miss.reason, sentence(row, &miss)));
@@ -44,7 +47,8 @@ impl Explainer {
         if let Some(earlier) = earlier.as_ref().filter(|earlier| !earlier.invocation.is_empty()) {
             let build = sources.index.build(&earlier.invocation).await?.unwrap_or_default().row;
             let id = earlier.invocation.clone();
-            explanation.earlier_build = Some(EarlierBuild { id, user: build.user_name, branch: build.branch });
+            explanation.earlier_build =
+                Some(EarlierBuild { id, user: build.user_name, branch: build.branch });
         }
         Ok(Explanation { earlier, ..explanation })
     }
@@ -60,10 +64,15 @@ async fn earlier_row(sources: &Sources, miss: &MissRow) -> Result<Option<ActionR
 }
 
 /// `None` if an action is not in the cache.
-async fn difference(sources: &Sources, before: &ActionRow, after: &ActionRow) -> Result<Option<Explanation>> {
+async fn difference(
+    sources: &Sources,
+    before: &ActionRow,
+    after: &ActionRow,
+) -> Result<Option<Explanation>> {
     let mut names = Names::default();
     let comparer = Comparer::new(sources);
-    let [Some(before), Some(after)] = [before, after].map(|row| Request::of(row, &mut names)) else {
+    let [Some(before), Some(after)] = [before, after].map(|row| Request::of(row, &mut names))
+    else {
         return Ok(None);
     };
     let Some(stores) = comparer.stores(&after) else { return Ok(None) };
@@ -79,7 +88,8 @@ async fn difference(sources: &Sources, before: &ActionRow, after: &ActionRow) ->
 }
 
 fn sentence(row: &ActionRow, miss: &MissRow) -> String {
-    const NO_DETAILS: &str = "No details are known, because one of the two actions is not in the cache.";
+    const NO_DETAILS: &str =
+        "No details are known, because one of the two actions is not in the cache.";
     match miss.reason {
         MissReason::Unknown if row.outcome == Outcome::Miss => {
             "The client looked the action up, but has not run it here or uploaded it, so there is nothing to compare.".into()

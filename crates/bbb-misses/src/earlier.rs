@@ -58,7 +58,8 @@ impl Earlier {
         }
         // Another configuration of one's own sources says more than the same configuration of a stranger's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
-            let lacking = runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
+            let lacking =
+                runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
             let lacking: Vec<_> = lacking.collect();
             earlier.find_versions(&search, &lacking, builds, Match::AnyConfiguration).await?;
         }
@@ -79,7 +80,9 @@ impl Earlier {
             let Some(job) = run.job else { continue };
             let groups = [action_group(run), job.exact, job.in_any_configuration];
             let counterpart = groups.iter().find_map(|group| by_job.get(group));
-            earlier.versions.insert(job.exact, counterpart.into_iter().map(|&it| it.clone()).collect());
+            earlier
+                .versions
+                .insert(job.exact, counterpart.into_iter().map(|&it| it.clone()).collect());
         }
         earlier
     }
@@ -98,7 +101,8 @@ impl Earlier {
         let own = own.filter(|own| own.ts < run.started).max_by_key(|own| own.ts);
         let mut versions: Vec<&Request> = Vec::new();
         for version in own.into_iter().chain(self.of_other_builds(run)) {
-            if version.digest != run.digest && versions.iter().all(|it| it.digest != version.digest) {
+            if version.digest != run.digest && versions.iter().all(|it| it.digest != version.digest)
+            {
                 versions.push(version);
             }
         }
@@ -132,7 +136,8 @@ impl Earlier {
 
     /// Remembers the runs whose action or job occurs more than once in the build.
     fn note_repeats(&mut self, runs: &[&Request]) {
-        let groups = |run: &Request| [action_group(run)].into_iter().chain(run.job.map(|it| it.exact));
+        let groups =
+            |run: &Request| [action_group(run)].into_iter().chain(run.job.map(|it| it.exact));
         let mut counts = HashMap::<u64, usize>::new();
         runs.iter().flat_map(|run| groups(run)).for_each(|it| *counts.entry(it).or_default() += 1);
         for &run in runs.iter().filter(|run| run.has_result && run.outcome != Outcome::Merged) {
@@ -255,7 +260,8 @@ async fn related_builds(
     let mut related = HashMap::new();
     for (user, branch) in scopes.into_iter().filter(|scope| *scope != (None, None)) {
         let repo = given(&build.repo);
-        let filter = BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
+        let filter =
+            BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
         for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
             let baseline = relation(build, &other.row);
             let origin = hash((&other.row.user_name, &other.row.branch));

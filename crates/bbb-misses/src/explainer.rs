@@ -79,13 +79,19 @@ impl Explainer {
     /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable, or the answer takes
     /// longer than `patience`; it is then ready for a later call.
     pub async fn of_build(&self, id: &str, patience: Duration) -> Option<Arc<Misses>> {
-        let ask = async { self.ask(Question { build: self.build(id).await?, against: None }).await };
+        let ask =
+            async { self.ask(Question { build: self.build(id).await?, against: None }).await };
         timeout(patience, ask).await.ok()?
     }
 
     /// How the actions that ran in the build `after` differ from their counterparts in `before`.
     /// `None` as for [`Explainer::of_build`].
-    pub async fn between(&self, before: &str, after: &str, patience: Duration) -> Option<Arc<Misses>> {
+    pub async fn between(
+        &self,
+        before: &str,
+        after: &str,
+        patience: Duration,
+    ) -> Option<Arc<Misses>> {
         let ask = async {
             let (build, against) = (self.build(after).await?, self.build(before).await?);
             self.ask(Question { build, against: Some(against) }).await
@@ -170,7 +176,8 @@ impl Question {
             }
         };
         let is_partial = run_count(&self.build) > MAX_COMPARED as u64;
-        let misses = bbb_journal::blocking(move || Ok::<_, bbb_index::Error>(Misses::new(rows, is_partial)));
+        let misses =
+            bbb_journal::blocking(move || Ok::<_, bbb_index::Error>(Misses::new(rows, is_partial)));
         Ok(misses.await?)
     }
 }
@@ -185,14 +192,21 @@ impl Job {
             }
             Err(error) => {
                 let build = &self.question.build.row.invocation;
-                tracing::debug!(build, error = with_causes(&error), "Failed to explain a build's misses");
+                tracing::debug!(
+                    build,
+                    error = with_causes(&error),
+                    "Failed to explain a build's misses"
+                );
             }
         }
     }
 }
 
 /// The stored rows of a build, and new ones for the runs that have none yet.
-pub(crate) async fn stored_and_new(sources: &Sources, build: &Build) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
+pub(crate) async fn stored_and_new(
+    sources: &Sources,
+    build: &Build,
+) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
     let stored = sources.index.misses_of(&build.row.invocation).await?;
     if stored.len() as u64 >= run_count(build).min(MAX_COMPARED as u64) {
         return Ok((stored, Vec::new()));

@@ -54,7 +54,10 @@ impl Misses {
         }
         if left_out > 0 {
             let verb = if left_out == 1 { "affects" } else { "each affect" };
-            let text = format!("{} {verb} no more actions than these.", format::plural(left_out, "further cause"));
+            let text = format!(
+                "{} {verb} no more actions than these.",
+                format::plural(left_out, "further cause")
+            );
             findings.push(Finding { group: None, pieces: vec![Piece::Words(text)] });
         }
         findings
@@ -63,13 +66,16 @@ impl Misses {
 
 impl Display for Finding<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pieces.iter().try_for_each(|(Piece::Words(text) | Piece::Name(text))| f.write_str(text))
+        self.pieces
+            .iter()
+            .try_for_each(|(Piece::Words(text) | Piece::Name(text))| f.write_str(text))
     }
 }
 
 fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
     let bound = if group.is_lower_bound { "At least " } else { "" };
-    let verb = if wording == Wording::Build { "ran" } else { "could not reuse the first build's results" };
+    let verb =
+        if wording == Wording::Build { "ran" } else { "could not reuse the first build's results" };
     let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
     if group.causes.is_empty() {
         let because = because(group.reason, group.actions == 1)?;
@@ -79,7 +85,9 @@ fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
     pieces.extend(clauses(&group.causes));
     pieces.push(Piece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
     if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
-        pieces.push(Piece::Words(" The cache does not have their names; Bazel reports them with ".into()));
+        pieces.push(Piece::Words(
+            " The cache does not have their names; Bazel reports them with ".into(),
+        ));
         pieces.push(Piece::Name("--execution_log_compact_file".into()));
         pieces.push(Piece::Words(".".into()));
     }
@@ -134,15 +142,21 @@ fn other_causes(group: &Group) -> String {
 /// The clause for a reason that needs no root cause.
 fn because(reason: MissReason, is_one: bool) -> Option<&'static str> {
     let (one, many) = match reason {
-        MissReason::New => ("no earlier run of it is recorded", "no earlier run of them is recorded"),
+        MissReason::New => {
+            ("no earlier run of it is recorded", "no earlier run of them is recorded")
+        }
         MissReason::Evicted => {
             ("its result was no longer in the cache", "their results were no longer in the cache")
         }
         MissReason::Incomplete => {
             ("one of its cached outputs was evicted", "some of their cached outputs were evicted")
         }
-        MissReason::NotCacheable => ("it is marked as not cacheable", "they are marked as not cacheable"),
-        MissReason::Skipped => ("the client did not ask the cache", "the client did not ask the cache"),
+        MissReason::NotCacheable => {
+            ("it is marked as not cacheable", "they are marked as not cacheable")
+        }
+        MissReason::Skipped => {
+            ("the client did not ask the cache", "the client did not ask the cache")
+        }
         MissReason::FailedBefore => (
             "it failed last time, and failures are not cached",
             "they failed last time, and failures are not cached",

@@ -90,7 +90,8 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
     let group = |(members, causes): (Vec<usize>, Vec<Cause>)| {
         let members = || members.iter().map(|&at| &rows[at]);
         let first = members().next()?;
-        let has_others = |row: &&MissRow| row.more_causes || row.causes.lines().count() > causes.len();
+        let has_others =
+            |row: &&MissRow| row.more_causes || row.causes.lines().count() > causes.len();
         let may_lack_rows = members().filter(|row| row.more_causes).count() < incomplete_rows;
         Some(Group {
             reason: first.reason,
@@ -104,7 +105,8 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
         })
     };
     let without_causes = by_reason.into_values().map(|members| (members, Vec::new()));
-    let mut groups: Vec<_> = by_members.into_iter().chain(without_causes).filter_map(group).collect();
+    let mut groups: Vec<_> =
+        by_members.into_iter().chain(without_causes).filter_map(group).collect();
     groups.sort_by_key(|group| (Reverse((group.actions, group.exec_us)), group.first.0));
     groups
 }

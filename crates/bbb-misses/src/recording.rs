@@ -60,13 +60,18 @@ impl Recording {
                     waiting.insert(id, Waiting { last_run: now, due: now + SETTLED_AFTER });
                 }
             }
-            let next = waiting.iter_mut().filter(|(_, it)| it.due <= now).min_by_key(|(_, it)| it.due);
+            let next =
+                waiting.iter_mut().filter(|(_, it)| it.due <= now).min_by_key(|(_, it)| it.due);
             let Some((id, build)) = next else {
                 sleep(TICK).await;
                 continue;
             };
             let is_done = self.record(id).await.unwrap_or_else(|error| {
-                tracing::debug!(id, error = with_causes(&error), "Failed to explain a build's misses; retrying");
+                tracing::debug!(
+                    id,
+                    error = with_causes(&error),
+                    "Failed to explain a build's misses; retrying"
+                );
                 false
             });
             // The longer a build has been quiet, the less often it is asked about.

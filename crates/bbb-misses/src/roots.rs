@@ -148,7 +148,8 @@ impl<'a> Tracer<'a> {
         let roots = async move {
             let mut roots = Roots { has_more: changes.inputs.truncated, ..Roots::default() };
             for cause in &changes.settings {
-                let name = if cause.kind == CauseKind::Command { &*after.target } else { &cause.name };
+                let name =
+                    if cause.kind == CauseKind::Command { &*after.target } else { &cause.name };
                 roots.add(self.cause(cause.kind, cause.change, name));
             }
             for input in &changes.inputs.changes {
@@ -214,7 +215,8 @@ impl<'a> Tracer<'a> {
         // Another person's version can have the same output, and differ by that person's edits.
         rows.retain(|row| self.earlier.share_origin(&row.invocation, &reader.invocation));
         let mut names = Names::default();
-        let mut versions: Vec<_> = rows.iter().filter_map(|it| Request::of(it, &mut names)).collect();
+        let mut versions: Vec<_> =
+            rows.iter().filter_map(|it| Request::of(it, &mut names)).collect();
         versions.dedup_by_key(|version| version.digest);
         let versions = versions.iter().take(TRIED_ACTIONS).collect();
         let Some(version) = self.first_to_write(versions, old).await? else { return Ok(None) };
@@ -233,7 +235,12 @@ impl<'a> Tracer<'a> {
             Some(&neighbours),
             self.hits_by_size.get(&content.size_bytes()),
         ];
-        lists.into_iter().flatten().flat_map(|list| list.iter().take(TRIED_ACTIONS)).copied().collect()
+        lists
+            .into_iter()
+            .flatten()
+            .flat_map(|list| list.iter().take(TRIED_ACTIONS))
+            .copied()
+            .collect()
     }
 
     async fn first_to_write<'r>(

@@ -67,7 +67,10 @@ async fn says_that_a_first_build_has_no_earlier_run_and_that_a_lost_result_was_l
     let second = cluster.build(&mut Checkout::new("ci", "main")).await;
     let because = |why| [format!("10 actions ran because {why}.")];
     assert_eq!(cluster.sentences(&first).await, because("no earlier run of them is recorded"));
-    assert_eq!(cluster.sentences(&second).await, because("their results were no longer in the cache"));
+    assert_eq!(
+        cluster.sentences(&second).await,
+        because("their results were no longer in the cache")
+    );
 }
 
 #[tokio::test]
@@ -84,7 +87,12 @@ async fn a_comparison_names_all_that_differs_from_the_chosen_build() {
     let link = misses.rows().iter().find(|row| row.mnemonic == "Link").unwrap();
     assert!(link.causes.contains("file changed src/c1.c"), "{link:?}");
     let first = misses.findings(Wording::Comparison)[0].to_string();
-    assert!(first.starts_with("3 actions could not reuse the first build's results because src/c1.c changed."), "{first}");
+    assert!(
+        first.starts_with(
+            "3 actions could not reuse the first build's results because src/c1.c changed."
+        ),
+        "{first}"
+    );
 }
 
 #[tokio::test]
@@ -95,7 +103,11 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     let explainer = cluster.node().await;
     let sources = explainer.sources();
     for node in ["n0", "n1", "n0"] {
-        let recording = Recording { sources: sources.clone(), node: node.into(), journal: cluster.journal.clone() };
+        let recording = Recording {
+            sources: sources.clone(),
+            node: node.into(),
+            journal: cluster.journal.clone(),
+        };
         assert!(recording.record(&id).await.unwrap());
         cluster.journal.flush().await.unwrap();
         sources.index.sync().await.unwrap();

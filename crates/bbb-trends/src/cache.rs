@@ -181,7 +181,8 @@ fn root_causes(db: &Connection, period: Period) -> Result<(Vec<RootCause>, Vec<R
             lost_hits: alone.count,
             lost_us: alone.sum,
         };
-        let is_setting = matches!(kind, CauseKind::Variable | CauseKind::Option | CauseKind::Property);
+        let is_setting =
+            matches!(kind, CauseKind::Variable | CauseKind::Option | CauseKind::Property);
         if is_setting && alone.count > 0 {
             settings.offer((alone.count, alone.sum), &line, || cause.clone());
         }

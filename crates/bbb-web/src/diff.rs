@@ -1,6 +1,9 @@
 //! Draws the differences between two actions, trees or texts.
 
-use bbb_explain::{ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange, trailing_whitespace};
+use bbb_explain::{
+    ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange,
+    trailing_whitespace,
+};
 use bbb_facts::Cause;
 use bbb_html::section;
 use maud::{Markup, html};

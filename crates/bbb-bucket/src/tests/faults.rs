@@ -8,6 +8,7 @@ use futures::{StreamExt as _, future, stream};
 use tokio::time::Instant;
 
 use crate::faulty::Faults;
+use crate::parts::Upload;
 
 use super::*;
 
@@ -163,5 +164,19 @@ async fn corruption_in_transit_quarantines_nothing() {
     for (digest, bytes) in &blobs {
         let blob = tier.cas.get(*digest, Wanted::ALL).await.unwrap();
         assert!(read_all(blob).await.unwrap() == bytes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_multipart_upload_succeeds_although_answers_about_its_completion_are_lost() {
+    let tier = tier(settings());
+    let group = TaskGroup::new("test");
+    for number in 0..100 {
+        let key = format!("object{number}").into();
+        tier.faulty.set(Faults::default());
+        let mut upload = Upload::begin(&tier.bucket.store, &key, &group).await.unwrap();
+        let (_, part) = upload.send("part".into()).await.unwrap();
+        tier.faulty.set(Faults { lost_answers: 0.3, ..Faults::default() });
+        upload.complete(vec![part], 4, |_| true).await.unwrap();
     }
 }

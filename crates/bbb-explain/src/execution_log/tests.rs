@@ -18,10 +18,12 @@ fn entries(action: &str, files: &BTreeMap<String, String>) -> Vec<u8> {
     for (path, content) in files {
         let file = proto::File { path: path.clone(), digest: Some(digest_message(content)) };
         let previous_set = kinds.len() as u32;
-        let set = proto::InputSet { input_ids: vec![previous_set + 1], set_ids: vec![previous_set] };
+        let set =
+            proto::InputSet { input_ids: vec![previous_set + 1], set_ids: vec![previous_set] };
         kinds.extend([proto::Kind::File(file), proto::Kind::InputSet(set)]);
     }
-    let spawn = proto::Spawn { input_set_id: kinds.len() as u32, digest: Some(digest_message(action)) };
+    let spawn =
+        proto::Spawn { input_set_id: kinds.len() as u32, digest: Some(digest_message(action)) };
     kinds.push(proto::Kind::Spawn(spawn));
     let entry = |(id, kind)| proto::Entry { id, kind: Some(kind) }.encode_length_delimited_to_vec();
     (1..).zip(kinds).flat_map(entry).collect()

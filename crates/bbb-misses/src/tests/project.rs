@@ -57,7 +57,8 @@ pub(super) struct Checkout {
 /// In the order in which they can run: a generated header, six objects, two programs and an archive of both.
 pub(super) fn steps() -> Vec<Step> {
     let generated = |name: &str| format!("{BIN}/{name}");
-    let step = |mnemonic, output: &str, inputs| Step { mnemonic, output: generated(output), inputs };
+    let step =
+        |mnemonic, output: &str, inputs| Step { mnemonic, output: generated(output), inputs };
     let mut steps = vec![step("Genrule", "lib/version.h", vec!["lib/version.txt".into()])];
     for n in 0..6 {
         let mut inputs = vec![format!("src/c{n}.c"), format!("lib/h{}.h", n % 3)];
@@ -65,7 +66,11 @@ pub(super) fn steps() -> Vec<Step> {
         steps.push(step("Compile", &format!("src/c{n}.o"), inputs));
     }
     for (name, objects) in [("a", 0..3), ("b", 3..6)] {
-        steps.push(step("Link", name, objects.map(|n| generated(&format!("src/c{n}.o"))).collect()));
+        steps.push(step(
+            "Link",
+            name,
+            objects.map(|n| generated(&format!("src/c{n}.o"))).collect(),
+        ));
     }
     steps.push(step("Archive", "all.tar", vec![generated("a"), generated("b")]));
     steps
@@ -106,7 +111,8 @@ impl Checkout {
         let mut files = self.files.clone();
         let mut spawns = HashMap::new();
         for Step { output, inputs, .. } in steps() {
-            let inputs: BTreeMap<_, _> = inputs.iter().map(|path| (path.clone(), files[path].clone())).collect();
+            let inputs: BTreeMap<_, _> =
+                inputs.iter().map(|path| (path.clone(), files[path].clone())).collect();
             let code: Vec<_> = inputs.values().map(|content| content.lines().next()).collect();
             let content = format!("{output} {}\n", hash(code));
             files.insert(output.clone(), content.clone());

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbb_cas::{ActionResult, Instances, Source, Stores, Trees};
+use bbb_cas::{ActionResult, Instances, Source, Stores, TreeCache, Trees};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
-use bbb_facts::{ActionRow, BuildStatus, Fact, InvocationRow, MissReason, Outcome, Recorder, Timestamp};
+use bbb_facts::{
+    ActionRow, BuildStatus, Fact, InvocationRow, MissReason, Outcome, Recorder, Timestamp,
+};
 use bbb_index::{Index, IndexSettings};
 use bbb_journal::{Journal, Store};
 use bbb_lifecycle::TaskGroup;
@@ -36,15 +38,21 @@ impl Cluster {
     pub(super) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
-        let disk = Disk::open(DiskSettings::new(folder.path().join("disk"), 1 << 30), &tasks).unwrap();
+        let disk =
+            Disk::open(DiskSettings::new(folder.path().join("disk"), 1 << 30), &tasks).unwrap();
         let instances = Instances::new(move |name| {
- let cas = disk.cas(name);
- let trees = Arc::new(Trees::new(Arc::clone(&cas), Default::default()));
- Stores { cas, action_cache: disk.action_cache(name), trees }
-});
+            let cas = disk.cas(name);
+            let trees =
+                Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::new(TreeCache::new(0))));
+            Stores { cas, action_cache: disk.action_cache(name), trees }
+        });
         let objects = Arc::<InMemory>::default();
         Self {
-            journal: Journal::new(Store::new(Arc::clone(&objects) as _), Recorder::off(), usize::MAX),
+            journal: Journal::new(
+                Store::new(Arc::clone(&objects) as _),
+                Recorder::off(),
+                usize::MAX,
+            ),
             objects,
             instances: Arc::new(instances),
             cached: HashSet::new(),
@@ -58,7 +66,8 @@ impl Cluster {
     pub(super) async fn node(&self) -> Explainer {
         let folder = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
         let settings = IndexSettings { folder, max_bytes: u64::MAX };
-        let index = Index::start(Store::new(Arc::clone(&self.objects) as _), &settings, &self.tasks);
+        let index =
+            Index::start(Store::new(Arc::clone(&self.objects) as _), &settings, &self.tasks);
         index.sync().await.unwrap();
         let sources = Sources {
             index,
@@ -93,7 +102,9 @@ impl Cluster {
         for step in steps() {
             let spawn = &spawns[&step.output];
             if checkout.up_to_date.get(&step.output) != Some(spawn) {
-                rows.extend(self.request(&invocation, &step, spawn).await.into_iter().map(Fact::from));
+                rows.extend(
+                    self.request(&invocation, &step, spawn).await.into_iter().map(Fact::from),
+                );
             }
         }
         checkout.up_to_date = spawns;
@@ -139,10 +150,14 @@ impl Cluster {
             return vec![ActionRow { outcome: Outcome::Hit, ..with_result }];
         }
         let content = Some(self.put(spawn.content.clone().into()).await.to_proto());
-        let output = reapi::OutputFile { path: step.output.clone(), digest: content, ..Default::default() };
+        let output =
+            reapi::OutputFile { path: step.output.clone(), digest: content, ..Default::default() };
         let result = ActionResult { output_files: vec![output], ..ActionResult::default() };
         self.stores().action_cache.put(digest, result).await.unwrap();
-        vec![lookup, ActionRow { outcome: Outcome::Executed, miss_reason: MissReason::New, ..with_result }]
+        vec![
+            lookup,
+            ActionRow { outcome: Outcome::Executed, miss_reason: MissReason::New, ..with_result },
+        ]
     }
 
     async fn put_action(&self, step: &Step, spawn: &Spawn) -> Digest {
@@ -173,7 +188,11 @@ impl Cluster {
                 children.entry(child).or_default().insert(rest, content);
             } else {
                 let digest = Some(self.put(content.into()).await.to_proto());
-                directory.files.push(reapi::FileNode { name: path.into(), digest, ..Default::default() });
+                directory.files.push(reapi::FileNode {
+                    name: path.into(),
+                    digest,
+                    ..Default::default()
+                });
             }
         }
         for (name, files) in children {

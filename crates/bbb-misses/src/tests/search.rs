@@ -32,7 +32,8 @@ struct Score {
 }
 
 async fn history(cluster: &mut Cluster, random: &mut StdRng) -> Vec<Truth> {
-    let users = [("ci", "main"), ("dev1", "main"), ("dev2", "fix"), ("dev3", "fix"), ("dev4", "try")];
+    let users =
+        [("ci", "main"), ("dev1", "main"), ("dev2", "fix"), ("dev3", "fix"), ("dev4", "try")];
     let mut checkouts = users.map(|(user, branch)| Checkout::new(user, branch));
     for checkout in &mut checkouts {
         cluster.build(checkout).await;
@@ -56,7 +57,11 @@ async fn history(cluster: &mut Cluster, random: &mut StdRng) -> Vec<Truth> {
         if checkout.user == "ci" || random.random_bool(0.2) {
             checkout.clean();
         }
-        truths.push(Truth { id: cluster.build(checkout).await, baselines, spawns: checkout.spawns() });
+        truths.push(Truth {
+            id: cluster.build(checkout).await,
+            baselines,
+            spawns: checkout.spawns(),
+        });
     }
     truths
 }
@@ -68,10 +73,14 @@ impl Score {
         let named: BTreeSet<_> = row.causes().map(|cause| cause.name).collect();
         // A generated input that has changed is no root cause, but no false one either.
         let mut accused = row.causes().filter(|cause| cause.kind != CauseKind::Generated);
-        let is_false = accused.any(|cause| !right.iter().any(|causes| causes.contains(&cause.name)));
+        let is_false =
+            accused.any(|cause| !right.iter().any(|causes| causes.contains(&cause.name)));
         let is_hit = right.contains(&named);
         if !is_hit {
-            println!("{} ({}), false: {is_false}: {named:?} instead of {right:?}", row.output, row.baseline);
+            println!(
+                "{} ({}), false: {is_false}: {named:?} instead of {right:?}",
+                row.output, row.baseline
+            );
         }
         self.runs += 1;
         self.hits += u32::from(is_hit);

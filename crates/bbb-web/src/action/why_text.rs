@@ -139,7 +139,8 @@ async fn find_by_part(index: &Index, text: &str) -> Result<Found> {
         ids.extend(builds.into_iter().map(|build| build.row.invocation));
     }
     let is_whole_build = !ids.is_empty();
-    let names = if is_whole_build { ids } else { index.labels_matching(text).await?.named };
+    let names =
+        if is_whole_build { ids } else { Vec::from_iter(index.labels_matching(text).await?.named) };
     let rows = match &names[..] {
         [] => Vec::new(),
         [id] if is_whole_build => index.actions_of(id).await?,

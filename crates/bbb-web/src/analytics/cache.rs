@@ -40,25 +40,36 @@ pub(super) async fn page(visit: Visit, (conclude, view): Tab) -> Answer {
 fn costliest_target(report: &Report) -> Vec<Conclusion> {
     let Some(first) = report.targets.first().filter(|it| it.run_us > 0) else { return Vec::new() };
     let text = answer::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
-        .words(format!(" took longest: {} in {}.", hours(first.run_us), plural(first.misses, "action")));
+        .words(format!(
+            " took longest: {} in {}.",
+            hours(first.run_us),
+            plural(first.misses, "action")
+        ));
     let url = first.name.contains(':').then(|| answer::target_until(&first.name, report.period.to));
     vec![answer::conclude("costliest_target", Tone::Info, text, url)]
 }
 
 fn most_differing(report: &Report) -> Vec<Conclusion> {
     let Some(first) = report.nondeterministic.first() else { return Vec::new() };
-    let text = answer::with_name(Sentence::default(), &first.target)
-        .words(format!(" gave different outputs for equal inputs {}.", plural(first.count, "time")));
+    let text = answer::with_name(Sentence::default(), &first.target).words(format!(
+        " gave different outputs for equal inputs {}.",
+        plural(first.count, "time")
+    ));
     vec![answer::conclude("nondeterministic", Tone::Warn, text, None)]
 }
 
 fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
     let (tone, text) = match report.rerun_after_eviction.actions {
         0 if report.evictions.is_empty() => return Vec::new(),
-        0 => (Tone::Good, "No action is known to have run again because of an eviction.".to_owned()),
+        0 => {
+            (Tone::Good, "No action is known to have run again because of an eviction.".to_owned())
+        }
         actions => (
             Tone::Info,
-            format!("{} ran again because a result or an output was no longer in the cache.", plural(actions, "action")),
+            format!(
+                "{} ran again because a result or an output was no longer in the cache.",
+                plural(actions, "action")
+            ),
         ),
     };
     vec![answer::conclude("evictions", tone, Sentence::new(text), None)]
@@ -90,7 +101,9 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
         report.period,
         series.iter().map(|point| point.day),
     )
-    .links(series.iter().map(|it| answer::builds(it.day, report.period.end_of_step(it.day))).collect())
+    .links(
+        series.iter().map(|it| answer::builds(it.day, report.period.end_of_step(it.day))).collect(),
+    )
     .series("Hit rate", Mark::Line(3), series.iter().map(rate));
     let mut causes = Table::new(
         "Causes of misses",

@@ -22,7 +22,11 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
     if lookups == 0 {
         return Vec::new();
     }
-    let rate = format!("{} of {} came from the cache.", percent(report.total.hits, lookups), plural(lookups, "action"));
+    let rate = format!(
+        "{} of {} came from the cache.",
+        percent(report.total.hits, lookups),
+        plural(lookups, "action")
+    );
     let mut conclusions = vec![conclude("hit_rate", Tone::Info, Sentence::new(rate), None)];
     for cause in report.settings.iter().take(NAMED_SETTINGS) {
         let text = subject("Differences in ", cause).words(format!(
@@ -30,7 +34,12 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
             plural(cause.lost_hits, "cache hit")
         ));
         let tone = if cause.lost_hits * NOTABLE_SHARE >= lookups { Tone::Warn } else { Tone::Info };
-        conclusions.push(conclude("costly_setting", tone, text, Some(runs_url(cause, report.period))));
+        conclusions.push(conclude(
+            "costly_setting",
+            tone,
+            text,
+            Some(runs_url(cause, report.period)),
+        ));
     }
     let is_named = |cause: &&RootCause| {
         let mut named = report.settings.iter().take(NAMED_SETTINGS);
@@ -39,7 +48,12 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
     if let Some(cause) = report.causes.first().filter(|cause| !is_named(cause)) {
         let text = subject("The most frequent cause of misses is a change of ", cause)
             .words(format!(", with {}.", plural(cause.actions, "action")));
-        conclusions.push(conclude("main_cause", Tone::Info, text, Some(runs_url(cause, report.period))));
+        conclusions.push(conclude(
+            "main_cause",
+            Tone::Info,
+            text,
+            Some(runs_url(cause, report.period)),
+        ));
     }
     conclusions
 }

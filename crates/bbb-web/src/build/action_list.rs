@@ -190,9 +190,13 @@ fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> 
 /// Keeps the runs that have the root cause in `line`.
 fn retain_cause(actions: &mut Vec<&Action>, misses: Option<&Misses>, line: &str) -> Result<()> {
     let wanted = Cause::parse(line).ok_or_else(|| {
-        Error::bad_request(format!("Cannot read cause={line}: expected a line such as \"file changed lib/a.h\"."))
+        Error::bad_request(format!(
+            "Cannot read cause={line}: expected a line such as \"file changed lib/a.h\"."
+        ))
     })?;
-    let misses = misses.ok_or_else(|| Error::unavailable(io::Error::other("the causes of misses are not known yet")))?;
+    let misses = misses.ok_or_else(|| {
+        Error::unavailable(io::Error::other("the causes of misses are not known yet"))
+    })?;
     actions.retain(|action| {
         let row = misses.get(Timestamp(action.end_us()), action.digest.hex().as_str());
         action.outcome.ran() && row.is_some_and(|row| row.causes().any(|cause| cause == wanted))

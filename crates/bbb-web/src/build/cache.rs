@@ -96,7 +96,7 @@ fn show(
     transfers: &[TransferRow],
 ) -> Answer {
     let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
-    let causes = groups.filter(|group| !group.causes.is_empty()).collect();
+    let causes: Vec<_> = groups.filter(|group| !group.causes.is_empty()).collect();
     let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));
     let of_kind = |op: &'static str| transfers.iter().filter(move |row| row.op == op);
     let blobs = |op| of_kind(op).map(|row| row.requests).sum();
@@ -121,7 +121,8 @@ fn show(
         misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
     };
     frame::answer(visit, build, Tab::Cache, &view, |page| {
-        page.findings(conclusion::draw(visit, &view.conclusions)).body(draw(visit, build, actions, &view))
+        page.findings(conclusion::draw(visit, &view.conclusions))
+            .body(draw(visit, build, actions, &view))
     })
 }
 

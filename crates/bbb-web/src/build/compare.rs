@@ -54,7 +54,12 @@ pub(super) async fn page(visit: Visit) -> Answer {
         };
         let mut conclusions: Vec<_> = new_failures(&results).into_iter().collect();
         conclusions.extend(duration(&before, &after));
-        conclusions.extend(why_ran::conclude(&visit, changes.as_deref(), Wording::Comparison, proof));
+        conclusions.extend(why_ran::conclude(
+            &visit,
+            changes.as_deref(),
+            Wording::Comparison,
+            proof,
+        ));
         let view = View {
             conclusions,
             before: &before,
@@ -81,8 +86,9 @@ async fn load(visit: &Visit, placeholder: &str) -> Result<Invocation> {
 /// Names the targets that fail now and passed before.
 fn new_failures(results: &[Change<Label>]) -> Option<Conclusion> {
     let has_tone = |label: Option<Label>, tone| label.is_some_and(|label| label.0 == tone);
-    let mut broken =
-        results.iter().filter(|it| has_tone(it.before, Tone::Good) && has_tone(it.after, Tone::Bad));
+    let mut broken = results
+        .iter()
+        .filter(|it| has_tone(it.before, Tone::Good) && has_tone(it.after, Tone::Bad));
     let first = Sentence::default().name(&broken.next()?.name);
     let text = match broken.count() as u64 {
         0 => first.words(" passed in the first build and fails in the second."),
@@ -103,7 +109,11 @@ fn duration(before: &Invocation, after: &Invocation) -> Option<Conclusion> {
     let text = if first.abs_diff(second) <= first.max(second) / 10 {
         format!("Both builds took about {}.", format::millis(second))
     } else {
-        format!("The second build took {}, the first {}.", format::millis(second), format::millis(first))
+        format!(
+            "The second build took {}, the first {}.",
+            format::millis(second),
+            format::millis(first)
+        )
     };
     let url = Some(after.url("timing"));
     Some(Conclusion { kind: "duration", tone: Tone::Info, text: Sentence::new(text), url })

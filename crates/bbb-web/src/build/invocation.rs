@@ -75,8 +75,10 @@ impl Invocation {
     /// A fault of one source is only a warning if the other source has the build.
     async fn load_exact(site: &Site, id: &str) -> Result<Option<Self>> {
         let (events, attempts) = tokio::join!(site.builds.get(id), site.index.attempts(id));
-        let index_fault = attempts.as_ref().err().map(ToString::to_string);
-        let attempts = attempts.unwrap_or_default();
+        let (attempts, index_fault) = match attempts {
+            Ok(attempts) => (attempts, None),
+            Err(fault) => (Attempts::default(), Some(fault)),
+        };
         let indexed = own_run(&attempts, id, events.as_ref().ok().and_then(Option::as_deref));
         let mut build = match (events, indexed) {
             (Ok(Some(events)), indexed) => Self::of_events(events, indexed),
@@ -95,6 +97,7 @@ impl Invocation {
         }
         build.attempts = attempts::list(&attempts.builds, &build.indexed_id, build.summary.status);
         let count_fault = build.count_own_actions(site, &attempts).await.err();
+        let index_fault = index_fault.as_ref().map(ToString::to_string);
         let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
         let unrecorded = build.unrecorded_actions().filter(|_| !build.live).map(dropped_header);
         build.warnings.extend(fault.map(|fault| format!("Actions: {fault}.")).or(unrecorded));

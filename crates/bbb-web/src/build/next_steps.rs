@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bbb_facts::{BuildStatus, InvocationRow, Timestamp};
-use bbb_html::{Url, command, format, section};
+use bbb_html::{Url, format, section};
 use bbb_index::BuildFilter;
 use maud::{Markup, html};
 use serde::Serialize;

@@ -87,7 +87,9 @@ impl View {
             (self.tests.total, "test", counts::of_tests(build, &self.tests)),
         ];
         let present = all.into_iter().filter(|(total, ..)| *total > 0);
-        present.map(|(total, noun, note)| format!("{} ({note})", format::plural(total, noun))).collect()
+        present
+            .map(|(total, noun, note)| format!("{} ({note})", format::plural(total, noun)))
+            .collect()
     }
 }
 
@@ -151,7 +153,8 @@ fn figures(build: &Invocation, view: &View) -> Figures {
     if build.has_events() {
         let url = build.url("targets");
         let count = link(&url, format::count(view.targets.total));
-        figures = figures.figure("Targets", count, link(&url, counts::of_targets(build, &view.targets)));
+        figures =
+            figures.figure("Targets", count, link(&url, counts::of_targets(build, &view.targets)));
     }
     if view.tests.total > 0 {
         let url = build.url("tests");

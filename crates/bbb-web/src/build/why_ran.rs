@@ -69,7 +69,12 @@ pub(super) fn conclude(
     }
     let Some(misses) = misses else {
         let text = Sentence::new("Why actions ran is not known yet.");
-        return vec![Conclusion { kind: "why_pending", tone: Tone::Waiting, text, url: evidence(None) }];
+        return vec![Conclusion {
+            kind: "why_pending",
+            tone: Tone::Waiting,
+            text,
+            url: evidence(None),
+        }];
     };
     let conclude = |finding: Finding<'_>| Conclusion {
         kind: match finding.group {
@@ -98,17 +103,15 @@ pub(super) fn actions_url(build: &Invocation, group: &Group) -> Url {
 /// The page with the differences of the first action of a group.
 pub(super) fn proof_url(build: &Invocation, actions: &ActionSet, group: &Group) -> Option<Url> {
     let (ts, digest) = &group.first;
-    let action = actions.ended_at(*ts).find(|action| digest.starts_with(action.digest.hex().as_str()))?;
+    let action =
+        actions.ended_at(*ts).find(|action| digest.starts_with(action.digest.hex().as_str()))?;
     let digest = parse_digest(action.digest_function, digest)?;
     Some(urls::why(&action.instance, &digest).with("build", build.id()))
 }
 
 pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&Group]) -> Table {
-    let columns = [
-        Column::main("Change"),
-        Column::number("Actions"),
-        Column::number("Run time").wide_only(),
-    ];
+    let columns =
+        [Column::main("Change"), Column::number("Actions"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Root causes", columns);
     for group in groups {
         let left_out = group.causes.len().saturating_sub(LISTED_CAUSES) as u64;

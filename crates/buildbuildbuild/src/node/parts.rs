@@ -79,7 +79,17 @@ impl Parts {
         let max_bytes = services::max_blob_bytes(settings);
         let assets =
             assets(&settings.fetch, disk, bucket, view(), &instances, max_bytes, &groups.assets);
-        Ok(Self { work, instances, offer, logs, telemetry, tracker, build_events, explainer, assets })
+        Ok(Self {
+            work,
+            instances,
+            offer,
+            logs,
+            telemetry,
+            tracker,
+            build_events,
+            explainer,
+            assets,
+        })
     }
 
     /// Lends everything to the services and pages.
