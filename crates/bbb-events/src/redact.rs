@@ -87,11 +87,6 @@ impl Redaction {
     pub fn text(self: &Arc<Self>, text: &str) -> Option<String> {
         Redactor::new(self).text("", text)
     }
-
-    /// Returns a file or a program's output without its secrets, or `None` if it has none.
-    pub fn bytes(self: &Arc<Self>, bytes: &[u8]) -> Option<Vec<u8>> {
-        self.text(&String::from_utf8_lossy(bytes)).map(String::into_bytes)
-    }
 }
 
 /// A regular expression. Its group named `secret` is removed, or else the whole match.

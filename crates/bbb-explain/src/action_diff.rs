@@ -89,7 +89,9 @@ pub async fn diff_actions(
         environment: changed(sides.map(|side| side.command.environment.clone()), &masker),
         platform: changed(sides.map(Side::platform), &masker),
         settings: changed(sides.map(Side::settings), &masker),
-        inputs: diff_trees(cas, old.action.input_root, new.action.input_root).await?,
+        inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
+            .await?
+            .redacted(rules),
     })
 }
 

@@ -198,6 +198,18 @@ async fn says_what_is_invisible_in_a_changed_file() {
 }
 
 #[tokio::test]
+async fn masks_secrets_in_changed_lines() {
+    let store = Store::new();
+    let before = store.put(store.leaf("API_TOKEN=old\n").await.encode_to_vec()).await;
+    let after = store.put(store.leaf("API_TOKEN=new\n").await.encode_to_vec()).await;
+    let diff = diff_trees(&*store.cas, before, after).await.unwrap().redacted(&Arc::default());
+    assert!(
+        diff.to_string().ends_with("  - API_TOKEN=<redacted>\n  + API_TOKEN=<redacted>\n"),
+        "{diff}"
+    );
+}
+
+#[tokio::test]
 async fn names_a_new_executable_bit_beside_a_changed_content() {
     let store = Store::new();
     let mut after = store.leaf("new").await;

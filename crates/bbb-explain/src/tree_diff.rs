@@ -1,9 +1,11 @@
 //! Compares two Merkle trees, descending only where digests differ.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use bbb_cas::{Cas, CasExt as _};
 use bbb_digest::Digest;
+use bbb_events::Redaction;
 use bbb_facts::Change;
 use bbb_reapi::{Directory, Tree};
 use serde::Serialize;
@@ -31,6 +33,20 @@ impl TreeDiff {
     /// Whether the trees differ, but no path below their roots can be named.
     pub fn is_opaque(&self) -> bool {
         self.changes.first().is_some_and(|first| first.path == ".")
+    }
+
+    /// Masks the secrets in the changed lines.
+    #[must_use]
+    pub fn redacted(mut self, rules: &Arc<Redaction>) -> Self {
+        for change in &mut self.changes {
+            let Some(TextDiff::Lines(lines)) = &mut change.text else { continue };
+            for line in lines {
+                if let Some(masked) = rules.text(&line.text) {
+                    line.text = masked;
+                }
+            }
+        }
+        self
     }
 
     /// Compares the contents of the first changed files.

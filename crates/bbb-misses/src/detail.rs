@@ -79,10 +79,10 @@ async fn difference(
     let diff = diff_actions(&*stores.cas, &sources.redaction, before.digest, after.digest).await;
     let Some(mut diff) = if_readable(diff)? else { return Ok(None) };
     if diff.inputs.is_opaque()
-        && let Some(inputs) = comparer.logged_inputs(&before, &after).await?
+        && let Some(mut inputs) = comparer.logged_inputs(&before, &after).await?
     {
-        diff.inputs = inputs;
-        diff.inputs.add_lines(&*stores.cas).await?;
+        inputs.add_lines(&*stores.cas).await?;
+        diff.inputs = inputs.redacted(&sources.redaction);
     }
     Ok(Some(Explanation::of_diff(diff)))
 }

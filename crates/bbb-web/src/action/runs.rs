@@ -27,7 +27,10 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let mut runs = Rows::of_actions(rows, MAX_RUNS);
     runs.rows.retain(|row| row.0.instance == stored.instance);
     let differing_outputs = match subject.conflict(&visit).await? {
-        Some(conflict) => Some(bbb_explain::conflict_files(&*stored.stores.cas, &conflict).await?),
+        Some(conflict) => {
+            let files = bbb_explain::conflict_files(&*stored.stores.cas, &conflict).await?;
+            Some(files.redacted(&visit.site.redaction))
+        }
         None => None,
     };
     visit.answer(&Runs { runs, differing_outputs }, |runs| draw(&subject, runs))

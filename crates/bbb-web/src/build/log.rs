@@ -16,6 +16,7 @@ use super::list::{Paged, Search, Window};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
 use crate::raw;
+use crate::secrets::Secrets;
 use crate::site::Site;
 use crate::visit::{Answer, Visit};
 
@@ -70,8 +71,8 @@ pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
     let parse = async {
         match attachment::read_end(&visit.site, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
-                let redaction = Arc::clone(&visit.site.redaction);
-                blocking(move || ansi::parse(&redaction.bytes(&bytes).unwrap_or(bytes))).await
+                let secrets = Secrets::of(&visit.site);
+                blocking(move || secrets.screen(&bytes)).await
             }
             Err(Unreadable::Fault(fault)) => Err(fault.into()),
             Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
