@@ -49,10 +49,10 @@ const KINDS: [Kind; 5] = [
     Kind {
         is_last: false,
         rules: &[
-            (r"^[^\s:]+(:\d+){1,2}: ((fatal )?error|Error|Fatal Error)\b", HERE), // GCC, Clang, javac
-            (r"^\S+(\(\d+(,\d+)?\) ?:|:\d+:\d+ -) (fatal )?error\b", HERE),       // tsc, MSVC, C#
-            (r"^error(\[E\d+\]: |: .*\n +--> )", HERE),                           // rustc
-            (r"^\S+\.go:\d+:\d+: |^e: \S+:", HERE),                               // Go, Kotlin
+            (r"^[^\s:]*[^\s:\d][^\s:]*(:\d+){1,2}: ((fatal )?error|Error|Fatal Error)\b", HERE), // GCC, Clang, javac
+            (r"^\S+(\(\d+(,\d+)?\) ?:|:\d+:\d+ -) (fatal )?error\b", HERE), // tsc, MSVC, C#
+            (r"^error(\[E\d+\]: |: .*\n +--> )", HERE),                     // rustc
+            (r"^\S+\.go:\d+:\d+: |^e: \S+:", HERE),                         // Go, Kotlin
             (r"\b(undefined reference to|multiple definition of) (`|'|‘)", HERE),
             (r"^(\S*/)?(\S*-)?l?ld[\w.]*: (error: |cannot |library .*not found)", HERE),
             (r"^Undefined symbols for architecture |error LNK\d+: ", HERE),

@@ -116,7 +116,7 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     let days = 0..100_000;
     let read = sources.index.read(move |db| {
         let cause = rollup::CAUSES.get(db, days.clone(), "variable changed TZ")?;
-        Ok((cause.alone.count, rollup::MNEMONICS.total(db, days.clone())?))
+        Ok((cause.alone.count, rollup::MNEMONICS.total(db, days)?))
     });
     let (lost_hits, usage) = read.await.unwrap();
     let reasons: Vec<_> = usage.reasons().map(|(reason, ran)| (reason, ran.count)).collect();

@@ -214,7 +214,8 @@ impl Ranking<'_> {
     }
 
     fn workers(&mut self, db: &Connection, period: Period) -> Result<()> {
-        for worker in slowdown::slow_workers(db, period.range())? {
+        // Earlier days would hide a worker that has just become slow, and accuse one that was repaired.
+        for worker in slowdown::slow_workers(db, period.last(7).range())? {
             let [usual, own] = worker.work_us.map(|sum| Tally { count: worker.actions, sum });
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {
                 let method =

@@ -10,6 +10,7 @@ mod detect;
 mod evidence;
 mod fit;
 mod inputs;
+mod split;
 mod statistics;
 mod workers;
 
@@ -33,11 +34,16 @@ const MAX_CHANGES: usize = 3;
 /// Two weeks show whether a slow day recurs every week.
 const MIN_EXAMINED_DAYS: i64 = 14;
 
+/// A step whose day is less certain may be a gradual change.
+const MAX_SUDDEN_DAYS: i64 = 5;
+
 /// Later builds compared with earlier ones. Pairs are `[before, after]`.
 #[derive(Debug, Serialize)]
 pub struct Change {
     /// The first day after a step, or of a gradual change.
     pub day: Day,
+    /// The first and last day on which a step may have happened, as far as the noise lets one tell. Else `day` twice.
+    pub possible_days: [Day; 2],
     /// How the times changed.
     pub shape: Shape,
     /// Whether builds became significantly slower.
@@ -64,7 +70,7 @@ pub struct Change {
 pub enum Shape {
     /// From one day to the next.
     Step,
-    /// Over many days.
+    /// Over many days, or on days that the noise hides.
     Gradual,
     /// No step begins on the day that was asked for. It is compared with the week before it.
     Day,
@@ -122,7 +128,15 @@ pub(crate) fn on_day(
         let adjusted = statistics::slowdown(evidence.adjusted);
         let size = adjusted.or(statistics::slowdown(evidence.overall)).unwrap_or(0.0);
         let like_for_like = adjusted.is_some() || size == 0.0;
-        Rise { shape: Shape::Day, day, window, size, like_for_like, ended: None }
+        Rise {
+            shape: Shape::Day,
+            day,
+            possible_days: [day; 2],
+            window,
+            size,
+            like_for_like,
+            ended: None,
+        }
     });
     let mut change = Change::of(&rise, evidence.wall_us.clone());
     if change.slower {
@@ -135,6 +149,7 @@ impl Change {
     fn of(rise: &Rise, wall_us: [Histogram; 2]) -> Self {
         Self {
             day: Day(rise.day),
+            possible_days: rise.possible_days.map(Day),
             shape: rise.shape,
             slower: rise.size > 0.0,
             percent: (rise.size.exp_m1() * 100.0).round() as u64,
@@ -155,11 +170,16 @@ fn causes(db: &Connection, rise: &Rise, evidence: &Evidence) -> Result<Vec<Cause
     let mut causes = cluster::causes(db, &rise.window, evidence)?;
     causes.extend(inputs::scope(evidence));
     // Between the ends of a gradual change, any new flag or commit separates fast from slow builds.
-    if rise.shape != Shape::Gradual {
-        let is_explained = causes.iter().any(|cause| cause.kind.is_infrastructure());
+    let is_sudden = rise.shape != Shape::Gradual
+        && rise.possible_days[1] - rise.possible_days[0] < MAX_SUDDEN_DAYS;
+    if is_sudden {
+        let is_explained = causes.iter().any(|cause| {
+            cause.kind.is_infrastructure()
+                || matches!(cause.kind, CauseKind::Fetching | CauseKind::Uploading)
+        });
         causes.extend(inputs::settings(evidence, is_explained));
     }
-    if rise.shape == Shape::Step && commit::can_explain(&causes) {
+    if is_sudden && rise.shape == Shape::Step && commit::can_explain(&causes) {
         causes.extend(commit::first_slow(evidence));
     }
     causes.sort_by_key(|cause| cause.kind);

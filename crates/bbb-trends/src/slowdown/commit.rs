@@ -8,7 +8,7 @@ use super::statistics::{Moments, separation, shift, shift_error};
 use crate::top::{Groups, Top};
 
 /// A commit is a candidate if its split explains at most so many variances less than the best split.
-const CANDIDATE_VARIANCES: f64 = 10.0;
+const CANDIDATE_VARIANCES: f64 = 18.0;
 /// The standard errors by which other repositories must have slowed less.
 const MIN_Z: f64 = 2.5;
 

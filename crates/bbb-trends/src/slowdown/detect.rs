@@ -7,6 +7,7 @@ use bbb_index::rollup::{Histogram, Merge};
 
 use super::Shape;
 use super::fit::{self, Level};
+use super::split::{Sample, Split, line_error};
 use super::statistics::{Baseline, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
 use crate::builds::Build;
 
@@ -18,6 +19,16 @@ const MIN_SIDE_DAYS: usize = 3;
 const ENOUGH_BUILDS: f64 = 200.0;
 /// The kinds of builds that one day tells apart.
 const MAX_KINDS_PER_DAY: usize = 512;
+/// The standard errors by which the days after a rise must be slower than those before it.
+const MIN_Z: f64 = 3.5;
+/// How many variances more than one step a slope must explain, to be called gradual.
+const MIN_SLOPE_EVIDENCE: f64 = 4.0;
+/// How many variances more than a slope a step must explain, to be given its own day.
+const MIN_STEP_EVIDENCE: f64 = 2.0;
+/// By how many days on each side the day of any other step is uncertain.
+const SLOPE_MARGIN_DAYS: usize = 3;
+/// A day with less than this share of the usual builds is quiet.
+const QUIET_SHARE: f64 = 0.5;
 /// Levels this close are equal, for finding where a gradual rise begins and ends.
 const SAME_LEVEL: f64 = 0.0001;
 
@@ -29,6 +40,7 @@ pub(super) type Window = [Range<i64>; 2];
 pub(super) struct Rise {
     pub(super) shape: Shape,
     pub(super) day: i64,
+    pub(super) possible_days: [i64; 2],
     pub(super) window: Window,
     /// The logarithm of the factor.
     pub(super) size: f64,
@@ -79,7 +91,9 @@ impl Detector {
                 rise.window[0].end <= mix.window[1].end
                     && mix.window[0].start <= rise.window[1].start
             };
-            adjusted.shift(&mix.window) < mix.size.min(2.0 * MIN_SHIFT) / 2.0
+            // The mix of builds also drifts by chance.
+            mix.size >= 2.0 * MIN_SHIFT
+                && adjusted.shift(&mix.window) < MIN_SHIFT
                 && !rises.iter().any(overlaps)
         });
         rises.extend(of_mix.into_iter().map(|rise| Rise { like_for_like: false, ..rise }));
@@ -162,11 +176,23 @@ impl Course {
         {
             after.end += 1;
         }
-        let is_clear =
-            size >= MIN_SHIFT && week.len() >= MIN_SIDE_DAYS && self.builds(&after) >= MIN_BUILDS;
-        is_clear.then(|| {
-            self.rise(Shape::Step, from + 1, [before, after], size, self.end(to, usual, size))
-        })
+        let near = before.start..between.end.min(from + 1 + MAX_SIDE_DAYS);
+        let samples = self.samples(near.clone());
+        let is_clear = size >= MIN_SHIFT
+            && week.len() >= MIN_SIDE_DAYS
+            && self.builds(&after) >= MIN_BUILDS
+            && Split::at(&samples, before.len()).z >= MIN_Z;
+        let split = Split::best(&samples).filter(|_| is_clear)?;
+        let mut possible = [
+            (near.start + split.plausible.start()).min(from + 1),
+            (near.start + split.plausible.end()).max(to),
+        ];
+        if line_error(&samples) < split.error + MIN_STEP_EVIDENCE {
+            possible = self.widened(possible, &near);
+        }
+        let rise =
+            self.rise(Shape::Step, from + 1, [before, after], size, self.end(to, usual, size));
+        Some(Rise { possible_days: self.days_between(possible), ..rise })
     }
 
     /// The largest rise that remains when the jumps are taken out.
@@ -192,9 +218,40 @@ impl Course {
         if size < MIN_SHIFT || self.value(last) - self.value(first) < MIN_SHIFT {
             return None;
         }
-        let side = ((last + 1 - first) / 3).clamp(1, MAX_SIDE_DAYS);
-        let sides = [first..first + side, last + 1 - side..last + 1];
-        Some(self.rise(Shape::Gradual, first, sides, size, self.end(last, self.value(first), size)))
+        let span = first..last + 1;
+        let without_jumps = |at: usize| (smooth[at] + self.residual(at), self.levels[at].weight);
+        let split = Split::best(&span.clone().map(without_jumps).collect::<Vec<_>>())?;
+        let error: f64 =
+            span.clone().map(|at| self.levels[at].weight * self.residual(at).powi(2)).sum();
+        // The start of a slope is its least certain point.
+        let usual = self.value(first) + split.levels[0] - smooth[first];
+        let end = self.end(last, usual, self.value(last) - usual);
+        if split.z < MIN_Z {
+            return None;
+        }
+        if split.error < error + MIN_SLOPE_EVIDENCE {
+            return self.uncertain_step(&split, span, end);
+        }
+        let side = (span.len() / 3).clamp(1, MAX_SIDE_DAYS);
+        let sides = [first..first + side, span.end - side..span.end];
+        Some(self.rise(Shape::Gradual, first, sides, size, end))
+    }
+
+    /// A rise within `span` that one step explains as well as a slope does.
+    fn uncertain_step(
+        &self,
+        split: &Split,
+        span: Range<usize>,
+        end: Option<usize>,
+    ) -> Option<Rise> {
+        let [first, last] =
+            [split.plausible.start(), split.plausible.end()].map(|at| span.start + at);
+        let before = span.start.max(first.saturating_sub(MAX_SIDE_DAYS))..first;
+        let after = last..span.end.min(last + MAX_SIDE_DAYS);
+        let size = split.levels[1] - split.levels[0];
+        let rise = self.rise(Shape::Step, span.start + split.at, [before, after], size, end);
+        let possible_days = self.days_between(self.widened([first, last], &span));
+        (size >= MIN_SHIFT).then_some(Rise { possible_days, ..rise })
     }
 
     /// The first position after `slow` from which a rise by `size` above `usual` is gone.
@@ -213,7 +270,35 @@ impl Course {
     ) -> Rise {
         let day = |at: usize| self.days[at].0;
         let window = sides.map(|side| day(side.start)..day(side.end - 1) + 1);
-        Rise { shape, day: day(first), window, size, like_for_like: true, ended: end.map(day) }
+        let possible_days = [day(first); 2];
+        let ended = end.map(day);
+        Rise { shape, day: day(first), possible_days, window, size, like_for_like: true, ended }
+    }
+
+    /// The positions of a step that may as well be a slope.
+    fn widened(&self, [first, last]: [usize; 2], within: &Range<usize>) -> [usize; 2] {
+        let end = within.end.min(self.days.len());
+        [
+            first.saturating_sub(SLOPE_MARGIN_DAYS).max(within.start + 1).min(first),
+            (last + SLOPE_MARGIN_DAYS).min(end - 1).max(last),
+        ]
+    }
+
+    /// The days on which a step before one of these positions may have happened. Quiet days next to them cannot tell.
+    fn days_between(&self, [mut first, last]: [usize; 2]) -> [i64; 2] {
+        let usual_builds = median(self.days.iter().map(|day| day.1.count));
+        while first > 1 && self.days[first - 1].1.count < usual_builds * QUIET_SHARE {
+            first -= 1;
+        }
+        [self.days[first - 1].0 + 1, self.days[last].0]
+    }
+
+    fn samples(&self, positions: Range<usize>) -> Vec<Sample> {
+        self.levels[positions].iter().map(|level| (level.observed, level.weight)).collect()
+    }
+
+    fn residual(&self, at: usize) -> f64 {
+        self.levels[at].observed - self.value(at)
     }
 
     /// How much slower the later builds of `window` are.

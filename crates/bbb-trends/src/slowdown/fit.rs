@@ -25,17 +25,25 @@ pub(super) struct Level {
     pub(super) value: f64,
     /// Whether the day is the first of a piece.
     pub(super) begins: bool,
+    /// The measured value, without the weekly rhythm.
+    pub(super) observed: f64,
+    /// The inverse of the variance of `observed`.
+    pub(super) weight: f64,
 }
 
 /// A level for each of `days`, which are in order and have builds.
 pub(super) fn levels(days: &[(i64, Moments)]) -> Vec<Level> {
     let means: Vec<_> = days.iter().map(|day| day.1.mean()).collect();
-    let around =
-        |at: usize| median(means[at.saturating_sub(3)..means.len().min(at + 4)].iter().copied());
-    let rough: Vec<_> = (0..days.len()).map(around).collect();
+    let rough = |at| median(means[around(at, days.len())].iter().copied());
+    let rough: Vec<_> = (0..days.len()).map(rough).collect();
     // A step distorts the rough level around it, so the rhythm is estimated again from the first fit.
     let first: Vec<_> = partition(&points(days, &rough)).iter().map(|level| level.value).collect();
     partition(&points(days, &first))
+}
+
+/// The positions of a week with `at` in its middle, among `count` days.
+fn around(at: usize, count: usize) -> Range<usize> {
+    at.saturating_sub(3)..count.min(at + 4)
 }
 
 struct Point {
@@ -50,8 +58,10 @@ fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<Point> {
     let rhythm = weekday_effects(days, usual);
     let values: Vec<_> =
         days.iter().map(|(day, times)| times.mean() - rhythm[weekday(*day)]).collect();
-    let within = Moments::pooled_variance(days.iter().map(|day| day.1));
-    let sampling: Vec<_> = days.iter().map(|day| within / day.1.count).collect();
+    // A fault that slows only some builds also spreads their times, so the variance is that of the days around.
+    let within =
+        |at: usize| Moments::pooled_variance(days[around(at, days.len())].iter().map(|day| day.1));
+    let sampling: Vec<_> = (0..days.len()).map(|at| within(at) / days[at].1.count).collect();
     let between = variance_between_days(&values, &sampling);
     let point = |at: usize| Point {
         day: days[at].0,
@@ -120,9 +130,12 @@ fn partition(points: &[Point]) -> Vec<Level> {
         let (_, piece, line) = &best[end];
         let value =
             |at: usize| line.last + line.slope * (points[at].day - points[end - 1].day) as f64;
-        levels.extend(
-            piece.clone().rev().map(|at| Level { value: value(at), begins: at == piece.start }),
-        );
+        levels.extend(piece.clone().rev().map(|at| Level {
+            value: value(at),
+            begins: at == piece.start,
+            observed: points[at].value,
+            weight: points[at].weight,
+        }));
         end = piece.start;
     }
     levels.reverse();

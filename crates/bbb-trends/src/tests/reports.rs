@@ -109,6 +109,8 @@ async fn a_test_is_flaky_only_on_equal_inputs() {
         let run = ActionRow { ts, exit_code, action: action.into(), ..ran(id, target, 10) };
         rows.push(ActionRow { mnemonic: "TestRunner".into(), ..run }.into());
         let attempt = 1 + u64::from(passed && target == "//:retried");
+        // The rows of a build's events have the time of its end.
+        let ts = at(if id == "a" { -10 } else { 10 });
         rows.push(TestRow { ts, shard, attempt, ..tested(id, target, status) }.into());
     }
     let tests = ask(rows, |db, period| flaky::report(db, period, "")).await.tests;

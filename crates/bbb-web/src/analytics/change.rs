@@ -34,8 +34,10 @@ pub(super) fn conclusion(change: &Change, last_day: Day, is_first: bool) -> Conc
 /// The measurements on both sides of a change. `builds` is the list of the selected builds.
 pub(super) fn evidence(change: &Change, builds: &Url) -> Markup {
     let title = match change.shape {
-        Shape::Step => format!("What changed on {}", change.day.short()),
-        Shape::Gradual => "What changed gradually".to_owned(),
+        Shape::Step if is_on_one_day(change) => {
+            format!("What changed around {}", change.day.short())
+        }
+        Shape::Step | Shape::Gradual => "What changed".to_owned(),
         Shape::Day => format!("{} beside the week before", change.day.short()),
     };
     let sides = change.days.map(|[from, to]| builds.with("from", from).with("to", to));
@@ -77,6 +79,8 @@ fn what_happened(change: &Change, last_day: Day) -> String {
     } else {
         ["The typical build became", "The typical build was"]
     };
+    let recovered = change.ended.map(|day| format!(", and recovered around {}", day.short()));
+    let recovered = recovered.unwrap_or_default();
     match (change.shape, change.ended) {
         (Shape::Day, _) if change.builds[1] == 0 => format!("No builds ended on {day}"),
         (Shape::Day, _) if change.builds[0] == 0 => {
@@ -86,21 +90,27 @@ fn what_happened(change: &Change, last_day: Day) -> String {
             format!("Builds were not clearly slower on {day} than in the week before")
         }
         (Shape::Day, _) => format!("{were} {slower} on {day} than in the week before"),
-        (Shape::Gradual, ended) => {
-            let recovered =
-                ended.map(|day| format!(", and recovered on {}", day.short())).unwrap_or_default();
+        (Shape::Gradual, _) => {
             let [from, to] = [change.day, change.days[1][1]].map(Day::short);
-            format!("{became} {slower} gradually between {from} and {to}{recovered}")
+            format!("{became} {slower} between {from} and {to}{recovered}")
+        }
+        (Shape::Step, _) if !is_on_one_day(change) => {
+            let [from, to] = change.possible_days.map(Day::short);
+            format!("{became} {slower} around {from} to {to}{recovered}")
         }
         (Shape::Step, Some(ended)) if ended.0 == change.day.0 + 1 => {
             format!("{were} {slower} on {day} only")
         }
         (Shape::Step, Some(ended)) => {
-            format!("{were} {slower} from {day} to {}", Day(ended.0 - 1).with_weekday())
+            format!("{were} {slower} from about {day} to {}", Day(ended.0 - 1).with_weekday())
         }
         (Shape::Step, None) if change.day == last_day => format!("{became} {slower} on {day}"),
-        (Shape::Step, None) => format!("{became} {slower} on {day} and stayed slower"),
+        (Shape::Step, None) => format!("{became} {slower} around {day} and stayed slower"),
     }
+}
+
+fn is_on_one_day(change: &Change) -> bool {
+    change.possible_days[0] == change.possible_days[1]
 }
 
 fn why(sentence: Sentence, change: &Change) -> Sentence {
@@ -217,6 +227,7 @@ mod tests {
         };
         let change = Change {
             day: DAY,
+            possible_days: [DAY; 2],
             shape,
             slower: true,
             percent: 45,
@@ -235,15 +246,15 @@ mod tests {
         use CauseKind::{Commit, Node, Running, Target, Workload};
         assert_eq!(
             text(Shape::Step, None, &[(Node, "w"), (Target, "//:t"), (Running, "")]),
-            "Builds became 45% slower on Wed, Oct 9 and stayed slower; the likely causes are the slow worker w and the target //:t."
+            "Builds became 45% slower around Wed, Oct 9 and stayed slower; the likely causes are the slow worker w and the target //:t."
         );
         assert_eq!(
             text(Shape::Step, Some(2), &[(Commit, "0123456789"), (Running, "")]),
-            "Builds were 45% slower from Wed, Oct 9 to Thu, Oct 10; the first slow commit is 01234567."
+            "Builds were 45% slower from about Wed, Oct 9 to Thu, Oct 10; the first slow commit is 01234567."
         );
         assert_eq!(
             text(Shape::Gradual, None, &[(Running, "")]),
-            "Builds became 45% slower gradually between Oct 9 and Oct 18; no single cause stands out."
+            "Builds became 45% slower between Oct 9 and Oct 18; no single cause stands out."
         );
         assert_eq!(
             text(Shape::Step, Some(1), &[(Workload, "test //...")]),
