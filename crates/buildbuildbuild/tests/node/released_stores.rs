@@ -29,13 +29,45 @@ async fn disk_format_1_opens_whole() {
 
 #[tokio::test]
 async fn bucket_format_1_opens_whole() {
+    serves_all(&on_bucket("bucket-1.tar.zst").await, "contents-1.json").await;
+}
+
+#[tokio::test]
+async fn build_events_and_rows_of_version_1_open_whole() {
+    let node = on_bucket("insight-1.tar.zst").await;
+    node.await_text("/i.json", "00000003-").await;
+    let answers = fs::read(format!("{RELEASED}/insight-1.json")).unwrap();
+    let answers: Vec<(String, String, Value)> = serde_json::from_slice(&answers).unwrap();
+    assert!(answers.len() > 40);
+    for (path, pointer, released) in answers {
+        let page: Value = serde_json::from_str(&node.get(&path).await.1).unwrap();
+        let today = page.pointer(&pointer).unwrap_or(&Value::Null);
+        assert!(extends(today, &released), "{path} {pointer}:\n{today}\ninstead of\n{released}");
+    }
+}
+
+async fn on_bucket(archive: &str) -> Node {
     let folder = tempfile::tempdir().unwrap();
     let bucket = folder.path().join("bucket");
-    unpack("bucket-1.tar.zst", &bucket);
+    unpack(archive, &bucket);
     let bucket = format!("--bucket={}", bucket.display());
-    let flags =
-        [OFFLINE, &bucket, "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
-    serves_all(&Node::start_by(&BINARY, folder, &flags).await, "contents-1.json").await;
+    let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    let keep = ["--bes_keep=36500d", "--insight_keep=36500d"];
+    Node::start_by(&BINARY, folder, &[&[OFFLINE, &bucket][..], &loopback, &keep].concat()).await
+}
+
+/// Whether `today` is `released`, but for further keys.
+fn extends(today: &Value, released: &Value) -> bool {
+    match (today, released) {
+        (Value::Object(today), Value::Object(released)) => {
+            released.iter().all(|(key, old)| today.get(key).is_some_and(|new| extends(new, old)))
+        }
+        (Value::Array(today), Value::Array(released)) => {
+            today.len() == released.len()
+                && today.iter().zip(released).all(|(new, old)| extends(new, old))
+        }
+        _ => today == released,
+    }
 }
 
 fn unpack(archive: &str, folder: &Path) {
