@@ -1,4 +1,4 @@
-//! The one way to skip a test that the machine cannot run.
+//! The one way to skip a test that the machine cannot run, and to leave its long form to the release tier.
 //!
 //! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason is in [`ALLOWED`].
 
@@ -25,6 +25,11 @@ pub fn skip(reason: &str) {
     let under_ci = std::env::var_os(CI).is_some_and(|value| !value.is_empty());
     assert!(!under_ci || ALLOWED.contains(&reason), "CI may not skip this test: {reason}");
     eprintln!("skipped: {reason}");
+}
+
+/// `short`, or `long` under `BBB_LONG=yes`, which the release tier sets.
+pub fn short_or_long<T>(short: T, long: T) -> T {
+    if std::env::var("BBB_LONG").is_ok_and(|value| value == "yes") { long } else { short }
 }
 
 /// Runs a command that runs tests again with fewer privileges. They may skip what needs more, because their first run covers it.

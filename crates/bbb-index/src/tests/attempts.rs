@@ -100,7 +100,7 @@ fn rows_of(run: &Run) -> Vec<Fact> {
 #[tokio::test(start_paused = true)]
 async fn every_run_has_its_own_status_rows_and_attempts() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let jobs = if std::env::var("BBB_LONG").is_ok_and(|long| long == "yes") { 300 } else { 12 };
+    let jobs = bbb_skip::short_or_long(12, 300);
     let dice = &mut Dice(seed);
     let runs: Vec<_> = (0..jobs).flat_map(|job| history(dice, job)).collect();
     let mut rows: Vec<_> = runs.iter().flat_map(rows_of).collect();

@@ -18,11 +18,11 @@ async fn a_fork_bomb_is_bounded_and_dies() {
         }
         let staged = rig.stage();
         let marker = format!("97{}", std::process::id());
-        // Forks far beyond the limit. Each child that starts prints a line.
+        // Forks far beyond the limit. Each child that starts gives a line. A shell would wait and try again.
         let script = format!(
-            "for i in $(seq 60); do (echo alive; exec sleep {marker}) 2>/dev/null & done; sleep 0.5; exit 0"
+            "$| = 1; for (1..60) {{ $p = fork; if (defined $p && !$p) {{ exec 'sleep', '{marker}' }} print qq(alive\\n) if $p }}"
         );
-        let mut request = staged.program(&rig.sandbox, &["/bin/bash", "-c", &script]);
+        let mut request = staged.program(&rig.sandbox, &["perl", "-e", &script]);
         request.limits.processes = Some(20);
         let left = rig.run(&staged, request).await;
         let alive = left.stdout.lines().count();

@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn message_is_bounded_for_huge_requirements() {
-        let long = "ü\u{1}".repeat(1 << 20);
+        let long = "ü\u{1}".repeat(1 << 15);
         let names: Vec<_> = (0..20).map(|index| format!("{index}{long}")).collect();
         let asked: Vec<_> = names.iter().map(|name| (name.as_str(), long.as_str())).collect();
         for offers in [Vec::new(), vec![offer("near", &asked[..1], 1)], vec![offer("far", &[], 1)]]

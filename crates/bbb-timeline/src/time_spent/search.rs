@@ -214,7 +214,7 @@ fn is_false(plan: &Plan, found: &TimeSpent) -> bool {
 #[test]
 fn names_the_planted_cause_and_no_other() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let rounds = if std::env::var("BBB_LONG").is_ok_and(|long| long == "yes") { 200 } else { 10 };
+    let rounds = bbb_skip::short_or_long(10, 200);
     let mut random = StdRng::seed_from_u64(seed);
     let [mut builds, mut hits, mut falsehoods] = [0_u32; 3];
     for planted in ALL.repeat(rounds) {

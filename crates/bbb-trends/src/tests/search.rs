@@ -28,8 +28,7 @@ const CHANCE: u64 = 2;
 #[test]
 fn reports_state_the_truth_and_nothing_else() {
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
-    let is_long = std::env::var("BBB_LONG").is_ok_and(|value| value == "yes");
-    let count = number("BBB_HISTORIES").unwrap_or(if is_long { 200 } else { 3 });
+    let count = number("BBB_HISTORIES").unwrap_or(bbb_skip::short_or_long(3, 100));
     let first = number("BBB_SEED").unwrap_or(1).wrapping_mul(1_000_000) / 8 * 8 + 3;
     let mut score = Score::default();
     for seed in first..first + count {

@@ -177,7 +177,7 @@ async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
 async fn large_tree_stages_only_the_changed_directory() {
     let [shared, _] = rigs().await;
     let mut tree = Tree::default();
-    for directory in 0..100 {
+    for directory in 0..bbb_skip::short_or_long(20, 100) {
         let files = (0..100).fold(Tree::default(), |tree, file| {
             tree.file(&format!("f{file}"), format!("{directory} {file}").as_bytes())
         });

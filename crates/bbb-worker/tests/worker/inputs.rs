@@ -106,10 +106,11 @@ async fn output_parents_are_made_but_not_outputs() {
 }
 
 #[tokio::test]
-async fn ten_thousand_inputs_are_staged() {
+async fn thousands_of_inputs_are_staged() {
+    let directories = bbb_skip::short_or_long(20, 100);
     for rig in Rig::all().await {
         let mut tree = Tree::default();
-        for directory in 0..100 {
+        for directory in 0..directories {
             let mut below = Tree::default();
             for file in 0..100 {
                 below = below.file(&format!("f{file}"), format!("{directory} {file}").as_bytes());
@@ -117,7 +118,7 @@ async fn ten_thousand_inputs_are_staged() {
             tree = tree.below(&format!("d{directory}"), below);
         }
         let stdout = rig.stdout_of(tree, "find . -type f | wc -l; cat d*/f* | cksum").await;
-        assert!(stdout.starts_with("10000\n"), "{stdout}");
+        assert!(stdout.starts_with(&format!("{}\n", directories * 100)), "{stdout}");
         rig.is_clean().await;
     }
 }

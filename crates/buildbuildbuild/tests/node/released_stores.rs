@@ -52,7 +52,7 @@ async fn on_bucket(archive: &str) -> Node {
     unpack(archive, &bucket);
     let bucket = format!("--bucket={}", bucket.display());
     let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
-    let keep = ["--bes_keep=36500d", "--insight_keep=36500d"];
+    let keep = ["--bes_keep=3650d", "--insight_keep=3650d"];
     Node::start_by(&BINARY, folder, &[&[OFFLINE, &bucket][..], &loopback, &keep].concat()).await
 }
 

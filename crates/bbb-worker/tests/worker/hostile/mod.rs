@@ -142,8 +142,8 @@ async fn exponentially_large_tree_is_refused() {
 #[tokio::test]
 async fn outputs_nested_without_end_are_refused_and_removed() {
     for rig in Rig::all().await {
-        let script = "mkdir d; cd d; i=0; while [ $i -lt 700 ]; do mkdir n; cd n; i=$((i+1)); done";
-        let done = rig.run(Tree::default(), &command(script, &["d"])).await;
+        let script = format!("mkdir -p d{}", "/n".repeat(700));
+        let done = rig.run(Tree::default(), &command(&script, &["d"])).await;
         assert_eq!((done.code(), done.result().exit_code), (9, 0));
         assert!(done.error().contains("deeper"), "{}", done.error());
         rig.is_clean().await;

@@ -314,8 +314,10 @@ async fn hostile_commands_without_sandbox() {
     try_all(Rig::new(Mode::None).await, Mode::None, 0).await;
 }
 
-/// Repeats all hostile tests as an unprivileged user.
+/// Repeats the hostile tests as an unprivileged user.
 #[test]
 fn all_of_it_as_a_user_without_privileges() {
-    run_as_nobody(&["hostile::", "--skip", "without_privileges"]);
+    let tests =
+        bbb_skip::short_or_long("hostile::trial::over_inputs_below_an_overlay", "hostile::");
+    run_as_nobody(&[tests, "--skip", "without_privileges"]);
 }

@@ -58,7 +58,7 @@ const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
         "config",
         "wrote bazel-out/dbg/bin/out.",
     ),
-    ("new", |_| (), |step| *step = Step::new("other"), "new", "never built before"),
+    ("new", |_| (), |step| *step = Step::new("other"), "new", "No earlier action with this target"),
     ("failed", |step| step.script("exit 1"), |_| (), "failed_before", "Earlier build:  first"),
     (
         "uncacheable",
@@ -83,13 +83,13 @@ fn configure(step: &mut Step, configuration: &str) {
     step.command.output_paths = vec![output];
 }
 
-/// Checks the recorded reason and the command's answer for the one run of the step's build.
-async fn assert_why(node: &Node, step: &Step, recorded: &str, reason: &str, proof: &str) {
+/// Checks the page's reason and the command's answer for the one run of the step's build.
+async fn assert_why(node: &Node, step: &Step, reason: &str, proof: &str) {
     let build = &step.metadata.tool_invocation_id;
     let report =
         page_when(node, "/why", build, |report| report["explained"][0]["run"]["shape"].is_number())
             .await;
-    assert_eq!(report["explained"][0]["run"]["miss_reason"], recorded, "{report}");
+    assert_eq!(report["explained"][0]["run"]["miss_reason"], reason, "{report}");
     assert!(!report.to_string().contains("planted-secret"));
     let answer = String::from_utf8(command(node, &["why", &step.id()]).stdout).unwrap();
     assert!(
@@ -112,13 +112,14 @@ async fn names_each_change_between_two_builds() {
         steps.push(step);
     }
     for (step, (.., reason, proof)) in steps.iter().zip(CASES) {
-        assert_why(&node, step, reason, reason, proof).await;
+        assert_why(&node, step, reason, proof).await;
     }
     let against = format!("--against={}", Step::new("header").id());
     let digest = steps[0].id().to_uppercase();
     for asked in [
         &["//:header"][..],
         &["build-header"],
+        &["BUILD-head"],
         &["http://node/i/build-header/actions"],
         &[&digest],
         &[&digest, &against],
@@ -152,9 +153,12 @@ async fn compares_with_actions_from_before_a_restart() {
     steps[0].build(&node).await;
     steps[1].build(&node).await;
     steps[2].build_locally(&node, b"output").await;
-    for (step, recorded) in steps.iter().zip(["env", "new", "env"]) {
-        assert_why(&node, step, recorded, "env", "+ TZ=UTC").await;
+    for step in &steps {
+        assert_why(&node, step, "env", "+ TZ=UTC").await;
     }
+    // The node's first guess for the action that it had not seen is corrected in the stored rows too.
+    let sql = "select first_reason, reason, causes from misses where invocation = 'build-1'";
+    assert_rows(&node, sql, json!([["new", "env", "variable added TZ"]])).await;
 }
 
 #[tokio::test]
@@ -174,7 +178,7 @@ async fn names_a_lost_output_and_an_evicted_result() {
     assert!(step.download(&node, lost).await.is_empty());
     let step = step.in_build("second");
     step.build_locally(&node, &output).await;
-    assert_why(&node, &step, "incomplete", "incomplete", "outputs is gone").await;
+    assert_why(&node, &step, "incomplete", "outputs is gone").await;
 
     let read = step.upload(&node, vec![b'r'; 3 * MIB]).await;
     step.download(&node, read.clone()).await;
@@ -184,7 +188,7 @@ async fn names_a_lost_output_and_an_evicted_result() {
     }
     let step = step.in_build("third");
     step.build_locally(&node, &output).await;
-    assert_why(&node, &step, "evicted", "evicted", "Earlier build:  second").await;
+    assert_why(&node, &step, "evicted", "Earlier build:  second").await;
 
     node.terminate();
     let node = node.restart(&[]).await;
