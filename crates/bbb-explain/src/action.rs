@@ -65,10 +65,7 @@ pub async fn load_action(
     let action = read_action(cas, digest).await?;
     let command = read_command(cas, action.command).await?;
     let masker = Masker::new(&[&command], rules);
-    let variable = |name: &str, value: &str| Variable {
-        name: name.to_owned(),
-        value: masker.value(name, value),
-    };
+    let named = |name: &str, value| Variable { name: name.to_owned(), value };
     Ok(ActionView {
         digest,
         input_root: action.input_root,
@@ -76,12 +73,12 @@ pub async fn load_action(
         environment: command
             .environment
             .iter()
-            .map(|(name, value)| variable(name, value))
+            .map(|(name, value)| named(name, masker.variable(name, value)))
             .collect(),
         platform: action
             .properties(&command)
             .iter()
-            .map(|(name, value)| variable(name, value))
+            .map(|(name, value)| named(name, masker.property(name, value)))
             .collect(),
         working_directory: command.working_directory.as_str().to_owned(),
         outputs: command.outputs.iter().map(|output| output.declared.to_string()).collect(),

@@ -74,6 +74,7 @@ pub async fn diff_actions(
     let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
     let sides = [&old, &new];
     let masker = Masker::new(&[&old.command, &new.command], rules);
+    let variable = |name: &str, value: &str| masker.variable(name, value);
     let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
     let mut arguments = diff_off_reactor(arguments).await?;
     if arguments.is_empty() && old.command.arguments != new.command.arguments {
@@ -86,9 +87,9 @@ pub async fn diff_actions(
         after,
         arguments,
         outputs: diff_off_reactor(sides.map(Side::outputs)).await?,
-        environment: changed(sides.map(|side| side.command.environment.clone()), &masker),
-        platform: changed(sides.map(Side::platform), &masker),
-        settings: changed(sides.map(Side::settings), &masker),
+        environment: changed(sides.map(|side| side.command.environment.clone()), variable),
+        platform: changed(sides.map(Side::platform), |name, value| masker.property(name, value)),
+        settings: changed(sides.map(Side::settings), variable),
         inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
             .await?
             .redacted(rules),
@@ -129,7 +130,10 @@ impl Side {
     }
 }
 
-pub(crate) fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker) -> Vec<ValueChange> {
+pub(crate) fn changed(
+    sides: [Vec<(String, String)>; 2],
+    mask: impl Fn(&str, &str) -> String,
+) -> Vec<ValueChange> {
     // A platform property can have several values.
     let mut by_name = BTreeMap::<String, [Vec<String>; 2]>::new();
     for (side, pairs) in sides.into_iter().enumerate() {
@@ -141,7 +145,7 @@ pub(crate) fn changed(sides: [Vec<(String, String)>; 2], masker: &Masker) -> Vec
         by_name.into_iter().filter(|(_, [before, after])| before != after).take(MAX_VALUES);
     let change = |(name, values): (String, [Vec<String>; 2])| {
         let [before, after] = values.map(|values| {
-            (!values.is_empty()).then(|| shortened(&masker.value(&name, &values.join(", "))))
+            (!values.is_empty()).then(|| shortened(&mask(&name, &values.join(", "))))
         });
         ValueChange { name: shortened(&name), before, after }
     };

@@ -84,9 +84,10 @@ fn settings(old: &Side, new: &Side, rules: &Arc<Redaction>) -> Vec<Cause> {
             Cause::new(kind, Change::between(value.before, value.after), &value.name)
         })
     };
-    let variables = changed(sides.map(|side| side.command.environment.clone()), &masker);
+    let no_value = |_: &str, _: &str| String::new();
+    let variables = changed(sides.map(|side| side.command.environment.clone()), no_value);
     let mut causes: Vec<_> =
-        named(CauseKind::Property, changed(sides.map(Side::platform), &masker))
+        named(CauseKind::Property, changed(sides.map(Side::platform), no_value))
             .chain(named(CauseKind::Variable, variables))
             .collect();
     let options = options(&old.command.arguments, &new.command.arguments, &masker);

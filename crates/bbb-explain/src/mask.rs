@@ -18,10 +18,17 @@ impl Masker {
         Self(Redactor::with_environment(rules, variables))
     }
 
-    /// The value of a variable or platform property.
-    pub(crate) fn value(&self, name: &str, value: &str) -> String {
-        let is_secret = self.0.hides(name, value) || bbb_platform::redacted(name, value) != value;
-        if is_secret { MASK } else { value }.to_owned()
+    pub(crate) fn variable(&self, name: &str, value: &str) -> String {
+        if self.0.hides(name, value) { MASK } else { value }.to_owned()
+    }
+
+    /// Platform properties have further rules, which would hide variables such as `PWD`.
+    pub(crate) fn property(&self, name: &str, value: &str) -> String {
+        if bbb_platform::redacted(name, value) == value {
+            self.variable(name, value)
+        } else {
+            MASK.to_owned()
+        }
     }
 
     pub(crate) fn arguments(&self, arguments: &[String]) -> Vec<String> {

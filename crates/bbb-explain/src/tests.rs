@@ -137,10 +137,15 @@ fn masks_secrets_in_variables_and_arguments() {
     for (name, value) in
         [("GITHUB_PAT", "abcdefghij"), ("A", "corp-1"), ("B", &format!("ghp_{}", "a".repeat(36)))]
     {
-        assert_eq!(masker.value(name, value), "<redacted>", "{name}");
+        assert_eq!(masker.variable(name, value), "<redacted>", "{name}");
     }
-    assert_eq!(masker.value("Npm_Auth", "planted"), "<redacted>");
-    assert_eq!(masker.value("PATH", "/bin"), "/bin");
+    assert_eq!(masker.variable("Npm_Auth", "planted"), "<redacted>");
+    for (name, value) in
+        [("PATH", "/bin:/opt/python@3/bin"), ("PWD", "/proc/self/cwd"), ("USERNAME", "dev1")]
+    {
+        assert_eq!(masker.variable(name, value), value);
+    }
+    assert_eq!(masker.property("registry-username", "dev1"), "<redacted>");
     for (arguments, expected) in [
         ("echo planted!", "echo <redacted>"),
         ("--api-key=x|next", "--api-key=<redacted>|next"),

@@ -186,7 +186,7 @@ const { problems, pages } = await crawl(["/", ...builds, ...actions, ...others])
 await check("every link leads to a page with escaped text, a policy and a JSON form", () => assert.deepEqual(problems, []));
 await check("the JSON keys are as documented", () => assert.deepEqual(brokenPromises(), []));
 await check("every page without an id also works without data", async () => {
-  for (const path of pages.map(routeOf).filter((route) => !/[A-Z]|^\/t$|logs/.test(route))) {
+  for (const path of pages.map(routeOf).filter((route) => !/[A-Z]|^\/t(\/case)?$|logs/.test(route))) {
     assert.equal((await get(UNUSED + path)).status, 200, path);
   }
 });

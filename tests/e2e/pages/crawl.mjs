@@ -44,7 +44,8 @@ export async function crawl(start) {
 async function fetchPage(path) {
   const response = await get(OPEN + path);
   const html = await response.text();
-  assert.equal(response.status, 200);
+  // The report of a build that may still grow.
+  assert.equal(response.status === 202 && path.endsWith(".md") ? 200 : response.status, 200);
   assert.match(response.headers.get("content-security-policy"), /default-src 'none'/);
   assert.equal(response.headers.get("x-content-type-options"), "nosniff");
   if (response.redirected || !response.headers.get("content-type").startsWith("text/html")) return "";

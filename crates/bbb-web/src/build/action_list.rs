@@ -54,7 +54,13 @@ struct View {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let explained = Explained::load(&visit, &build).await?;
+    let needs_reasons =
+        visit.wants_json || ["reason", "cause"].iter().any(|it| visit.url.get(it).is_some());
+    let explained = if needs_reasons {
+        Explained::load(&visit, &build).await?
+    } else {
+        Explained { actions: build.actions(&visit.site).await?, misses: None }
+    };
     let unfinished = unfinished(&visit, &build).await;
     blocking(move || show(&visit, &build, &explained, &unfinished)).await?
 }

@@ -1,6 +1,7 @@
 //! Tests of what is derived from action rows. The suite `tests/e2e/builds` tests the pages.
 
 use bbb_digest::{Digest, Function};
+use bbb_events::{Build, Test, TestAttempt};
 use bbb_facts::{ActionRow, Outcome, Timestamp};
 use bbb_timeline::{ActionSet, Converter};
 
@@ -80,4 +81,16 @@ fn pairs_each_miss_with_its_counterpart_in_the_other_build() {
     assert_eq!(names(&changes.ran_again), ["//:e", "//:d"]);
     assert_eq!(names(&changes.slower), ["//:d"]);
     assert_eq!(changes.added.iter().map(|action| action.name()).collect::<Vec<_>>(), ["//:f"]);
+}
+
+#[test]
+fn a_cached_test_is_never_slower() {
+    let build = |duration_ms, cached_remotely| {
+        let attempts = vec![TestAttempt { duration_ms, cached_remotely, ..TestAttempt::default() }];
+        let tests = vec![Test { label: "//:a".into(), duration_ms, attempts, ..Test::default() }];
+        Build { tests, ..Build::default() }
+    };
+    let slower =
+        |before, after| differences::slower_tests(&build(1000, before), &build(5000, after)).len();
+    assert_eq!([slower(false, false), slower(false, true), slower(true, false)], [1, 0, 0]);
 }
