@@ -3,7 +3,8 @@
 /// Endings of the files that `rules_java` writes beside `NAME.jar`. They sort before it, and so are the first output.
 const BESIDE_JAR: [&str; 2] = ["-gensrc.jar", "-native-header.jar"];
 /// Outputs that every Bazel test has. The first is declared, and the others may be written.
-const TEST_OUTPUTS: [&str; 3] = ["/test.exited_prematurely", "/test.log", "/test.xml"];
+const TEST_OUTPUTS: [&str; 4] =
+    ["/test.exited_prematurely", "/test.log", "/test.outputs", "/test.xml"];
 
 /// Names an action after its `source` file, or else after its first `output`. Either may be empty.
 ///

@@ -218,8 +218,11 @@ impl Ranking<'_> {
         for worker in slowdown::slow_workers(db, period.last(7).range())? {
             let [usual, own] = worker.work_us.map(|sum| Tally { count: worker.actions, sum });
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {
-                let method =
-                    format!("{}, where other workers take {}.", runs(own), seconds(usual.mean()));
+                let method = format!(
+                    "In the last seven days, {}, where other workers take {}.",
+                    runs(own),
+                    seconds(usual.mean())
+                );
                 ("Repair or replace the slow worker", Subject::Node(worker.name.clone()), method)
             });
         }

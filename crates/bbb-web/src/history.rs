@@ -1,5 +1,7 @@
 //! The list of builds, with its filters.
 
+use std::sync::Arc;
+
 use bbb_facts::{BuildStatus, Timestamp};
 use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
 use bbb_index::{BuildFilter, FilterValues};
@@ -9,12 +11,15 @@ use serde::Serialize;
 
 use crate::connect;
 use crate::error::{Error, Result};
+use crate::memo::Version;
 use crate::parts::{BuildSummary, build_status, builds_table};
 use crate::routes::Routes;
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
 
 const PAGE_ROWS: usize = 50;
+/// The values that the filters suggest are reused for up to this long.
+const SUGGESTION_SECONDS: u64 = 10;
 const DAY_US: i64 = 86_400_000_000;
 
 const FIELDS: [(&str, &str); 5] = [
@@ -80,13 +85,16 @@ async fn page(visit: Visit) -> Answer {
         let mut labels = index.labels_matching(name).await?.named;
         filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
     }
-    let values = async {
-        if visit.wants_json { Ok(FilterValues::default()) } else { index.filter_values().await }
-    };
-    let (found, values) =
-        tokio::try_join!(index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS), values)?;
+    let found = index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
+    let values = if visit.wants_json { Arc::default() } else { filter_values(&visit).await? };
     let builds = found.builds.into_iter().map(Into::into).collect();
     visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history, &values))
+}
+
+async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
+    let version = Version { number: visit.now / SUGGESTION_SECONDS, growing: false };
+    let read = async { Ok(visit.site.index.filter_values().await?) };
+    visit.site.build_memos.filter_values.get("", version, read).await
 }
 
 fn draw(visit: &Visit, history: &History, values: &FilterValues) -> Page {

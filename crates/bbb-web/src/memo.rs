@@ -34,6 +34,8 @@ pub struct BuildMemos {
     pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::Finding>>,
     /// The sums of runs that share their invocation id.
     pub(crate) totals: Memo<bbb_index::ActionTotals>,
+    /// Has one entry.
+    pub(crate) filter_values: Memo<bbb_index::FilterValues>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
 }
@@ -49,6 +51,7 @@ impl BuildMemos {
             // Each is a few names, so `MAX_ENTRIES` bounds them.
             test_findings: Memo::new(0, |_| 0),
             totals: Memo::new(quarter, size_of_val),
+            filter_values: Memo::new(0, |_| 0),
             max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),
         }
     }

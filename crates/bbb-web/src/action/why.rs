@@ -69,7 +69,7 @@ fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
                 p.muted { "Compared with " a href=(urls::action(instance, &changes.before)) { "this action" } "." }
             }
         }
-        @if !explanation.causes.is_empty() {
+        @if explanation.causes.iter().any(|cause| !explanation.sentence.contains(&cause.name)) {
             (section("Root causes", html! { ul { @for cause in explanation.causes { li { (diff::cause(cause)) } } } }))
         }
         @if let Some(changes) = &explanation.diff { (diff::action(instance, changes)) }

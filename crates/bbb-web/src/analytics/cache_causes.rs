@@ -16,7 +16,7 @@ const NAMED_SETTINGS: usize = 2;
 /// A setting that costs at least one in this many lookups is worth a warning.
 const NOTABLE_SHARE: u64 = 20;
 
-/// The hit rate, the settings that cost the most hits, and else the most frequent cause.
+/// The hit rate, the settings that cost the most hits, and the change that made the most actions run.
 pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
     let lookups = report.total.hits + report.total.misses;
     if lookups == 0 {
@@ -46,8 +46,8 @@ pub(super) fn conclusions(report: &Report) -> Vec<Conclusion> {
         named.any(|named| (named.kind, &named.name) == (cause.kind, &cause.name))
     };
     if let Some(cause) = report.causes.first().filter(|cause| !is_named(cause)) {
-        let text = subject("The most frequent cause of misses is a change of ", cause)
-            .words(format!(", with {}.", plural(cause.actions, "action")));
+        let text = subject("The change that made the most actions run is that of ", cause)
+            .words(format!(": {}.", plural(cause.actions, "action")));
         conclusions.push(conclude(
             "main_cause",
             Tone::Info,

@@ -92,7 +92,8 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
             plural(week.times.builds, "build"),
             micros(week.times.p50_us)
         );
-        let same = if is_active(previous) {
+        // A slowdown late in the week hardly moves its figures.
+        let same = if is_active(previous) && change.is_none() {
             ", and no figure differs clearly from the week before"
         } else {
             ""

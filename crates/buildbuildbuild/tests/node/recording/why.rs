@@ -162,6 +162,22 @@ async fn compares_with_actions_from_before_a_restart() {
 }
 
 #[tokio::test]
+async fn every_node_compares_with_what_another_node_has_built() {
+    let bucket = tempfile::tempdir().unwrap();
+    let first = Node::start_member(bucket.path(), &[]).await;
+    let step = Step::new("shared");
+    step.build_locally(&first, b"output").await;
+    page_when(&first, "/why", "first", |report| report["misses"] == 1).await;
+    let second = Node::start_member(bucket.path(), &[&first.join_flag()]).await;
+    let mut step = step.in_build("second");
+    step.env("TZ", "UTC");
+    step.build_locally(&second, b"output").await;
+    for node in [&second, &first] {
+        assert_why(node, &step, "env", "Earlier build:  first").await;
+    }
+}
+
+#[tokio::test]
 async fn names_a_lost_output_and_an_evicted_result() {
     const MIB: usize = 1 << 20;
     let mut node = Node::start(&["--cache_size=16MiB"]).await;
