@@ -141,8 +141,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     Ok(bbb_journal::blocking(|| Ok::<_, bbb_index::Error>(work())).await?)
 }
 
-/// Whether `changes` has only a part of the changes to sources and command that `other` has, or the same ones and fewer
-/// to the environment. So a version of another person wins only if it does not add that person's edits.
+/// Whether `changes` has fewer changes than `other` to sources and command or to the environment, and more to neither.
+/// So a version of another person wins only if it does not add that person's edits or settings.
 fn is_nearer(changes: &Changes, other: &Changes) -> bool {
     let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
     let (own_code, own_environment) = differences(changes);
@@ -151,7 +151,9 @@ fn is_nearer(changes: &Changes, other: &Changes) -> bool {
         return own_environment < other_environment;
     }
     let covers_all = other.inputs.truncated || (other.inputs.is_opaque() && own_code.is_empty());
-    is_known(&changes.inputs) && (covers_all || own_code.is_subset(&other_code))
+    is_known(&changes.inputs)
+        && own_environment <= other_environment
+        && (covers_all || own_code.is_subset(&other_code))
 }
 
 /// The names of the changed inputs and options, and the number of changed variables and properties.
