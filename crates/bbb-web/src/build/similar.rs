@@ -36,7 +36,7 @@ pub(super) async fn conclusion(visit: &Visit, build: &Invocation) -> Option<Conc
     let found = found.await.ok()?.ok()?;
     let (tone, text) = describe(summary, found.builds.iter().map(|build| &build.row))?;
     let url = urls::history().with("status", "passed").with("command", &summary.command);
-    let url = url.with("q", &summary.pattern).with("repo", &summary.origin.repo);
+    let url = url.with("pattern", &summary.pattern).with("repo", &summary.origin.repo);
     Some(Conclusion { kind: "similar_builds", tone, text, url: Some(url) })
 }
 
