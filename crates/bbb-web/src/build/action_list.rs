@@ -15,7 +15,7 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Search, Window, choice};
-use super::why_ran::Explained;
+use super::why_ran::{Explained, PATIENCE};
 use super::{progress, time_spent};
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
@@ -57,7 +57,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let needs_reasons =
         visit.wants_json || ["reason", "cause"].iter().any(|it| visit.url.get(it).is_some());
     let explained = if needs_reasons {
-        Explained::load(&visit, &build).await?
+        Explained::load(&visit.site, &build, PATIENCE).await?
     } else {
         Explained { actions: build.actions(&visit.site).await?, misses: None }
     };

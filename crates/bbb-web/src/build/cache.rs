@@ -84,7 +84,7 @@ impl Rate {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let explained = Explained::load(&visit, &build).await?;
+    let explained = Explained::load(&visit.site, &build, why_ran::patience(&visit, &build)).await?;
     let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
     blocking(move || show(&visit, &build, &explained, &transfers)).await?
 }
@@ -121,7 +121,8 @@ fn show(
         misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
     };
     frame::answer(visit, build, Tab::Cache, &view, |page| {
-        page.findings(conclusion::draw(visit, &view.conclusions))
+        page.live(build.live || why_ran::is_pending(&view.conclusions))
+            .findings(conclusion::draw(visit, &view.conclusions))
             .body(draw(visit, build, actions, &view))
     })
 }

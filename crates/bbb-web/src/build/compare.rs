@@ -38,9 +38,10 @@ struct View<'a> {
 pub(super) async fn page(visit: Visit) -> Answer {
     let (before, after) = tokio::try_join!(load(&visit, "id"), load(&visit, "other"))?;
     let before_actions = before.actions(&visit.site).await?;
+    let patience = why_ran::patience(&visit, &after);
     let (explained, changes) = tokio::join!(
-        Explained::load(&visit, &after),
-        after.changes_since(&before, &visit.site, why_ran::PATIENCE),
+        Explained::load(&visit.site, &after, patience),
+        after.changes_since(&before, &visit.site, patience),
     );
     let after_actions = explained?.actions;
     blocking(move || {
@@ -146,7 +147,7 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
             (list(visit, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(visit, after.id(), rows)))
         } })
         .asset(frame::CSS)
-        .live(before.live || after.live)
+        .live(before.live || after.live || why_ran::is_pending(&view.conclusions))
 }
 
 fn card(role: &str, build: &Invocation) -> Markup {

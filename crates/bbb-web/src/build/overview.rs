@@ -45,7 +45,8 @@ pub(super) struct View {
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let view = view(&visit, &build, PAGE_FAILURES).await?;
     frame::answer(&visit, &build, Tab::Overview, &view, |page| {
-        page.body(draw(&visit, &build, &view))
+        page.live(build.live || why_ran::is_pending(&view.conclusions))
+            .body(draw(&visit, &build, &view))
     })
 }
 

@@ -15,13 +15,18 @@ use super::labels::or_dash;
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
 use crate::memo::{Version, blocking};
+use crate::site::Site;
 use crate::visit::Visit;
 use crate::{diff, urls};
 
-/// How long a page about misses waits for their analysis.
+/// How long a program waits for the analysis of misses, and a page that cannot do without it.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// The same for a browser on a build's first page, which has more urgent things to show.
-const OVERVIEW_PATIENCE: Duration = Duration::from_millis(250);
+/// How long a browser waits. Its page then refreshes until the answer is there.
+const BROWSER_PATIENCE: Duration = Duration::from_millis(250);
+/// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
+const MAX_AWAITED_ROWS: u64 = 5000;
+const READY_PATIENCE: Duration = Duration::from_millis(10);
+const PENDING: &str = "why_pending";
 /// How many causes of a group its row names.
 const LISTED_CAUSES: usize = 5;
 
@@ -33,9 +38,8 @@ pub(super) struct Explained {
 }
 
 impl Explained {
-    pub(super) async fn load(visit: &Visit, build: &Invocation) -> Result<Self> {
-        let site = &visit.site;
-        let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, PATIENCE));
+    pub(super) async fn load(site: &Site, build: &Invocation, patience: Duration) -> Result<Self> {
+        let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, patience));
         let mut actions = actions?;
         if let Some(misses) = misses.clone().filter(|misses| misses.corrections() > 0) {
             let number = build.version(actions.rows).number ^ misses.corrections().rotate_left(24);
@@ -50,10 +54,24 @@ impl Explained {
     }
 }
 
+pub(super) fn patience(visit: &Visit, build: &Invocation) -> Duration {
+    if !visit.wants_html() {
+        PATIENCE
+    } else if build.summary.action_rows() > MAX_AWAITED_ROWS {
+        READY_PATIENCE
+    } else {
+        BROWSER_PATIENCE
+    }
+}
+
+/// Whether a page with these conclusions should refresh.
+pub(super) fn is_pending(conclusions: &[Conclusion]) -> bool {
+    conclusions.iter().any(|conclusion| conclusion.kind == PENDING)
+}
+
 /// The conclusions for the overview.
 pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
-    let patience = if visit.wants_html() { OVERVIEW_PATIENCE } else { PATIENCE };
-    let misses = build.misses(&visit.site, patience).await;
+    let misses = build.misses(&visit.site, patience(visit, build)).await;
     conclude(visit, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
 }
 
@@ -69,12 +87,7 @@ pub(super) fn conclude(
     }
     let Some(misses) = misses else {
         let text = Sentence::new("Why actions ran is not known yet.");
-        return vec![Conclusion {
-            kind: "why_pending",
-            tone: Tone::Waiting,
-            text,
-            url: evidence(None),
-        }];
+        return vec![Conclusion { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
     };
     let conclude = |finding: Finding<'_>| Conclusion {
         kind: match finding.group {
