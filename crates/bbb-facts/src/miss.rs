@@ -55,7 +55,7 @@ words! {
         Own = "own",
         /// Another user built the same branch.
         Branch = "branch",
-        /// Any user built `main`, `master` or `trunk`.
+        /// Any user built `main`, `master`, `trunk` or `develop`.
         Main = "main",
         /// The same user built another branch.
         User = "user",

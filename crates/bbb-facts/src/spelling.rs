@@ -4,6 +4,9 @@
 
 use std::borrow::Cow;
 
+/// The usual names of a repository's default branch, the likeliest first.
+pub const DEFAULT_BRANCHES: [&str; 4] = ["main", "master", "trunk", "develop"];
+
 /// Hosts that ignore the case of a repository's path, and serve only HTTPS.
 const PUBLIC_HOSTS: [&str; 4] = ["github.com", "gitlab.com", "bitbucket.org", "codeberg.org"];
 /// What Git and CI systems put before the name of a branch.

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bbb_facts::spelling::DEFAULT_BRANCHES;
 use bbb_facts::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
 use bbb_index::{ActionSearch, BuildFilter, Index, Key};
 
 use crate::Result;
 use crate::request::{Job, Names, Request, Requests, hash};
 
-const MAIN_BRANCHES: [&str; 3] = ["main", "master", "trunk"];
 /// How many of the latest builds of a user, and of a branch, are searched.
 const MAX_BUILDS: usize = 100;
 /// How many of its latest versions an action is compared with if no related build has one.
@@ -255,7 +255,7 @@ async fn related_builds(
     let (user, branch) = (given(&build.user_name), given(&build.branch));
     let mut scopes = vec![(user.clone(), branch.clone()), (None, branch.clone()), (user, None)];
     if branch.is_some() {
-        scopes.extend(MAIN_BRANCHES.map(|main| (None, given(main))));
+        scopes.extend(DEFAULT_BRANCHES.map(|main| (None, given(main))));
     }
     let mut related = HashMap::new();
     for (user, branch) in scopes.into_iter().filter(|scope| *scope != (None, None)) {
@@ -278,7 +278,7 @@ fn relation(build: &InvocationRow, other: &InvocationRow) -> Baseline {
     match (same_user, same_branch) {
         (true, true) => Baseline::Own,
         (false, true) => Baseline::Branch,
-        _ if MAIN_BRANCHES.contains(&&*other.branch) => Baseline::Main,
+        _ if DEFAULT_BRANCHES.contains(&&*other.branch) => Baseline::Main,
         (true, false) => Baseline::User,
         (false, false) => Baseline::Other,
     }

@@ -8,14 +8,13 @@ mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 
+use bbb_facts::spelling::DEFAULT_BRANCHES;
 use bbb_facts::{TestRow, Timestamp};
 use rusqlite::{Connection, Result};
 
 pub use self::evidence::{Build, FLAKY_DAYS, Flakes, Verdict, passed};
 use crate::period::DAY_US;
 
-/// The first of these branches on which CI ran the test is taken as the default branch.
-const DEFAULT_BRANCHES: [&str; 4] = ["main", "master", "trunk", "develop"];
 /// A configuration that CI has not used for this long before its latest build is out of use.
 const CONFIG_LIFETIME_US: i64 = DAY_US;
 /// A branch may still lack a fix that reached the default branch this recently.
@@ -161,6 +160,7 @@ fn by_config<'a>(test: &FailedTest, verdicts: &'a [Verdict]) -> Vec<Vec<&'a Verd
     let of_branch = |name: &str| -> Vec<_> {
         verdicts.iter().filter(|it| it.build.is_ci && it.build.branch == name).collect()
     };
+    // The first branch on which CI ran the test is taken as the default one.
     let own = Some(&*test.build.branch).filter(|branch| is_default_branch(branch));
     let branches = own.into_iter().chain(DEFAULT_BRANCHES).map(of_branch);
     let verdicts = branches.into_iter().find(|found| !found.is_empty()).unwrap_or_default();

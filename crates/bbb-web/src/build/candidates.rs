@@ -24,7 +24,7 @@ struct View<'a> {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    if let Some(other) = visit.url.get("with").map(id_in).filter(|id| !id.is_empty()) {
+    if let Some(other) = visit.url.get("with").map(urls::build_id_in).filter(|id| !id.is_empty()) {
         return visit.redirect(&urls::compare(other, build.id()));
     }
     let this = &build.summary;
@@ -41,12 +41,6 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     });
     candidates.truncate(OFFERED);
     visit.answer(&View { build: &build, candidates }, draw)
-}
-
-/// The id in an id, or in the link to any page of a build.
-fn id_in(text: &str) -> &str {
-    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
-    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text)
 }
 
 fn draw(view: &View<'_>) -> Page {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bbb_facts::spelling::DEFAULT_BRANCHES;
 use bbb_facts::{BuildStatus, InvocationRow, Timestamp};
 use bbb_html::{Url, format, section};
 use bbb_index::BuildFilter;
@@ -88,7 +89,7 @@ async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
     let this = &build.summary;
     let origin = &this.origin;
     let time = |ms: i64| Some(Timestamp(ms.saturating_mul(1000)));
-    let defaults = ["main", "master"].into_iter().filter(|_| !origin.branch.is_empty());
+    let defaults = DEFAULT_BRANCHES.into_iter().filter(|_| !origin.branch.is_empty());
     for branch in std::iter::once(&*origin.branch).chain(defaults) {
         let filter = BuildFilter {
             repo: Some(origin.repo.clone()),

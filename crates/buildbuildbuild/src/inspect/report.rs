@@ -27,7 +27,7 @@ pub struct Args {
 /// # Errors
 /// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
 pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
-    let id = id_in(&build);
+    let id = bbb_web::build_id_in(&build);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
     let encoded = serde_urlencoded::to_string([("", id)])?;
     let path = format!("/i/{}.md", encoded[1..].replace('+', "%20"));
@@ -53,11 +53,6 @@ pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
         }
         sleep(PAUSE).await;
     }
-}
-
-fn id_in(text: &str) -> &str {
-    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
-    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text).trim()
 }
 
 fn parse_wait(text: &str) -> Result<Duration, &'static str> {

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use bbb_reapi::proto::protobuf;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::{Step, assert_rows, command, page_when};
 use crate::rig::Node;
@@ -130,6 +130,14 @@ async fn names_each_change_between_two_builds() {
             "{asked:?}: {answer:?}"
         );
     }
+    let report = command(&node, &["report", "http://node/i/build-header/log", "--wait=0s"]);
+    let report = String::from_utf8(report.stdout).unwrap();
+    assert!(report.contains("- 1 action ran because `a/b/c/d/deep.h` changed."), "{report}");
+    for (cause, total) in [("a/b/c/d/deep.h", 1), ("main.c", 0)] {
+        let (_, list) =
+            node.get(&format!("/i/build-header/actions.json?cause=file+changed+{cause}")).await;
+        assert!(list.contains(&format!(r#""total":{total},"items""#)), "{list}");
+    }
     let unknown = command(&node, &["why", "//:unknown"]);
     assert!(
         String::from_utf8_lossy(&unknown.stderr).contains("No actions are recorded for //:unknown")
@@ -159,6 +167,13 @@ async fn compares_with_actions_from_before_a_restart() {
     // The node's first guess for the action that it had not seen is corrected in the stored rows too.
     let sql = "select first_reason, reason, causes from misses where invocation = 'build-1'";
     assert_rows(&node, sql, json!([["new", "env", "variable added TZ"]])).await;
+    let page =
+        node.await_text("/cache.json", "Differences in the variable TZ cost 3 cache hits").await;
+    let page: Value = serde_json::from_str(&page).unwrap();
+    let (_, builds) = node
+        .get(&page["conclusions"][1]["url"].as_str().unwrap().replace("/data", "/data.json"))
+        .await;
+    assert_eq!(builds.matches("\"build-").count(), 3, "{builds}");
 }
 
 #[tokio::test]
