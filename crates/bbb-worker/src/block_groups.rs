@@ -9,7 +9,7 @@ use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 /// inodes of a group for each new file.
 ///
 /// Other file systems lack the flag, which is harmless. Do not use it for long-lived files: they
-/// are cheaper to create when groups fill one after another (docs/performance.md).
+/// are cheaper to create when groups fill one after another (docs/adr/0009).
 pub(crate) fn spread_subdirectories(parent: &Path) {
     let put_apart = || -> io::Result<()> {
         let folder = File::open(parent)?;
