@@ -46,7 +46,12 @@ pub struct Ingest {
 impl Ingest {
     /// Stores events among the builds of `upkeep`. Busy streams share `memory_bytes`. Streams run in
     /// `tasks`, and end with [`StreamError::Stopping`] when that group stops.
-    pub fn new(upkeep: Upkeep, redaction: Redaction, memory_bytes: u64, tasks: &TaskGroup) -> Self {
+    pub fn new(
+        upkeep: Upkeep,
+        redaction: Arc<Redaction>,
+        memory_bytes: u64,
+        tasks: &TaskGroup,
+    ) -> Self {
         Self {
             destination: Arc::new(Destination::new(upkeep, redaction)),
             memory: Budget::new(memory_bytes.max(2 * reader::BUSY_STREAM_BYTES)),

@@ -89,7 +89,7 @@ table! {
         exec_started: Timestamp,
         /// The one source file that the command compiles, if the action ran on this cluster and its arguments name the file.
         source: String,
-        /// For a failed execution, what the cluster told the client about it, such as that no worker matches.
+        /// For a failed execution, what the cluster told the client about it, such as that no worker matches; secrets are removed.
         message: String,
     }
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbb_cas::{ActionResult, Totals};
+use bbb_events::Redaction;
 use bbb_facts::{ActionRow, MissReason, Outcome, Timestamp};
 use bbb_reapi::{Action, Command, proto::reapi::ExecuteResponse, status::Code};
 use bbb_scheduler::{
@@ -64,6 +65,8 @@ pub struct TrackedExecution {
 
 pub(crate) struct Executions {
     rows: Arc<ActionRows>,
+    /// For the messages of failures, which quote the action.
+    redaction: Arc<Redaction>,
     unfinished: Mutex<Unfinished>,
 }
 
@@ -153,8 +156,8 @@ impl Drop for TrackedExecution {
 }
 
 impl Executions {
-    pub(crate) fn new(rows: Arc<ActionRows>) -> Self {
-        Self { rows, unfinished: Mutex::default() }
+    pub(crate) fn new(rows: Arc<ActionRows>, redaction: Arc<Redaction>) -> Self {
+        Self { rows, redaction, unfinished: Mutex::default() }
     }
 
     pub(crate) fn admit(
@@ -281,7 +284,7 @@ impl Executions {
         let outputs =
             ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
         if row.failed() {
-            row.message = bounded(&ending.message);
+            row.message = bounded(&self.redaction.text(&ending.message).unwrap_or(ending.message));
         }
         if row.outcome == Outcome::Merged {
             row.attempts = 0;

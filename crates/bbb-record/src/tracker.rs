@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bbb_cas::{ActionResult, Instances};
 use bbb_digest::{Digest, InstanceName};
+use bbb_events::Redaction;
 use bbb_facts::{Recorder, Timestamp};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::RequestMetadata;
@@ -44,11 +45,12 @@ impl Tracker {
         recorder: Recorder,
         telemetry: Arc<Telemetry>,
         dispatch: Arc<dyn Dispatch>,
+        redaction: Arc<Redaction>,
         memory_bytes: usize,
     ) -> Self {
         let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
         let recording = Recording {
-            executions: Arc::new(Executions::new(Arc::clone(&rows))),
+            executions: Arc::new(Executions::new(Arc::clone(&rows), redaction)),
             rows,
             transfers: Transfers::default(),
             anonymous: AnonymousInvocations::default(),

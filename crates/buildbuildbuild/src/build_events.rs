@@ -58,12 +58,12 @@ impl BuildEvents {
 }
 
 /// What the flags add to the built-in rules for secrets.
-pub(crate) fn redaction(settings: &Settings) -> Redaction {
-    Redaction {
+pub(crate) fn redaction(settings: &Settings) -> Arc<Redaction> {
+    Arc::new(Redaction {
         patterns: settings.events.redact.clone(),
         keep_env: settings.events.keep_env.clone(),
         secrets: settings.access.headers().map(|header| header.value.clone()).collect(),
-    }
+    })
 }
 
 fn spool(settings: &Settings) -> anyhow::Result<Spool> {

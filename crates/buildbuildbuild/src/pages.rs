@@ -64,7 +64,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
     Site {
         node_name: settings.node_name.clone(),
         access: access(settings),
-        redaction: Arc::new(crate::build_events::redaction(settings)),
+        redaction: crate::build_events::redaction(settings),
         endpoint: Endpoint {
             address,
             shares_port: settings.pages.listen.is_none(),

@@ -67,8 +67,7 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    pub(super) fn new(upkeep: Upkeep, redaction: Redaction) -> Self {
-        let redaction = Arc::new(redaction);
+    pub(super) fn new(upkeep: Upkeep, redaction: Arc<Redaction>) -> Self {
         Self { upkeep, redaction, warnings: Throttle::default(), stats: Mutex::default() }
     }
 }

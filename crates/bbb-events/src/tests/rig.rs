@@ -17,7 +17,7 @@ use object_store::ObjectStore;
 use prost::Message as _;
 
 use crate::{
-    Acks, Build, Builds, Host, Ingest, Piece, Redaction, Retention, Spool, StreamError, Upkeep,
+    Acks, Build, Builds, Host, Ingest, Piece, Retention, Spool, StreamError, Upkeep,
     proto::{Event, Response},
     script,
 };
@@ -61,7 +61,7 @@ impl Node {
         let host = Arc::<Observed>::default();
         let retention = Retention { keep: 24 * HOUR, renew_every: Some(HOUR) };
         let upkeep = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
-        let ingest = Ingest::new(upkeep, Redaction::default(), 0, &tasks);
+        let ingest = Ingest::new(upkeep, Arc::default(), 0, &tasks);
         Self { builds, ingest, host, tasks }
     }
 

@@ -16,7 +16,7 @@ use bbb_worker::default_prefetch;
 use super::data::{NodeData, instances};
 use crate::{
     assets::assets,
-    build_events::BuildEvents,
+    build_events::{BuildEvents, redaction},
     flags::Settings,
     groups::Groups,
     health::NodeHealth,
@@ -53,8 +53,13 @@ impl Parts {
         let recorder = insight.recorder.clone();
         let telemetry = telemetry(settings, &groups.insight)?;
         let history_bytes = memory.history_bytes() as usize;
-        let tracker =
-            Tracker::new(recorder.clone(), Arc::clone(&telemetry), work.dispatch(), history_bytes);
+        let tracker = Tracker::new(
+            recorder.clone(),
+            Arc::clone(&telemetry),
+            work.dispatch(),
+            redaction(settings),
+            history_bytes,
+        );
         let instances = instances(settings, data, tracker.clone());
         tracker.spawn(Arc::clone(&instances), &groups.recording);
         let offer = offer(settings)?;
@@ -146,7 +151,7 @@ fn explainer(
         index: insight.index.clone(),
         builds: events.builds.clone(),
         instances: Arc::clone(instances),
-        redaction: Arc::new(crate::build_events::redaction(settings)),
+        redaction: redaction(settings),
     };
     let explainer = Explainer::start(sources, &groups.event_upkeep);
     if insight.recorder.is_on() {

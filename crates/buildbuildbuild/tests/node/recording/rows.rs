@@ -47,6 +47,16 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
 }
 
 #[tokio::test]
+async fn records_the_message_of_a_failure_without_its_secrets() {
+    let node = Node::start(&["--redact=made-up-[0-9]+"]).await;
+    let mut step = Step::new("out");
+    step.script("mkdir out && mkfifo out/made-up-4242; exit 1");
+    finish(step.start(&node).await).await;
+    let expected = json!([["output out/<redacted> is a socket, FIFO or device and was left out"]]);
+    assert_rows(&node, "select message from actions", expected).await;
+}
+
+#[tokio::test]
 async fn a_run_conflicts_with_a_result_from_before_the_start_of_its_node() {
     let mut node = Node::start(&[]).await;
     let mut random = Step::new("random");
