@@ -18,7 +18,8 @@ fn all_tests_pass_as_a_user_without_privileges() {
         Command::new("setpriv")
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--skip", "unprivileged::"])
+            // Starting a launcher forks, and the child briefly holds the files that other tests are writing.
+            .args(["--test-threads=1", "--skip", "unprivileged::"])
             .env("TMPDIR", folder.path()),
     );
 }
