@@ -56,7 +56,7 @@ impl Earlier {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
             earlier.find_versions(&search, runs, Some(builds), Match::Exact).await?;
         }
-        // Another configuration of one's own sources says more than the same configuration of a stranger's.
+        // Another configuration of one's own sources says more than the same configuration of another user's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
             let lacking =
                 runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
