@@ -71,7 +71,7 @@ s3_stop() {
 
 # --- the proxy -------------------------------------------------------------------------------------------------
 
-# The programs of bbb-trial. BBB_TRIAL names a folder that has them.
+# The programs of bbb-e2e-tools. BBB_TRIAL names a folder that has them.
 trial=${BBB_TRIAL:-$root/target/debug}
 
 # Builds them unless BBB_TRIAL is set. Including an example makes cargo enable the features of dev-dependencies, so
@@ -79,7 +79,7 @@ trial=${BBB_TRIAL:-$root/target/debug}
 build_trial() {
   [ -z "${BBB_TRIAL:-}" ] || return 0
   (cd "$root" && cargo build --locked --workspace --bin=s3-proxy --bin=ledger --bin=front --bin=stopwatch --example=latency) ||
-    die "the build of bbb-trial failed"
+    die "the build of bbb-e2e-tools failed"
 }
 
 # proxy_start FOLDER [SEED]: starts the proxy in front of the server and points s3_flags to it. Logs to

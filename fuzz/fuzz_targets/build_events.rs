@@ -3,8 +3,8 @@
 //! The byte 0xFF separates requests. The input also serves as console output, as an id, as a remote and as a file's URI.
 #![no_main]
 
-use bbb_events::{CommitLink, File, script};
-use bbb_facts::{RunId, spelling};
+use bbb_build_events::{CommitLink, File, script};
+use bbb_rows::{RunId, spelling};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {

@@ -1,9 +1,9 @@
 //! Any bytes can be read as a Bazel profile, as a `test.xml`, as an execution log and as the output of a failed command.
 #![no_main]
 
+use bbb_action_diff::ExecutionLog;
+use bbb_build_events::{FirstError, Profile, TestReport};
 use bbb_digest::Function;
-use bbb_events::{FirstError, Profile, TestReport};
-use bbb_explain::ExecutionLog;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|file: &[u8]| {

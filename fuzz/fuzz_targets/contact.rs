@@ -1,7 +1,7 @@
 //! Parses arbitrary node announcements and member list keys.
 #![no_main]
 
-use bbb_cluster::hostile::{check_contact, check_entry_name};
+use bbb_membership::hostile::{check_contact, check_entry_name};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

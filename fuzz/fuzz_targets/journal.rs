@@ -1,7 +1,7 @@
 //! Parses arbitrary names of segments and tombstones. The contents of objects are left to zstd, JSON and Parquet.
 #![no_main]
 
-use bbb_journal::{Segment, Tombstone};
+use bbb_row_archive::{Segment, Tombstone};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -1,7 +1,7 @@
 //! Forged and corrupted cluster packets are rejected.
 #![no_main]
 
-use bbb_cluster::hostile::{Damage, check_damage, check_packet};
+use bbb_membership::hostile::{Damage, check_damage, check_packet};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: (Option<(usize, u8)>, usize, u8, &[u8])| {

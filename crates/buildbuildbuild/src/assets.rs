@@ -7,14 +7,14 @@ use std::{
     time::Duration,
 };
 
-use bbb_asset::{Assets, FetchPolicy, IsOwn, Kind, Origins, RecordsOf};
-use bbb_cluster::ClusterView;
+use bbb_assets::{Assets, FetchPolicy, IsOwn, Kind, Origins, RecordsOf};
 use bbb_digest::{Digest, InstanceName};
 use bbb_grpc::asset;
 use bbb_lifecycle::TaskGroup;
-use bbb_peer::assets::{Asset, SharedAssets};
+use bbb_membership::ClusterView;
+use bbb_node_rpc::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
-use bbb_storage::{ActionCache, Bucket, Disk, Instances};
+use bbb_tiers::{ActionCache, Bucket, Disk, Instances};
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tonic::async_trait;

@@ -4,12 +4,12 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use bbb_cluster::ClusterView;
+use bbb_build_events::{Builds, Host, Ingest, Redaction, Retention, Spool, Upkeep};
 use bbb_digest::{Digest, InstanceName};
-use bbb_events::{Builds, Host, Ingest, Redaction, Retention, Spool, Upkeep};
-use bbb_facts::Fact;
-use bbb_journal::Journal;
-use bbb_storage::Instances;
+use bbb_membership::ClusterView;
+use bbb_row_archive::Journal;
+use bbb_rows::Fact;
+use bbb_tiers::Instances;
 use object_store::{local::LocalFileSystem, prefix::PrefixStore};
 use tokio::{sync::watch, time::sleep};
 

@@ -2,7 +2,7 @@
 //!
 //! The cutoff in force is the later of the node's flag and a stored value, which `PUT /distrust` sets. The stored value is
 //! in the bucket, where every node re-reads it, or in `--cache_dir` on a node without a bucket.
-//! [`bbb_cas::Trusted`] applies the cutoff.
+//! [`bbb_store::Trusted`] applies the cutoff.
 
 mod command;
 mod cutoff;

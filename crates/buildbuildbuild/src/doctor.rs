@@ -12,7 +12,7 @@ mod security;
 
 use std::path::PathBuf;
 
-use bbb_cluster::HostPort;
+use bbb_membership::HostPort;
 use finding::{Findings, Level};
 use serde_json::json;
 

@@ -6,9 +6,9 @@ use axum::{
     http::{Extensions, HeaderMap, Method, StatusCode, header::ORIGIN},
     routing::put,
 };
-use bbb_events::Builds;
-use bbb_index::Index;
-use bbb_journal::Subject;
+use bbb_build_events::Builds;
+use bbb_row_archive::Subject;
+use bbb_row_index::Index;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::inspect::connection::ServerArgs;
@@ -86,7 +86,7 @@ struct History {
 impl History {
     /// A build has events and no rows if its node records none. All runs of the invocation are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
-        let id = bbb_facts::RunId::parse(id).invocation;
+        let id = bbb_rows::RunId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();
         self.events.forget(id).await?;
         Ok(self.forget(Subject::build(id)).await? || had_events)

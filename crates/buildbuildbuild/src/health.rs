@@ -13,12 +13,12 @@ use std::{
     time::Duration,
 };
 
-use bbb_cluster::{ClusterView, KeyRing};
 use bbb_grpc::{Health, HealthState};
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Disk, RetentionKind};
+use bbb_membership::{ClusterView, KeyRing};
 use bbb_sync::lock;
 use bbb_telemetry::Telemetry;
+use bbb_tiers::{Bucket, Disk, RetentionKind};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

@@ -5,13 +5,13 @@ mod disk_usage;
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use bbb_facts::Recorder;
-use bbb_index::{Compactor, Index, IndexSettings};
-use bbb_journal::{Journal, Schedule, Store};
+use bbb_row_archive::{Journal, Schedule, Store};
+use bbb_row_index::{Compactor, Index, IndexSettings};
+use bbb_rows::Recorder;
 
 use crate::speedup::COMPACTION;
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, BucketLocation, Disk};
+use bbb_tiers::{Bucket, BucketLocation, Disk};
 use bbb_web::S3Server;
 use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
 
@@ -83,7 +83,7 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
     let flags =
         settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }))?;
     Some(S3Server {
-        endpoint: flags.endpoint.clone().or_else(bbb_storage::aws_endpoint),
+        endpoint: flags.endpoint.clone().or_else(bbb_tiers::aws_endpoint),
         region: flags.region.clone(),
         virtual_hosted_style: flags.virtual_hosted_style,
     })

@@ -2,10 +2,10 @@
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
-use bbb_cluster::Load;
-use bbb_facts::Recorder;
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{Bucket, Disk};
+use bbb_membership::Load;
+use bbb_rows::Recorder;
+use bbb_tiers::{Bucket, Disk};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{

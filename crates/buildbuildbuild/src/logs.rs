@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_storage::{
+use bbb_tiers::{
     ActionCache, Bucket, Disk, Instances, JournalFolder, JournalStore, LocalLogs, LogStores, Logs,
 };
 

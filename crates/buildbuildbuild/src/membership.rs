@@ -13,18 +13,18 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_cluster::{
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{
     BucketList, Cluster, ClusterView, Discovery, Envelope, JoinList, KeyRing, Load, Meeting,
     MemberId, NodeTls, OwnProperties, Properties, Purpose, RefusalLog, Sealer, Udp,
 };
-use bbb_lifecycle::TaskGroup;
-use bbb_peer::{
+use bbb_node_rpc::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedLogs,
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, WorkSettings},
 };
 use bbb_scheduler::{Scheduler, core::Limits};
-use bbb_storage::{Bucket, Disk, LocalLogs};
+use bbb_tiers::{Bucket, Disk, LocalLogs};
 use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
@@ -110,7 +110,7 @@ impl Membership {
             .await
             .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
-        let writers = bbb_peer::Writers::new(Arc::clone(&connections), peers);
+        let writers = bbb_node_rpc::Writers::new(Arc::clone(&connections), peers);
         let introductions = Introductions::new(
             Arc::clone(bucket),
             mark,

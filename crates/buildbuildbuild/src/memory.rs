@@ -160,7 +160,7 @@ mod tests {
     use bbb_digest::{Digest, Function, InstanceName};
     use bbb_lifecycle::TaskGroup;
     use bbb_reapi::{ToProto as _, proto::reapi};
-    use bbb_storage::{Disk, DiskSettings, TreeCache, Trees};
+    use bbb_tiers::{Disk, DiskSettings, TreeCache, Trees};
     use prost::Message as _;
 
     use super::*;

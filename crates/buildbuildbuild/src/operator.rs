@@ -8,13 +8,13 @@ mod status;
 use std::{sync::Arc, time::Duration};
 
 use axum::{Router, routing::get};
-use bbb_cluster::ClusterView;
 use bbb_grpc::CallMetrics;
-use bbb_peer::PeerStats;
-use bbb_record::Tracker;
+use bbb_membership::ClusterView;
+use bbb_node_rpc::PeerStats;
 use bbb_scheduler::{Snapshot, WorkerOffer};
-use bbb_storage::{Bucket, Disk, Tiered};
 use bbb_telemetry::Telemetry;
+use bbb_tiers::{Bucket, Disk, Tiered};
+use bbb_tracker::Tracker;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{build_events::BuildEvents, health::NodeHealth, insight::Insight, work::Work};

@@ -4,11 +4,11 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use axum::Router;
-use bbb_cluster::{ClusterView, Load, Properties};
-use bbb_facts::Timestamp;
 use bbb_grpc::{ClientTls, Port, Services};
-use bbb_journal::Journal;
 use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, Load, Properties};
+use bbb_row_archive::Journal;
+use bbb_rows::Timestamp;
 use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Secret, Site};
 use tokio::{net::TcpListener, sync::watch};
 

@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bbb_facts::{
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_rows::{
     EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
 };
-use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_record::pools;
 use bbb_scheduler::{Snapshot, WorkerOffer};
-use bbb_storage::{Bucket, BucketStats, Disk};
+use bbb_tiers::{Bucket, BucketStats, Disk};
+use bbb_tracker::pools;
 use tokio::time::{Instant, sleep};
 
 use crate::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
-use bbb_asset::Assets;
+use bbb_assets::Assets;
 use bbb_digest::InstanceName;
 use bbb_grpc::{
     AccessRules, Budgets, CallMetrics, ClientTls, Port, Services, TlsFiles,
@@ -14,11 +14,11 @@ use bbb_grpc::{
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
-use bbb_peer::work::WorkService;
-use bbb_record::Tracker;
+use bbb_node_rpc::work::WorkService;
 use bbb_scheduler::WorkerOffer;
-use bbb_storage::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
 use bbb_telemetry::Telemetry;
+use bbb_tiers::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
+use bbb_tracker::Tracker;
 
 use crate::{
     build_events::BuildEvents,
@@ -89,7 +89,7 @@ impl Dependencies<'_> {
             let budgets = Budgets::new(memory.node_requests_bytes, 0);
             let mut services = self.nodes(&budgets, membership, tiered);
             if let Work::Shared(dispatch) = self.work {
-                let work = Arc::clone(dispatch) as Arc<dyn bbb_peer::work::Work>;
+                let work = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
                 services = services.with_service(WorkService::new(work, scheduler));
             }
             port = port

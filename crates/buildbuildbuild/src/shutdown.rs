@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_grpc::{Health, HealthState, port::Drain};
 use bbb_lifecycle::Signals;
-use bbb_storage::Tiered;
+use bbb_tiers::Tiered;
 use futures::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

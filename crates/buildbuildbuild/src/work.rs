@@ -8,10 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use bbb_facts::PoolRow;
-use bbb_peer::work::ClusterDispatch;
-use bbb_record::pools;
+use bbb_node_rpc::work::ClusterDispatch;
+use bbb_rows::PoolRow;
 use bbb_scheduler::{Dispatch, Scheduler, Snapshot};
+use bbb_tracker::pools;
 
 /// The implementation behind `Dispatch`.
 #[derive(Clone, Debug)]

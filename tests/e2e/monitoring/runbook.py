@@ -10,7 +10,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 RUNBOOK = ROOT / "docs/runbook.md"
 MESSAGES = ROOT / "docs/messages.md"
-TOOL_CRATES = {"bbb-bench", "bbb-sim", "bbb-trial"}
 
 STRING = r'"(?:[^"\\]|\\.)*"'
 TEST_MODULE = r"#\[cfg\(test\)\]\n(?:#\[.*\n)*(?:pub\S* )?mod (\w+)"
@@ -18,13 +17,13 @@ TEST_MODULE = r"#\[cfg\(test\)\]\n(?:#\[.*\n)*(?:pub\S* )?mod (\w+)"
 
 def production_sources():
     """Yields the path and text of each source file, without test modules and comment lines."""
-    files = {path: path.read_text() for path in ROOT.glob("crates/*/src/**/*.rs")}
+    files = {path: path.read_text() for path in ROOT.glob("crates/**/src/**/*.rs")}
     tests = set()
     for path, text in files.items():
-        folder = path.parent if path.stem in ("lib", "main", "mod") else path.with_suffix("")
+        folder = path.parent if path.stem in ("lib", "main") else path.with_suffix("")
         tests.update(folder / name for name in re.findall(TEST_MODULE + ";", text))
     for path, text in sorted(files.items()):
-        if path.relative_to(ROOT).parts[1] in TOOL_CRATES or tests & {path.with_suffix(""), *path.parents}:
+        if path.relative_to(ROOT).parts[1] == "tools" or tests & {path.with_suffix(""), *path.parents}:
             continue
         text = re.sub(TEST_MODULE + r" \{\n(?s:.*?)\n\}\n", "", text)
         yield path, re.sub(r"(?m)^\s*//.*", "", text)
@@ -57,7 +56,7 @@ def startup_warnings():
 
 
 def storage_errors():
-    errors = (ROOT / "crates/bbb-cas/src/error.rs").read_text()
+    errors = (ROOT / "crates/storage/store/src/error.rs").read_text()
     return re.findall(rf"#\[error\(({STRING})\)\]\s*Unavailable", errors)
 
 
@@ -113,7 +112,7 @@ def alerts():
 
 
 def states():
-    code = (ROOT / "crates/bbb-grpc/src/health.rs").read_text()
+    code = (ROOT / "crates/api/grpc/src/health.rs").read_text()
     section = RUNBOOK.read_text().split("\n## Health states\n")[1].split("\n## ")[0]
     kinds = (ROOT / "crates/buildbuildbuild/src/health/kinds.rs").read_text()
     names = re.findall(r'Self::\w+ => "(.+)",', code) + re.findall(r'Degraded\("(.+)"\)', kinds)

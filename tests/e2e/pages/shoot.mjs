@@ -5,7 +5,7 @@
 //   shoot.mjs http://127.0.0.1:1234 home=/ failed='/i?status=failed'
 //
 // A look is a width, with `d` for dark. The files are OUT/NAME-LOOK.png, at most --height high.
-// CSS and JavaScript come from crates/*/assets below the current folder, so a change of style
+// CSS and JavaScript come from crates/*/*/assets below the current folder, so a change of style
 // needs no rebuild.
 
 import { existsSync } from "node:fs";
@@ -27,7 +27,7 @@ const browser = await launch();
 const page = await newTab(browser);
 await page.route("**/assets/*", (route) => {
   const name = basename(new URL(route.request().url()).pathname);
-  const path = ["bbb-html", "bbb-web"].map((crate) => `crates/${crate}/assets/${name}`).find(existsSync);
+  const path = ["base/html", "api/web"].map((crate) => `crates/${crate}/assets/${name}`).find(existsSync);
   return path ? route.fulfill({ path }) : route.continue();
 });
 for (const shot of shots) {

@@ -7,8 +7,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bbb_cas::TrustCutoff;
 use bbb_lifecycle::TaskGroup;
+use bbb_store::TrustCutoff;
 use bbb_telemetry::Client;
 use tokio::{
     sync::{Mutex, Notify, watch},

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_storage::{Bucket, write_durably};
+use bbb_tiers::{Bucket, write_durably};
 use tokio::fs;
 
 use super::time;

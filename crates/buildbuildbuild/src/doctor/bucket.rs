@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bbb_html::format::duration;
-use bbb_storage::{
+use bbb_sync::with_causes;
+use bbb_tiers::{
     RetentionFinding, RetentionKind,
     inspection::{Inspection, inspect},
 };
-use bbb_sync::with_causes;
 
 use super::finding::{Check, Findings};
 use crate::flags::{BucketFlags, format_bytes};

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_cluster::{HostPort, NodeTls};
+use bbb_membership::{HostPort, NodeTls};
 use futures::future::join_all;
 use reqwest::header::DATE;
 use serde::Deserialize;

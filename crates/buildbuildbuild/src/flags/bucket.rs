@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbb_storage::{BucketLocation, BucketSettings, MIN_EXPIRE_AFTER};
+use bbb_tiers::{BucketLocation, BucketSettings, MIN_EXPIRE_AFTER};
 
 use super::{
     defaults::Machine,

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use bbb_cluster::{HostPort, JoinList, SecretKey, UdpTarget};
+use bbb_membership::{HostPort, JoinList, SecretKey, UdpTarget};
 
 use super::{
     defaults::Machine,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bbb_events::SecretPattern;
+use bbb_build_events::SecretPattern;
 
 use super::{raw::Flags, refusal::Refusal, values::parse_timeout};
 

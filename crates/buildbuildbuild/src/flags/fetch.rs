@@ -1,6 +1,6 @@
 //! `--fetch_allow`, `--fetch_only`: what the Remote Asset API may fetch from.
 
-use bbb_asset::HostPattern;
+use bbb_assets::HostPattern;
 
 use super::{raw::Flags, refusal::Refusal};
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bbb_storage::BucketLocation;
+use bbb_tiers::BucketLocation;
 
 use super::{raw::Flags, settings::Settings, sources::read_text};
 

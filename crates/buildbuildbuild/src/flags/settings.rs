@@ -97,7 +97,7 @@ pub struct Settings {
     pub pages: PagesFlags,
     /// Which exec roots are kept.
     pub keep_exec_root: KeepExecRoot,
-    /// Directives for the filter of logs: `info`, or `warn,bbb_storage=debug`.
+    /// Directives for the filter of logs: `info`, or `warn,bbb_tiers=debug`.
     pub log_filter: String,
     /// How logs are written.
     pub log_format: LogFormat,

@@ -1,6 +1,6 @@
 //! The list of findings that operators see: this node's own, and those that other members advertise.
 
-use bbb_cluster::{ClusterView, Load};
+use bbb_membership::{ClusterView, Load};
 
 use super::kinds::{self, Kind};
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_storage::BucketLocation;
+use bbb_tiers::BucketLocation;
 
 use super::{
     FILE_FLAGS,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_storage::{ExternalEntries, Reservation};
+use bbb_tiers::{ExternalEntries, Reservation};
 
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 

@@ -2,9 +2,9 @@
 
 use std::{fmt, io};
 
-use bbb_cas::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
 use bbb_digest::{Digest, Hasher, InstanceName};
 use bbb_reapi::proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
+use bbb_store::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
 use futures::{StreamExt as _, stream};
 use tonic::{Code, Request, Status, metadata::MetadataMap};
 

@@ -15,10 +15,10 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_cas::{Cas, Wanted};
+use bbb_action_diff::{Error, Printable, load_action, read_action, read_command, read_directory};
 use bbb_digest::{Digest, InstanceName};
-use bbb_explain::{Error, Printable, load_action, read_action, read_command, read_directory};
 use bbb_reapi::{Command, FileNode};
+use bbb_store::{Cas, Wanted};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use tokio::io::AsyncWriteExt as _;
 

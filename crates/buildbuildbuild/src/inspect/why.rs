@@ -29,7 +29,7 @@ pub async fn run(Args { what, against, instance, server }: Args) -> anyhow::Resu
         let after = digest::parse(&what)
             .map_err(|error| anyhow::anyhow!("--against needs two digests: {what}: {error}"))?;
         let cas = RemoteCas { connection, instance: instance.unwrap_or_default() };
-        return Ok(bbb_explain::explain_against(&cas, &Default::default(), before, after)
+        return Ok(bbb_action_diff::explain_against(&cas, &Default::default(), before, after)
             .await?
             .to_string());
     }

@@ -3,16 +3,16 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
-use bbb_cas::{TrustCutoff, Trusted};
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
-use bbb_peer::PeerTier;
-use bbb_record::Tracker;
-use bbb_storage::{
+use bbb_node_rpc::PeerTier;
+use bbb_store::{TrustCutoff, Trusted};
+use bbb_tiers::{
     ActionCache, BackingStore, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings,
     Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
     WriteBackSettings,
 };
+use bbb_tracker::Tracker;
 
 use crate::{
     distrust::{Cutoff, CutoffStore},

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use bbb_asset::Assets;
+use bbb_assets::Assets;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
-use bbb_record::Tracker;
 use bbb_scheduler::{Demand, Scheduler, WorkerOffer, core::Limits};
-use bbb_storage::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
+use bbb_tiers::Instances;
+use bbb_tracker::Tracker;
 use bbb_worker::default_prefetch;
 
 use super::data::{NodeData, instances};

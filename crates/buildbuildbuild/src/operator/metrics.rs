@@ -8,10 +8,10 @@ mod work;
 use std::sync::Arc;
 
 use axum::{extract::State, http::header, response::IntoResponse};
-use bbb_events::ACK_LAG_BOUNDS;
-use bbb_facts::Table;
+use bbb_build_events::ACK_LAG_BOUNDS;
 use bbb_grpc::HealthState;
 use bbb_metrics::Scrape;
+use bbb_rows::Table;
 pub(super) use work::requirements;
 
 use super::NodeState;

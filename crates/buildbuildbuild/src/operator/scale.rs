@@ -7,9 +7,9 @@ use axum::{
     extract::{Query, State},
     http::StatusCode,
 };
-use bbb_facts::PoolRow;
-use bbb_record::pools;
+use bbb_rows::PoolRow;
 use bbb_scheduler::Snapshot;
+use bbb_tracker::pools;
 use serde::{Deserialize, Serialize};
 
 use super::NodeState;

@@ -3,13 +3,13 @@
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use axum::{extract::State, http::header, response::IntoResponse};
-use bbb_cluster::{ClusterView, Member};
-use bbb_facts::Timestamp;
 use bbb_grpc::HealthState;
 use bbb_html::format::{self, count, micros, percent, plural};
-use bbb_index::{ActionTotals, Build, BuildFilter};
-use bbb_record::LiveAction;
+use bbb_membership::{ClusterView, Member};
+use bbb_row_index::{ActionTotals, Build, BuildFilter};
+use bbb_rows::Timestamp;
 use bbb_scheduler::Snapshot;
+use bbb_tracker::LiveAction;
 use serde_json::json;
 use tokio::time::timeout;
 

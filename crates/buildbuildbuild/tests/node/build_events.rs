@@ -4,7 +4,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use bbb_events::{
+use bbb_build_events::{
     Build, Builds, Omitted, Outcome,
     proto::{Request, Response},
     script,

@@ -2,8 +2,8 @@
 
 use std::{fs, process::Command, sync::Arc};
 
-use bbb_facts::{Fact, InvocationRow, Recorder, Table, Timestamp};
-use bbb_journal::{Journal, Segment, Store, decode_rows};
+use bbb_row_archive::{Journal, Segment, Store, decode_rows};
+use bbb_rows::{Fact, InvocationRow, Recorder, Table, Timestamp};
 use object_store::local::LocalFileSystem;
 
 use crate::rig::Node;

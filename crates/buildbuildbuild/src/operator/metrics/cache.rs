@@ -1,8 +1,8 @@
 //! The metrics of the cache: what clients found, the disk, the bucket and write-back.
 
 use bbb_metrics::Scrape;
-use bbb_record::Transfer;
-use bbb_storage::{DiskStats, PendingWriteBacks};
+use bbb_tiers::{DiskStats, PendingWriteBacks};
+use bbb_tracker::Transfer;
 
 use crate::operator::NodeState;
 

@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use bbb_metrics::Scrape;
-use bbb_record::pools;
 use bbb_scheduler::{Platform, PoolState, Snapshot, WorkerOffer};
+use bbb_tracker::pools;
 
 use crate::work::OwnWork;
 

@@ -1,0 +1,206 @@
+//! Handles `ByteStream.Read`: streams a range of a blob, uncompressed or as zstd.
+
+use bbb_logs::Logs;
+use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
+use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
+use bbb_tracker::{Meter, Transfer};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{
+    CompressedBlobs, logs,
+    message::{DATA, MAX_DATA_BYTES},
+};
+use crate::{
+    Budget, ServiceContext,
+    context::undecodable,
+    limits::SMALL_REPLY_BYTES,
+    status::{IntoStatus as _, not_found, out_of_range},
+    wire::{Message, Response, streaming, unary},
+};
+
+/// The memory of a streaming zstd encoder at [`zstd::LEVEL`] with its output, in bytes.
+const ENCODER_BYTES: u64 = 2 << 20;
+
+/// Handles a `Read` of a blob or a log.
+pub(super) async fn read(
+    context: &ServiceContext,
+    meter: &Meter<'_>,
+    kept: &CompressedBlobs,
+    logs: Option<&dyn Logs>,
+    message: Bytes,
+    deadline: Option<Instant>,
+) -> Result<Response, Status> {
+    let request = ReadRequest::decode(message).map_err(undecodable)?;
+    let parsed = Resource::parse(&request.resource_name).map_err(|error| error.into_status())?;
+    let invalid = |what| Err(Invalid::new("resource_name", what).into_status());
+    let resource = match (parsed, logs) {
+        (Resource::Blob(resource), _) => resource,
+        (Resource::Log(log), Some(logs)) => {
+            return logs::read(logs, &log, &request, deadline).await;
+        }
+        (Resource::Log(_), None) => return Err(not_found("this node does not serve logs")),
+        (Resource::Upload(_), _) => {
+            return invalid("is an upload name; remove uploads/{uuid}/ to read the blob");
+        }
+        (Resource::LogWrite(_), _) => {
+            return invalid("is a log's write name; use its read name");
+        }
+    };
+    let wanted = wanted(&request, &resource)?;
+    let stores = context.instances.get(&resource.instance);
+    let blob = stores.cas.get(resource.digest, wanted).await;
+    let blob = blob.map_err(|error| error.into_status())?;
+    let range = wanted.within(resource.digest.size_bytes());
+    meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
+    let budget = context.wire.budget();
+    if resource.compressor == Compressor::Identity {
+        return identity(blob, budget, deadline).await;
+    }
+    let memory =
+        CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
+    let Some(memory) = memory else { return Ok(stream_of(compressed(blob, budget), deadline)) };
+    let frame = kept.get((resource.instance, resource.digest), blob).await;
+    // A slow reader holds the frame after its eviction, so it counts here too.
+    Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
+}
+
+/// Sends bytes that are in memory; few without a stream.
+fn send(bytes: Bytes, deadline: Option<Instant>) -> Response {
+    if bytes.len() <= MAX_DATA_BYTES {
+        unary(Message::of_bytes(DATA, bytes))
+    } else {
+        streaming(cut(bytes), deadline)
+    }
+}
+
+/// Validates the requested range and encoding.
+fn wanted(request: &ReadRequest, resource: &BlobResource) -> Result<Wanted, Status> {
+    let size_bytes = resource.digest.size_bytes();
+    let offset = u64::try_from(request.read_offset).ok().filter(|offset| *offset <= size_bytes);
+    let offset = offset.ok_or_else(|| {
+        let offset = request.read_offset;
+        out_of_range(format!("read_offset {offset} is not within the blob's {size_bytes} bytes"))
+    })?;
+    let limit = u64::try_from(request.read_limit)
+        .map_err(|_| Invalid::new("read_limit", "is negative").into_status())?;
+    if limit != 0 && resource.compressor == Compressor::Zstd {
+        let what = "must be 0 for compressed blobs";
+        return Err(Invalid::new("read_limit", what).into_status());
+    }
+    let prefer = match resource.compressor {
+        Compressor::Identity => Encoding::Identity,
+        Compressor::Zstd => Encoding::Zstd,
+    };
+    Ok(Wanted { offset, limit: Some(limit).filter(|limit| *limit != 0), prefer })
+}
+
+/// Sends the blob uncompressed; a small one without a stream.
+async fn identity(
+    mut blob: Blob,
+    budget: &Budget,
+    deadline: Option<Instant>,
+) -> Result<Response, Status> {
+    let mut first = None;
+    match (&mut blob.content, blob.encoding) {
+        (Content::Bytes(bytes), Encoding::Identity) => return Ok(send(bytes.clone(), deadline)),
+        (Content::File(file), Encoding::Identity) => {
+            let piece = read_piece(file, budget).await.map_err(Error::into_status)?;
+            if file.range.is_empty() {
+                return Ok(unary(Message::of_bytes(DATA, piece)));
+            }
+            first = Some(Ok(piece));
+        }
+        _ => {}
+    }
+    Ok(stream_of(stream::iter(first).chain(pieces(blob, budget)), deadline))
+}
+
+/// As [`Blob::into_stream`], with files read by [`read_piece`].
+fn pieces(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, Error>> {
+    let Blob { encoding: Encoding::Identity, content: Content::File(file), .. } = blob else {
+        return blob.into_stream();
+    };
+    stream::try_unfold((file, budget.clone()), |(mut file, budget)| async move {
+        if file.range.is_empty() {
+            return Ok(None);
+        }
+        let piece = read_piece(&mut file, &budget).await?;
+        Ok(Some((piece, (file, budget))))
+    })
+    .boxed()
+}
+
+/// Takes the next piece off a file: a large one that counts against `budget` until it is sent, or a small one if
+/// memory is short. A download never waits for memory, so slow readers cannot make other downloads fail.
+async fn read_piece(file: &mut PinnedFile, budget: &Budget) -> Result<Bytes, Error> {
+    let start = file.range.start;
+    let mut len = (file.range.end - start).min(READ_CHUNK_BYTES);
+    let memory = if len > SMALL_REPLY_BYTES { budget.try_reserve_spare(len) } else { None };
+    if memory.is_none() {
+        len = len.min(SMALL_REPLY_BYTES);
+    }
+    let piece = file.read(start..start + len).await?;
+    file.range.start += len;
+    Ok(memory.unwrap_or_default().holding(piece))
+}
+
+/// Streams the blob as zstd, compressing it unless it is stored compressed.
+fn compressed(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, Error>> {
+    match (blob.encoding, blob.content) {
+        (Encoding::Zstd, Content::Stream(stream)) => stream,
+        (Encoding::Zstd, Content::Bytes(bytes)) => stream::once(async { Ok(bytes) }).boxed(),
+        (encoding, content) => {
+            let stored = pieces(Blob { encoding: Encoding::Identity, content, ..blob }, budget);
+            match encoding {
+                Encoding::Zstd => stored,
+                Encoding::Identity => encode(stored, budget),
+            }
+        }
+    }
+}
+
+/// Compresses as one frame if `budget` can spare an encoder until the client has read all. Otherwise each
+/// small piece is a frame, which needs no memory in between.
+fn encode(
+    stored: BoxStream<'static, Result<Bytes, Error>>,
+    budget: &Budget,
+) -> BoxStream<'static, Result<Bytes, Error>> {
+    let failed = |error| Error::unavailable("compressing a blob", error);
+    if let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) {
+        let frame = zstd::encode(stored, failed).inspect(move |_| {
+            let _held_by_the_stream = &memory;
+        });
+        return frame.boxed();
+    }
+    let frames = stored.map_ok(move |piece| {
+        // Even the empty blob needs a frame.
+        let starts = (0..piece.len().max(1)).step_by(SMALL_REPLY_BYTES as usize);
+        stream::iter(starts).map(move |start| {
+            let end = piece.len().min(start + SMALL_REPLY_BYTES as usize);
+            zstd::encode_bytes(&piece[start..end]).map_err(failed)
+        })
+    });
+    frames.try_flatten().boxed()
+}
+
+fn stream_of(
+    pieces: impl Stream<Item = Result<Bytes, Error>> + Send + 'static,
+    deadline: Option<Instant>,
+) -> Response {
+    let messages = pieces.flat_map(|piece| match piece {
+        Ok(piece) => cut(piece).left_stream(),
+        Err(error) => stream::once(async { Err(error.into_status()) }).right_stream(),
+    });
+    streaming(messages, deadline)
+}
+
+fn cut(mut piece: Bytes) -> impl Stream<Item = Result<Message, Status>> {
+    stream::iter(std::iter::from_fn(move || {
+        let next = piece.split_to(piece.len().min(MAX_DATA_BYTES));
+        (!next.is_empty()).then(|| Ok(Message::of_bytes(DATA, next)))
+    }))
+}

@@ -1,0 +1,164 @@
+//! The state of one upload, which outlives its calls: the `put` that it feeds, and data that waits in spools.
+//!
+//! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits.
+//! They are dropped only when the `put` has all their data. A call may thus end at any time, and the
+//! next one reads them again and skips what the `put` has.
+
+use std::{io, sync::Arc};
+
+use bbb_reapi::BlobResource;
+use bbb_store::{Cas, READ_CHUNK_BYTES, Source, SourceContent};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, channel::mpsc, future, future::BoxFuture};
+use tokio::task::yield_now;
+
+use super::{
+    decoder::{Decoder, is_decoded, is_resumable, store_encoding},
+    memory::{Grant, Share},
+};
+use crate::spool::Spool;
+
+/// An unfinished upload.
+pub(super) struct Upload {
+    cas: Arc<dyn Cas>,
+    blob: BlobResource,
+    /// `None` while the upload has no memory.
+    pub(super) put: Option<Put>,
+    /// Data that the `put` may lack, oldest first.
+    pub(super) segments: Vec<Segment>,
+    /// The offset that the last call reported as committed.
+    pub(super) committed: u64,
+}
+
+/// The data of one call, as it was sent.
+#[derive(Clone)]
+pub(super) struct Segment {
+    /// The offset in the blob at which the call began.
+    pub(super) start: u64,
+    pub(super) spool: Spool,
+}
+
+/// How far an upload has come.
+#[derive(Clone, Default)]
+pub(super) struct Progress {
+    /// The upload can be resumed at this offset.
+    pub(super) received: u64,
+    /// Compressed data that may reach further.
+    pub(super) undecoded: Option<Segment>,
+}
+
+/// A `put` of the store that waits for its bytes.
+pub(super) struct Put {
+    put: BoxFuture<'static, bbb_store::Result<()>>,
+    pieces: mpsc::Sender<io::Result<Bytes>>,
+    received: u64,
+    memory: Grant,
+}
+
+/// The result of passing a piece to a [`Put`].
+pub(super) enum FeedResult {
+    /// The store accepts more data.
+    NeedsMore,
+    /// The `put` has ended, possibly early because the blob already exists.
+    PutDone(bbb_store::Result<()>),
+}
+
+impl Upload {
+    pub(super) fn new(cas: Arc<dyn Cas>, blob: BlobResource) -> Self {
+        Self { cas, blob, put: None, segments: Vec::new(), committed: 0 }
+    }
+
+    /// Moves the state out, and leaves an upload that has received nothing.
+    pub(super) fn take(&mut self) -> Self {
+        let empty = Self::new(Arc::clone(&self.cas), self.blob.clone());
+        std::mem::replace(self, empty)
+    }
+
+    /// Starts the `put`, which holds `memory` until it ends.
+    pub(super) fn start(&mut self, memory: Grant) {
+        debug_assert!(self.put.is_none());
+        let (pieces, stream) = mpsc::channel(0);
+        let encoding = store_encoding(&self.blob);
+        let source = Source { encoding, content: SourceContent::Stream(stream.boxed()) };
+        let cas = Arc::clone(&self.cas);
+        let digest = self.blob.digest;
+        let put = Box::pin(async move { cas.put(digest, source).await });
+        self.put = Some(Put { put, pieces, received: 0, memory });
+    }
+
+    /// Whether dropping the upload frees memory of `share`.
+    pub(super) fn holds(&self, share: Share) -> bool {
+        self.put.as_ref().is_some_and(|put| put.memory.share == share)
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        if !is_resumable(&self.blob) {
+            return Progress::default();
+        }
+        let is_decoded = is_decoded(&self.blob);
+        let ends = self.segments.iter().map(|segment| {
+            if is_decoded { segment.start } else { segment.start + segment.spool.len_bytes() }
+        });
+        let fed = self.put.as_ref().map_or(0, Put::received);
+        Progress {
+            received: ends.fold(fed.max(self.committed), u64::max),
+            undecoded: self.segments.last().filter(|_| is_decoded).cloned(),
+        }
+    }
+}
+
+impl Segment {
+    /// Decodes the data to find the offset at which it ends. `None` if it is unreadable or too long for `blob`.
+    pub(super) async fn decoded_end(&self, blob: &BlobResource) -> Option<u64> {
+        let mut decoder = Decoder::new(blob).ok()?;
+        let mut end = self.start;
+        let mut inputs = self.spool.stream(READ_CHUNK_BYTES);
+        while let Some(mut input) = inputs.try_next().await.ok()? {
+            while let Some(piece) = decoder.step(&mut input).ok()? {
+                end += piece.len() as u64;
+                if end > blob.digest.size_bytes() {
+                    return None;
+                }
+                yield_now().await;
+            }
+        }
+        Some(end)
+    }
+}
+
+impl Put {
+    /// The bytes handed to the store so far.
+    pub(super) fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// Passes the next piece to the store.
+    pub(super) async fn feed(&mut self, piece: Bytes) -> FeedResult {
+        let ready = future::poll_fn(|context| self.pieces.poll_ready(context));
+        if let future::Either::Left((over, _)) = future::select(&mut self.put, ready).await {
+            return FeedResult::PutDone(over);
+        }
+        // No await between sending and counting, so a cancelled call cannot leave an uncounted
+        // piece in the channel.
+        let len = piece.len() as u64;
+        match self.pieces.start_send(Ok(piece)) {
+            Ok(()) => {
+                self.received += len;
+                FeedResult::NeedsMore
+            }
+            // The store closed the channel; the result of the `put` has the reason.
+            Err(_) => FeedResult::PutDone((&mut self.put).await),
+        }
+    }
+
+    /// Ends the data and waits for the store's result.
+    pub(super) async fn finish(&mut self) -> bbb_store::Result<()> {
+        self.pieces.close_channel();
+        (&mut self.put).await
+    }
+
+    /// Polls the `put` between messages. Resolves if it ends early.
+    pub(super) async fn over(&mut self) -> bbb_store::Result<()> {
+        (&mut self.put).await
+    }
+}

@@ -1,0 +1,190 @@
+//! Cuts blobs into chunks and stores the chunks.
+//!
+//! The chunk list of a blob is remembered, also if the call ended midway. A later call reads the blob only from the
+//! first chunk that is unknown or no longer stored, so retries after a deadline make progress.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bbb_digest::{Digest, Function};
+use bbb_store::{Cas, Error, Wanted, blocking};
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use quick_cache::{Weighter, unsync::Cache};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::fastcdc::Cutter;
+use crate::{
+    limits::Budget,
+    status::{IntoStatus as _, exhausted, not_found},
+};
+
+/// How many chunks of one blob are stored concurrently. With a bucket, each is a PUT.
+const CONCURRENT_PUTS: usize = 32;
+
+/// Extra memory that one call takes for concurrent puts if the budget can spare it.
+const MAX_EXTRA_BYTES: u64 = 16 << 20;
+
+/// Memory for remembered chunk lists: enough for about 25 GB of blobs.
+const REMEMBERED_BYTES: u64 = 4 << 20;
+
+/// Splits blobs for all instances. A chunk list depends on the content alone; existence is checked per call.
+pub(super) struct Splitter {
+    budget: Budget,
+    lists: Mutex<Lists>,
+}
+
+type Lists = Cache<Digest, Arc<[Digest]>, ListBytes>;
+
+impl Splitter {
+    pub(super) fn new(budget: Budget) -> Self {
+        Self { budget, lists: Mutex::new(Cache::with_weighter(1024, REMEMBERED_BYTES, ListBytes)) }
+    }
+
+    /// Returns the chunks of `blob` in order. All of them are stored and count as just used.
+    ///
+    /// # Errors
+    /// NOT_FOUND if the blob is missing or its chunks do not stay stored; RESOURCE_EXHAUSTED above `max_chunks`.
+    pub(super) async fn split(
+        &self,
+        cas: &dyn Cas,
+        blob: Digest,
+        max_chunks: usize,
+    ) -> Result<Vec<Digest>, Status> {
+        let fewest = blob.size_bytes().div_ceil(Cutter::announced().max() as u64);
+        check_count(blob, fewest as usize, max_chunks)?;
+        let mut chunks = self.lists().get(&blob).map(|list| list.to_vec()).unwrap_or_default();
+        chunks.truncate(stored_prefix(cas, blob, &chunks).await?);
+        check_count(blob, chunks.len(), max_chunks)?;
+        if total_bytes(&chunks) == blob.size_bytes() {
+            return Ok(chunks);
+        }
+        let mut progress = Progress { splitter: self, blob, chunks };
+        self.store_rest(cas, &mut progress, max_chunks).await?;
+        // Bazel 8.7 to 9.2 write a corrupt file if a named chunk is missing. After NOT_FOUND they read the whole blob.
+        if stored_prefix(cas, blob, &progress.chunks).await? < progress.chunks.len() {
+            let what = format!("chunks of {blob} were evicted (--cache_size): read the whole blob");
+            return Err(not_found(what));
+        }
+        Ok(progress.chunks.clone())
+    }
+
+    /// Cuts and stores the part of the blob that follows the known chunks.
+    async fn store_rest(
+        &self,
+        cas: &dyn Cas,
+        progress: &mut Progress<'_>,
+        max_chunks: usize,
+    ) -> Result<(), Status> {
+        let blob = progress.blob;
+        let cutter = Cutter::announced();
+        // The buffer that is being cut, one chunk that is being stored, and the list.
+        let listed = (blob.size_bytes() / cutter.min() as u64 + 1).min(max_chunks as u64);
+        let needed = 3 * cutter.max() as u64 + listed * size_of::<Digest>() as u64;
+        let _memory = self.budget.reserve(needed.min(2 * blob.size_bytes())).await?;
+        let extra_bytes = MAX_EXTRA_BYTES.min(blob.size_bytes()).min(self.budget.free_bytes() / 4);
+        let extra = self.budget.try_reserve_spare(extra_bytes);
+        let window =
+            &Semaphore::new(cutter.max() + extra.as_ref().map_or(0, |_| extra_bytes as usize));
+
+        let rest = cas.get(blob, Wanted::part(total_bytes(&progress.chunks), None)).await;
+        let mut stored = cut(rest.map_err(Error::into_status)?.into_stream(), blob.function())
+            .and_then(|(digest, data)| async move {
+                let permit = window.acquire_many(data.len() as u32).await;
+                Ok(async move {
+                    // The only chunk of a blob is the blob itself.
+                    if digest != blob {
+                        cas.put(digest, data.into()).await?;
+                    }
+                    drop(permit);
+                    Ok(digest)
+                })
+            })
+            .try_buffered(CONCURRENT_PUTS)
+            .boxed();
+        while let Some(chunk) = stored.try_next().await.map_err(Error::into_status)? {
+            progress.chunks.push(chunk);
+            check_count(blob, progress.chunks.len(), max_chunks)?;
+        }
+        Ok(())
+    }
+
+    fn lists(&self) -> MutexGuard<'_, Lists> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled calls.
+struct Progress<'a> {
+    splitter: &'a Splitter,
+    blob: Digest,
+    chunks: Vec<Digest>,
+}
+
+impl Drop for Progress<'_> {
+    fn drop(&mut self) {
+        let mut lists = self.splitter.lists();
+        if lists.peek(&self.blob).map_or(0, |list| list.len()) < self.chunks.len() {
+            lists.insert(self.blob, self.chunks.as_slice().into());
+        }
+    }
+}
+
+struct ListBytes;
+
+impl Weighter<Digest, Arc<[Digest]>> for ListBytes {
+    fn weight(&self, _: &Digest, list: &Arc<[Digest]>) -> u64 {
+        // The key and the cache's own entry take about two digests.
+        ((list.len() + 2) * size_of::<Digest>()) as u64
+    }
+}
+
+fn total_bytes(chunks: &[Digest]) -> u64 {
+    chunks.iter().map(Digest::size_bytes).sum()
+}
+
+fn check_count(blob: Digest, count: usize, max_chunks: usize) -> Result<(), Status> {
+    if count > max_chunks {
+        let what = format!("{blob} exceeds the limit of {max_chunks} chunks: read the whole blob");
+        return Err(exhausted("chunks", what));
+    }
+    Ok(())
+}
+
+/// How many leading chunks are stored. Counts as a use of the blob and of its chunks.
+async fn stored_prefix(cas: &dyn Cas, blob: Digest, chunks: &[Digest]) -> Result<usize, Status> {
+    let missing = cas.find_missing(&[chunks, &[blob]].concat()).await;
+    let missing: HashSet<Digest> = missing.map_err(Error::into_status)?.into_iter().collect();
+    if missing.contains(&blob) {
+        return Err(Error::Missing(blob).into_status());
+    }
+    Ok(chunks.iter().take_while(|chunk| !missing.contains(chunk)).count())
+}
+
+/// Cuts a stream into chunks and hashes them, off the reactor.
+fn cut(
+    pieces: BoxStream<'static, Result<Bytes, Error>>,
+    function: Function,
+) -> BoxStream<'static, Result<(Digest, Bytes), Error>> {
+    let cutter = Cutter::announced();
+    let start = (pieces.fuse(), BytesMut::new());
+    stream::try_unfold(start, move |(mut pieces, mut buffer)| async move {
+        while buffer.len() < cutter.max() {
+            let Some(piece) = pieces.try_next().await? else { break };
+            buffer.extend_from_slice(&piece);
+        }
+        if buffer.is_empty() {
+            return Ok(None);
+        }
+        blocking("splitting a blob", move || {
+            // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
+            let chunk = Bytes::copy_from_slice(&buffer.split_to(cutter.cut(&buffer)));
+            Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))
+        })
+        .await
+    })
+    .boxed()
+}

@@ -1,0 +1,119 @@
+//! The dependencies and request checks that the cache services share.
+
+use std::{fmt, sync::Arc};
+
+use bbb_digest::{Digest, InstanceName, InstanceNameError};
+use bbb_reapi::{Invalid, RequestMetadata, parts};
+use bbb_store::{Instances, Stores};
+use bbb_tracker::{Meter, Tracker};
+use bytes::Bytes;
+use tonic::Status;
+
+use crate::{
+    Budget,
+    limits::{MAX_ACCEPTED_BATCH_BYTES, SMALL_REPLY_BYTES},
+    request_metadata,
+    status::IntoStatus as _,
+    wire::{Message, Request, Response, Wire, spooled, unary},
+};
+
+/// A message that cannot be decoded is the client's fault.
+pub(crate) fn undecodable(error: impl fmt::Display) -> Status {
+    Invalid::new("message", format!("cannot be decoded: {error}")).into_status()
+}
+
+/// Refuses a message that would take many times its own memory once it is decoded.
+pub(crate) fn check_parts(shape: &parts::Shape, message: &[u8]) -> Result<(), Status> {
+    parts::check_request(shape, message).map_err(|invalid| invalid.into_status())
+}
+
+/// The dependencies of a cache service: request reader, reply budget and stores.
+#[derive(Clone, Debug)]
+pub struct ServiceContext {
+    /// How requests are read.
+    pub wire: Wire,
+    /// The budget that large replies hold until they are sent.
+    pub replies: Budget,
+    /// The stores of each instance.
+    pub instances: Arc<Instances>,
+    /// The maximum blob size in bytes.
+    pub max_blob_bytes: u64,
+    /// Records the calls of clients.
+    pub tracker: Tracker,
+}
+
+impl ServiceContext {
+    /// The instance that a message names.
+    pub(crate) fn instance(&self, name: &str) -> Result<InstanceName, Status> {
+        let parsed: Result<InstanceName, InstanceNameError> = name.parse();
+        parsed.map_err(|error| Invalid::new("instance_name", error).into_status())
+    }
+
+    /// The stores of the instance that a message names.
+    pub(crate) fn stores(&self, instance_name: &str) -> Result<Stores, Status> {
+        Ok(self.instances.get(&self.instance(instance_name)?))
+    }
+
+    /// The metadata of a request, for the tracker. It is not decoded if nothing is recorded.
+    pub(crate) fn metadata(&self, request: &Request) -> RequestMetadata {
+        if self.tracker.is_on() {
+            request_metadata::of(request.headers())
+        } else {
+            RequestMetadata::default()
+        }
+    }
+
+    /// Counts the blobs of a request for its invocation.
+    pub(crate) fn meter(&self, request: &Request) -> Meter<'_> {
+        self.tracker.meter(self.metadata(request).invocation)
+    }
+
+    /// Handles a unary call whose reply may hold memory of `replies`.
+    pub(crate) async fn unary<F>(
+        &self,
+        request: Request,
+        answer: impl FnOnce(Bytes) -> F,
+    ) -> Response
+    where
+        F: Future<Output = Result<Message, Status>>,
+    {
+        let respond = async |bytes, _| {
+            let message = answer(bytes).await?;
+            let is_large = message.payload_bytes() > SMALL_REPLY_BYTES;
+            let response = unary(message);
+            Ok(if is_large { spooled(response, &self.replies) } else { response })
+        };
+        self.wire.one_message(request, respond).await
+    }
+
+    /// Encodes a reply whose memory stays reserved until it is sent.
+    pub(crate) async fn reply(&self, reply: &impl prost::Message) -> Result<Message, Status> {
+        let memory = self.replies.reserve_reply(reply.encoded_len() as u64).await?;
+        Ok(Message::encoded(memory.holding(reply.encode_to_vec())))
+    }
+
+    /// Refuses a blob above the size limit.
+    pub(crate) fn check_size(&self, digest: &Digest) -> Result<(), Invalid> {
+        if digest.size_bytes() <= self.max_blob_bytes {
+            return Ok(());
+        }
+        let what = format!(
+            "{} bytes exceed the limit of {} bytes for a blob (half of --cache_size, or a constant if --bucket is set)",
+            digest.size_bytes(),
+            self.max_blob_bytes
+        );
+        Err(Invalid::new("digest.size_bytes", what))
+    }
+}
+
+/// Refuses a batch whose blobs, listed in `field`, are too large in total.
+pub(crate) fn check_batch(field: &str, total_bytes: u64) -> Result<(), Status> {
+    if total_bytes <= MAX_ACCEPTED_BATCH_BYTES {
+        return Ok(());
+    }
+    let what = format!(
+        "{total_bytes} bytes of blobs exceed the fixed limit of {MAX_ACCEPTED_BATCH_BYTES} bytes for a batch: \
+         split the batch, or use ByteStream"
+    );
+    Err(Invalid::new(field, what).into_status())
+}

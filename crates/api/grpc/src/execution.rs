@@ -1,0 +1,210 @@
+//! REAPI's `Execution` service: admits an action, submits it and streams its state.
+//!
+//! Operations are named `{instance}/operations/{id}`, or `operations/{id}` for the empty instance.
+//! Any node that reaches the scheduler can look up the id. A cache hit is returned as a finished
+//! operation that cannot be looked up later. The cache lookup precedes the operation, so the stage
+//! `CACHE_CHECK` never appears.
+//!
+//! An invalid request fails the call. Missing inputs and all later failures, including
+//! cancellation, are reported in `ExecuteResponse.status` and never in `Operation.error`, as the
+//! specification of `Execute` requires.
+
+mod admission;
+pub(crate) mod message;
+mod parts;
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_reapi::{
+    RequestMetadata,
+    proto::{
+        longrunning::Operation,
+        reapi::{
+            ExecuteRequest, WaitExecutionRequest,
+            execution_server::{self, ExecutionServer},
+        },
+    },
+};
+use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
+use bbb_store::Instances;
+use bbb_tracker::{TrackedExecution, Tracker};
+use futures::{StreamExt as _, stream, stream::BoxStream};
+use tokio::time;
+use tonic::{Request, Response, Status};
+
+use self::{
+    admission::{Admission, Verdict},
+    message::OperationName,
+};
+use crate::{
+    client,
+    inline::Inlining,
+    status::{self, IntoStatus as _},
+};
+
+/// The maximum request size in bytes. Only `inline_output_files` can make a request large.
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+/// The interval at which an unchanged state is resent, so that clients and proxies do not time out.
+const KEEP_ALIVE: Duration = Duration::from_secs(30);
+
+/// Settings of the `Execution` service.
+#[derive(Clone, Copy, Debug)]
+pub struct ExecutionSettings {
+    /// The timeout of actions that give none.
+    pub action_timeout: Duration,
+    /// The longest timeout that an action may ask for.
+    pub max_action_timeout: Duration,
+    /// Whether workers can exist, on this node or on others.
+    pub enabled: bool,
+}
+
+/// The service.
+#[derive(Clone, Debug)]
+pub struct Execution {
+    instances: Arc<Instances>,
+    dispatch: Arc<dyn Dispatch>,
+    settings: ExecutionSettings,
+    tracker: Tracker,
+}
+
+type Operations = BoxStream<'static, Result<Operation, Status>>;
+
+impl Execution {
+    /// Admits actions of `instances` and hands them to `dispatch`.
+    pub fn new(
+        instances: Arc<Instances>,
+        dispatch: Arc<dyn Dispatch>,
+        settings: ExecutionSettings,
+    ) -> Self {
+        Self { instances, dispatch, settings, tracker: Tracker::default() }
+    }
+
+    /// Records cache hits and executions.
+    #[must_use]
+    pub fn with_tracker(self, tracker: Tracker) -> Self {
+        Self { tracker, ..self }
+    }
+
+    /// Converts into a tonic server.
+    pub fn into_server(self) -> ExecutionServer<Self> {
+        ExecutionServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
+    }
+}
+
+#[tonic::async_trait]
+impl execution_server::Execution for Execution {
+    type ExecuteStream = Operations;
+    type WaitExecutionStream = Operations;
+
+    async fn execute(
+        &self,
+        request: Request<ExecuteRequest>,
+    ) -> Result<Response<Operations>, Status> {
+        let (headers, mut extensions, request) = request.into_parts();
+        let client = client::of(&headers.into_headers(), &extensions);
+        let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
+        let admission = Admission {
+            instances: &self.instances,
+            settings: self.settings,
+            tracker: &self.tracker,
+        };
+        let operations = match admission.admit(request, metadata, client).await? {
+            Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
+            Verdict::Admitted(submission, inlining, pending) => {
+                let watch = self.dispatch.submit(*submission).await;
+                let mut watch = watch.map_err(|error| error.into_status())?;
+                let tracked = pending.map(|pending| pending.submitted(&watch.current()));
+                updates(watch, inlining, tracked)
+            }
+        };
+        Ok(Response::new(operations))
+    }
+
+    async fn wait_execution(
+        &self,
+        request: Request<WaitExecutionRequest>,
+    ) -> Result<Response<Operations>, Status> {
+        let watch = find(&*self.dispatch, &request.into_inner().name).await?;
+        Ok(Response::new(updates(watch, None, None)))
+    }
+}
+
+/// Looks up an operation by name.
+pub(crate) async fn find(dispatch: &dyn Dispatch, name: &str) -> Result<Watch, Status> {
+    let unknown = || {
+        let shown = &name[..name.floor_char_boundary(200)];
+        status::not_found(format!("unknown operation {shown:?}: call Execute again"))
+    };
+    let name = OperationName::parse(name).ok_or_else(unknown)?;
+    let found = dispatch.find(name.id).await.map_err(|error| error.into_status())?;
+    let mut watch = found.ok_or_else(unknown)?;
+    // Instances are isolated: an operation of another instance is NOT_FOUND.
+    if watch.current().key.instance == name.instance { Ok(watch) } else { Err(unknown()) }
+}
+
+/// Streams an operation's current state and its changes until it ends. Dropping the stream tells the
+/// scheduler that the client has left: after Ctrl-C, Bazel closes its streams and cancels nothing.
+fn updates(
+    mut watch: Watch,
+    inlining: Option<Inlining>,
+    tracked: Option<TrackedExecution>,
+) -> Operations {
+    watch.on_drop(Absence::Left);
+    let begin = Update { watch, inlining, tracked, next: Next::Current };
+    stream::unfold(begin, |mut update| async move {
+        let state = match update.next {
+            Next::Current => Some(update.watch.current()),
+            Next::Changed => update.changed().await,
+            Next::End => return None,
+        };
+        let Some(state) = state else {
+            update.next = Next::End;
+            let gone = "the scheduler is gone or has forgotten the operation: call Execute again";
+            return Some((Err(status::unavailable(gone)), update));
+        };
+        if let Some(tracked) = &mut update.tracked {
+            tracked.observe(&state);
+        }
+        update.next = if state.stage.is_completed() { Next::End } else { Next::Changed };
+        let operation = update.operation(&state).await;
+        Some((Ok(operation), update))
+    })
+    .boxed()
+}
+
+struct Update {
+    watch: Watch,
+    inlining: Option<Inlining>,
+    tracked: Option<TrackedExecution>,
+    next: Next,
+}
+
+enum Next {
+    Current,
+    Changed,
+    End,
+}
+
+impl Update {
+    /// The next state, or the current one after [`KEEP_ALIVE`].
+    async fn changed(&mut self) -> Option<Arc<OperationState>> {
+        match time::timeout(KEEP_ALIVE, self.watch.changed()).await {
+            Ok(state) => state,
+            Err(_) => Some(self.watch.current()),
+        }
+    }
+
+    async fn operation(&self, state: &OperationState) -> Operation {
+        match (&self.inlining, &state.stage) {
+            (Some(inlining), Stage::Completed { end: End::Decided(response), .. }) => {
+                let response = inlining.fill_response(response.clone()).await;
+                message::decided(state, response)
+            }
+            _ => message::operation(state),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,404 @@
+//! Assembles gRPC services and HTTP pages into routers, which the node passes to a port.
+//!
+//! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
+//! Neither can reach the other's services. All routers of a process share one [`Budgets`].
+
+use std::{convert::Infallible, sync::Arc};
+
+use axum::{
+    Router,
+    extract::Request,
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use bbb_build_events::Ingest;
+use bbb_disk::Disk;
+use bbb_lifecycle::Stop;
+use bbb_logs::Logs;
+use bbb_store::Instances;
+use bbb_tracker::Tracker;
+use http::{StatusCode, Uri};
+use tonic::server::NamedService;
+use tower::{Service, ServiceExt as _, util::MapRequestLayer};
+
+use crate::{
+    AccessRules, Budget, ServiceContext,
+    access::AccessCheck,
+    action_cache,
+    asset::Asset,
+    build_events,
+    bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
+    capabilities, cas,
+    health::{self, GrpcHealth, Health},
+    limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
+    logstream::LogStreams,
+    reflection, request_metadata,
+    spool::SpoolSpace,
+    status,
+    wire::{Wire, counted, inflated, is_grpc, refuse},
+};
+
+/// Settings of the client-facing services.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Whether clients may write action results.
+    pub client_results: bool,
+    /// Whether actions can be run.
+    pub exec_enabled: bool,
+    /// Who may read and write.
+    pub access: AccessRules,
+    /// The maximum blob size in bytes.
+    pub max_blob_bytes: u64,
+    /// Records cache lookups and transfers.
+    pub tracker: Tracker,
+}
+
+/// The memory budgets that all services of a process share.
+#[derive(Clone, Debug)]
+pub struct Budgets {
+    requests: Budget,
+    /// Separate from `requests`, so that slow readers cannot block new requests, and because a call
+    /// holds request memory while it waits for reply memory.
+    replies: Budget,
+    uploads: UploadMemory,
+    /// Requests compressed with gzip, until they are inflated.
+    gzip: Budget,
+    compressed: CompressedBlobs,
+}
+
+/// Replies get one part in this many of the request memory.
+const REPLIES_PART: u64 = 4;
+
+/// Compressed requests get this fraction of the memory of requests.
+const GZIP_PART: u64 = 8;
+
+impl Budgets {
+    /// `request_bytes` covers requests and their replies. `upload_bytes` covers the memory that
+    /// unfinished uploads hold while they wait for their next message.
+    pub fn new(request_bytes: u64, upload_bytes: u64) -> Self {
+        let reply_bytes = request_bytes / REPLIES_PART;
+        let gzip_bytes = request_bytes / GZIP_PART;
+        Self {
+            requests: Budget::new(request_bytes - reply_bytes - gzip_bytes),
+            replies: Budget::new(reply_bytes),
+            uploads: UploadMemory::new(upload_bytes),
+            gzip: Budget::new(gzip_bytes),
+            compressed: CompressedBlobs::new(0),
+        }
+    }
+
+    /// Keeps the data of slow clients in scratch files of `disk`. Without them it holds memory, and
+    /// other calls may have to wait.
+    #[must_use]
+    pub fn with_spools(self, disk: Arc<Disk>) -> Self {
+        let spools = SpoolSpace::new(disk);
+        Self {
+            requests: self.requests.with_spools(&spools),
+            replies: self.replies.with_spools(&spools),
+            gzip: self.gzip.with_spools(&spools),
+            ..self
+        }
+    }
+
+    /// Keeps up to `bytes` of blobs that were compressed for a reader, for the next one.
+    #[must_use]
+    pub fn with_compressed_blobs(self, bytes: u64) -> Self {
+        Self { compressed: CompressedBlobs::new(bytes), ..self }
+    }
+}
+
+/// The services and pages for one kind of caller.
+pub struct Services {
+    router: Router,
+    replies: Budget,
+    /// Answers the HTTP requests that `router` has no route for.
+    site: Option<Router>,
+    gzip: Budget,
+    access: AccessRules,
+    uploads: Vec<Arc<Uploads>>,
+    health: Health,
+    /// `None` for other nodes, which learn each other's health by gossip.
+    grpc_health: Option<GrpcHealth>,
+}
+
+impl Services {
+    /// The router for clients: the cache services, health and reflection.
+    pub fn new(settings: Settings, budgets: &Budgets, instances: Arc<Instances>) -> Self {
+        Self::for_clients(settings, budgets, instances, None)
+    }
+
+    /// Like [`Services::new`], and also serves log streams.
+    pub fn with_logs(
+        settings: Settings,
+        budgets: &Budgets,
+        instances: Arc<Instances>,
+        logs: Arc<dyn Logs>,
+    ) -> Self {
+        Self::for_clients(settings, budgets, instances, Some(Arc::clone(&logs)))
+            .with_service(LogStreams::new(logs))
+    }
+
+    fn for_clients(
+        settings: Settings,
+        budgets: &Budgets,
+        instances: Arc<Instances>,
+        logs: Option<Arc<dyn Logs>>,
+    ) -> Self {
+        let served =
+            Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs, &settings.tracker);
+        let context = |max_message_bytes| ServiceContext {
+            wire: Wire::new(budgets.requests.clone(), max_message_bytes),
+            replies: budgets.replies.clone(),
+            instances: Arc::clone(&instances),
+            max_blob_bytes: settings.max_blob_bytes,
+            tracker: settings.tracker.clone(),
+        };
+        let router = (served.router)
+            .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
+            .merge(action_cache::routes(context(MAX_MESSAGE_BYTES), settings.client_results));
+        let (reporter, health_service) = tonic_health::server::health_reporter();
+        let services = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
+        Self {
+            router,
+            gzip: budgets.gzip.clone(),
+            replies: budgets.replies.clone(),
+            site: None,
+            access: settings.access,
+            uploads: served.uploads,
+            health: served.health,
+            grpc_health: Some(GrpcHealth { reporter, services }),
+        }
+        .with_reflection()
+        .with_service(health_service)
+    }
+
+    /// Adds the Build Event Service.
+    #[must_use]
+    pub fn with_build_events(mut self, ingest: Ingest) -> Self {
+        self.router = self.router.merge(build_events::routes(ingest));
+        if let Some(health) = &mut self.grpc_health {
+            health.services.push(build_events::NAME);
+        }
+        self
+    }
+
+    /// Adds the Remote Asset API.
+    #[must_use]
+    pub fn with_assets(self, asset: Asset) -> Self {
+        let (fetch, push) = asset.into_servers();
+        self.with_service(fetch).with_service(push)
+    }
+
+    /// The router for other nodes, which authenticate by certificate: read and write access to
+    /// blobs and action results, and this node's logs, if any.
+    pub fn for_nodes(
+        max_blob_bytes: u64,
+        budgets: &Budgets,
+        instances: Arc<Instances>,
+        logs: Option<Arc<dyn Logs>>,
+    ) -> Self {
+        let mut served =
+            Self::over_blobs(max_blob_bytes, budgets, &instances, logs, &Tracker::default());
+        let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
+        let replies = budgets.replies.clone();
+        let context = ServiceContext {
+            wire,
+            replies,
+            instances,
+            max_blob_bytes,
+            tracker: Tracker::default(),
+        };
+        served.router = served.router.merge(action_cache::routes(context, true));
+        served
+    }
+
+    /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
+    /// its local cache.
+    pub fn for_nodes_local(
+        max_blob_bytes: u64,
+        budgets: &Budgets,
+        instances: Arc<Instances>,
+    ) -> Self {
+        Self::over_blobs(max_blob_bytes, budgets, &instances, None, &Tracker::default())
+    }
+
+    fn over_blobs(
+        max_blob_bytes: u64,
+        budgets: &Budgets,
+        instances: &Arc<Instances>,
+        logs: Option<Arc<dyn Logs>>,
+        tracker: &Tracker,
+    ) -> Self {
+        let context = || ServiceContext {
+            wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
+            replies: budgets.replies.clone(),
+            instances: Arc::clone(instances),
+            max_blob_bytes,
+            tracker: tracker.clone(),
+        };
+        let uploads = Arc::new(Uploads::new(budgets.uploads.clone()));
+        let router = Router::new()
+            .merge(bytestream::routes(
+                context(),
+                Arc::clone(&uploads),
+                budgets.compressed.clone(),
+                logs,
+            ))
+            .merge(cas::routes(context()));
+        Self {
+            router,
+            gzip: budgets.gzip.clone(),
+            replies: budgets.replies.clone(),
+            access: AccessRules::default(),
+            site: None,
+            uploads: vec![uploads],
+            health: Health::default(),
+            grpc_health: None,
+        }
+    }
+
+    /// Adds reflection. A failure is only logged, because no other service depends on it.
+    fn with_reflection(self) -> Self {
+        match (reflection::v1(), reflection::v1alpha()) {
+            (Ok(v1), Ok(v1alpha)) => self.with_service(v1).with_service(v1alpha),
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::warn!(%error, "Failed to decode service descriptors; continuing without gRPC reflection");
+                self
+            }
+        }
+    }
+
+    /// Adds a gRPC service. Its requests carry [`RequestMetadata`](bbb_reapi::RequestMetadata) as
+    /// an extension.
+    #[must_use]
+    pub fn with_service<S>(mut self, service: S) -> Self
+    where
+        S: Service<http::Request<tonic::body::Body>, Error = Infallible>
+            + NamedService
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Response: IntoResponse,
+        S::Future: Send + 'static,
+    {
+        let service = service.map_request(|mut request: Request| {
+            let metadata = request_metadata::of(request.headers());
+            request.extensions_mut().insert(metadata);
+            request.map(tonic::body::Body::new)
+        });
+        let replies = self.replies.clone();
+        let service =
+            service.map_response(move |response| counted(response.into_response(), &replies));
+        self.router = self.router.route_service(&format!("/{}/{{*method}}", S::NAME), service);
+        if let Some(health) = &mut self.grpc_health {
+            health.services.push(S::NAME);
+        }
+        self
+    }
+
+    /// Reports `health` instead of a state of their own.
+    #[must_use]
+    pub fn with_health(self, health: Health) -> Self {
+        Self { health, ..self }
+    }
+
+    /// Adds HTTP pages.
+    #[must_use]
+    pub fn with_pages(mut self, pages: Router) -> Self {
+        self.router = self.router.merge(pages);
+        self
+    }
+
+    /// Lets `site` answer every other HTTP request. The access rules do not apply to it,
+    /// because browsers cannot send a header: `site` must control access itself.
+    #[must_use]
+    pub fn with_site(self, site: Option<Router>) -> Self {
+        Self { site, ..self }
+    }
+
+    /// The router of a port that serves nothing but `site`.
+    pub fn only_site(site: Router) -> Self {
+        Self {
+            router: Router::new(),
+            site: Some(site),
+            gzip: Budget::new(0),
+            replies: Budget::new(0),
+            access: AccessRules::default(),
+            uploads: Vec::new(),
+            health: Health::default(),
+            grpc_health: None,
+        }
+    }
+
+    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Only the
+    /// access rules of `self` apply.
+    #[must_use]
+    pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
+        self.router = self.router.nest(prefix, others.router.fallback(unknown));
+        self.uploads.extend(others.uploads);
+        self
+    }
+
+    /// Builds the final router, for a port, a test or a custom listener. Adds `/healthz` for
+    /// clients.
+    pub fn into_router(self, stop: Stop) -> Router {
+        let health = self.health;
+        let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
+        let router = match self.grpc_health {
+            Some(_) => self.router.route(health::PATH, get(page)),
+            None => self.router,
+        };
+        let inflate = move |request| inflated(request, &self.gzip);
+        let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
+        let api = if self.access.allow_all() {
+            router
+        } else {
+            let access = Arc::new(AccessCheck::new(self.access));
+            router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
+                let refusal = access.refusal(&mut request);
+                async move {
+                    match refusal {
+                        Some(refusal) => refusal,
+                        None => next.run(request).await,
+                    }
+                }
+            }))
+        };
+        let Some(site) = self.site else { return api };
+        api.clone().fallback(move |request: Request| {
+            let router = if is_grpc(request.headers()) { api } else { site };
+            router.oneshot(request)
+        })
+    }
+
+    /// The tables of unfinished uploads. The caller must run their background work and expiry.
+    pub(crate) fn uploads(&self) -> Vec<Arc<Uploads>> {
+        self.uploads.clone()
+    }
+
+    /// The state that `/healthz` and the gRPC health service report.
+    pub fn health(&self) -> Health {
+        self.health.clone()
+    }
+
+    /// The gRPC health service, if these services have one.
+    pub(crate) fn grpc_health(&self) -> Option<GrpcHealth> {
+        self.grpc_health.clone()
+    }
+}
+
+/// The fallback for unknown paths.
+async fn unknown(request: Request) -> Response {
+    let path = request.uri().path();
+    if is_grpc(request.headers()) {
+        refuse(status::unimplemented(format!("unknown method {path}")))
+    } else {
+        (
+            StatusCode::NOT_FOUND,
+            "no such page; a node has /api/v1/scale, /status, /cluster, /distrust, /healthz and /metrics\n",
+        )
+            .into_response()
+    }
+}

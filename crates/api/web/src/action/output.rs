@@ -1,0 +1,122 @@
+//! The end of what an action printed: from its worker while it runs, from the CAS afterwards.
+
+use std::time::Duration;
+
+use bbb_digest::Digest;
+use bbb_html::{Url, ansi, format, section_with};
+use bbb_logs::Logs;
+use bbb_reapi::Resource;
+use futures::StreamExt;
+use maud::{Markup, html};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::error::Result;
+use crate::excerpt::{self, Excerpt};
+use crate::memo::blocking;
+use crate::secrets::Secrets;
+use crate::stored::Stored;
+use crate::urls;
+
+const TAIL_BYTES: usize = 32 << 10;
+/// A growing log does not say where it ends for now. A pause of this length is taken as the end.
+const PAUSE: Duration = Duration::from_millis(150);
+const MAX_READ_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Default, Serialize)]
+pub(super) struct Output {
+    /// The end of the output. Empty despite a size if it is no longer in the cache.
+    tail: String,
+    size_bytes: u64,
+    /// The whole output, once the action has ended.
+    url: Option<Url>,
+    /// For a failed command, the lines around its first error.
+    first_error: Option<Excerpt>,
+}
+
+impl Output {
+    /// What the log with this resource name holds now; nothing if it cannot be read yet.
+    pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
+        let Ok(Resource::Log(log)) = Resource::parse(resource) else { return Self::default() };
+        let mut tail = Vec::new();
+        let mut size_bytes = 0;
+        let read = async {
+            let Ok(mut chunks) = logs.read(&log, 0).await else { return };
+            while let Ok(Some(Ok(chunk))) = timeout(PAUSE, chunks.next()).await {
+                size_bytes += chunk.len() as u64;
+                tail.extend_from_slice(&chunk);
+                tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            }
+        };
+        // An action that prints without a pause is shown as far as it was read.
+        let _ = timeout(MAX_READ_TIME, read).await;
+        Self::of_end(&tail, size_bytes, secrets)
+    }
+
+    /// The output of a result, which has a `digest`, `inline` bytes, or neither.
+    pub(super) async fn stored(
+        stored: &Stored,
+        digest: Option<Digest>,
+        inline: &[u8],
+        name: &str,
+        secrets: &Secrets,
+        failed: bool,
+    ) -> Result<Self> {
+        let Some(digest) = digest else {
+            return Ok(Self::of_end(inline, inline.len() as u64, secrets));
+        };
+        let size_bytes = digest.size_bytes();
+        let limit = TAIL_BYTES as u64;
+        let read = if failed {
+            excerpt::read_ends(&*stored.stores.cas, digest).await
+        } else {
+            stored.read(digest, size_bytes.saturating_sub(limit), limit).await
+        };
+        let bytes = match read {
+            Err(bbb_store::Error::Missing(_)) => return Ok(Self { size_bytes, ..Self::default() }),
+            read => read?,
+        };
+        let url = Some(urls::raw(&stored.instance, &digest, name));
+        let (name, secrets) = (name.to_owned(), secrets.clone());
+        blocking(move || {
+            let screen = failed.then(|| secrets.screen(&bytes));
+            let first_error = screen.map(|screen| Excerpt::of_failure(&screen, 0..screen.len(), 0));
+            let first_error = first_error.filter(|excerpt| excerpt.first_error.is_some());
+            let first_error = first_error.map(|excerpt| excerpt.from(&name, url.clone()));
+            Self { url, first_error, ..Self::of_end(&bytes, size_bytes, &secrets) }
+        })
+        .await
+    }
+
+    /// `bytes` end where the output of `size_bytes` ends.
+    fn of_end(bytes: &[u8], size_bytes: u64, secrets: &Secrets) -> Self {
+        let mut tail = &bytes[bytes.len().saturating_sub(TAIL_BYTES)..];
+        if size_bytes > tail.len() as u64 {
+            tail = excerpt::without_cut_line(tail);
+        }
+        Self { tail: secrets.output(tail), size_bytes, ..Self::default() }
+    }
+
+    /// The first error, unless the output is so short that its own section shows that at once.
+    pub(super) fn hidden_error(&self) -> Option<&Excerpt> {
+        self.first_error.as_ref().filter(|excerpt| excerpt.is_partial)
+    }
+
+    /// A section, or nothing if there is no output.
+    pub(super) fn draw(&self, title: &str) -> Markup {
+        let aside = html! {
+            div.row {
+                @if self.size_bytes > TAIL_BYTES as u64 { span { "The end of " (format::bytes(self.size_bytes)) } }
+                @if let Some(url) = &self.url { a href=(url) { "Raw" } }
+            }
+        };
+        let text = html! {
+            @if self.tail.is_empty() {
+                p.muted { "It is no longer in the cache." }
+            } @else {
+                div.scroll data-follow tabindex="0" { (ansi::block(self.tail.as_bytes())) }
+            }
+        };
+        html! { @if self.size_bytes > 0 { (section_with(title, aside, text)) } }
+    }
+}

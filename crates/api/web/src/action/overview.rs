@@ -1,0 +1,234 @@
+//! What an action ran, printed, produced and cost.
+
+use bbb_action_diff::{ActionView, TreeEntry, TreeNode, Variable};
+use bbb_html::{
+    Column, Figures, KeyValues, Page, Table, Tone, banner, command, empty, format, paging, section,
+    section_with, stacked_bar,
+};
+use bbb_rows::{ActionRow, ConflictRow, Outcome, QueueCause};
+use bbb_tracker::LiveAction;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::output::Output;
+use super::subject::Subject;
+use crate::cause::Ending;
+use crate::error::Result;
+use crate::parts::{AllColumns, first_of};
+use crate::secrets::Secrets;
+use crate::stored::digest_text;
+use crate::visit::{Answer, Visit};
+use crate::{connect, live, urls};
+
+const OUTPUTS_PER_PAGE: usize = 200;
+
+#[derive(Serialize)]
+struct Overview<'a> {
+    digest: String,
+    instance: &'a str,
+    action: Option<&'a ActionView>,
+    run: Option<AllColumns<ActionRow>>,
+    live: Option<&'a LiveAction>,
+    /// Why the run failed.
+    failure: Option<String>,
+    stdout: Output,
+    stderr: Output,
+    /// Those of the result that is cached now.
+    outputs: Vec<TreeEntry>,
+    conflict: Option<AllColumns<ConflictRow>>,
+    replay: String,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let subject = Subject::read(&visit).await?;
+    let stored = &subject.stored;
+    let digest = digest_text(&stored.digest);
+    let secrets = Secrets::of(&visit.site).and_of_action(&*stored.stores.cas, stored.digest).await;
+    let (stdout, stderr) = printed(&visit, &subject, &secrets).await?;
+    let outputs = subject
+        .result
+        .as_ref()
+        .map(|result| bbb_action_diff::outputs(stored.digest.function(), result));
+    let overview = Overview {
+        conflict: subject.conflict(&visit).await?.map(AllColumns),
+        digest,
+        instance: &stored.instance,
+        action: subject.action.as_ref(),
+        run: subject.run.clone().map(AllColumns),
+        live: subject.live.as_ref(),
+        failure: subject.run.as_ref().and_then(cause).map(|cause| secrets.text(&cause)),
+        stdout,
+        stderr,
+        outputs: outputs.unwrap_or_default(),
+        replay: connect::tool_command(&visit, "replay", &stored.instance, &stored.digest),
+    };
+    let offset = visit.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
+    visit.answer(&overview, |overview| draw(&subject, overview, offset))
+}
+
+fn cause(run: &ActionRow) -> Option<String> {
+    const CANCELLED: u64 = 1;
+    let ActionRow { mnemonic, status, exit_code, message: words, .. } = run;
+    let ending = Ending { mnemonic, status: *status, exit_code: *exit_code, words };
+    (run.failed() && run.status != CANCELLED).then(|| ending.sentence())
+}
+
+/// Standard output and standard error.
+async fn printed(visit: &Visit, subject: &Subject, secrets: &Secrets) -> Result<(Output, Output)> {
+    if let Some(live) = &subject.live {
+        let logs = &*visit.site.logs;
+        return Ok(tokio::join!(
+            Output::live(logs, &live.stdout, secrets),
+            Output::live(logs, &live.stderr, secrets)
+        ));
+    }
+    let stored = &subject.stored;
+    let function = stored.digest.function();
+    let of_row = |text| (bbb_action_diff::parse_digest(function.name(), text), &[][..]);
+    let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
+    let [stdout, stderr] = match (&subject.run, &subject.result) {
+        // A cached result beside a failed run is that of another run.
+        (Some(run), result) if run.failed() || result.is_none() => {
+            [of_row(&run.stdout), of_row(&run.stderr)]
+        }
+        (_, Some(result)) => [
+            (of_result(result.stdout_digest.as_ref()), &result.stdout_raw[..]),
+            (of_result(result.stderr_digest.as_ref()), &result.stderr_raw[..]),
+        ],
+        _ => Default::default(),
+    };
+    let failed = subject.run.as_ref().is_some_and(ActionRow::failed);
+    tokio::try_join!(
+        Output::stored(stored, stdout.0, stdout.1, "stdout", secrets, failed),
+        Output::stored(stored, stderr.0, stderr.1, "stderr", secrets, failed),
+    )
+}
+
+fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
+    subject.page("").live(subject.is_pending()).body(html! {
+        @if let Some(cause) = &view.failure { div.stack {
+            (banner(Tone::Bad, cause, ""))
+            @if let Some(error) = view.stderr.hidden_error().or(view.stdout.hidden_error()) { (error) }
+        } }
+        @if view.conflict.is_some() {
+            (banner(Tone::Warn, "This action is not deterministic", html! {
+                "Two runs gave different outputs. " a href=(subject.url.join("runs")) { "See the difference" }
+            }))
+        }
+        @if let Some(action) = view.live { (progress(action)) }
+        @if let Some(run) = &subject.run { (cost(run)) }
+        (view.stderr.draw("Standard error"))
+        (view.stdout.draw("Standard output"))
+        @if let Some(action) = view.action {
+            (section("Command", command(&action.command_line())))
+            (section("Run it on your machine", command(&view.replay)))
+        } @else {
+            (empty("The command is not in the cache", "It was evicted, or the client did not upload it."))
+        }
+        @if !view.outputs.is_empty() {
+            (section_with("Outputs", "From the cached result", outputs(subject, &view.outputs, offset)))
+        }
+        div.columns {
+            (section("Details", details(subject)))
+            @if let Some(action) = view.action {
+                (section("Environment", html! {
+                    @if action.environment.is_empty() { p.muted { "No variables." } }
+                    @else { pre { (variables(&action.environment)) } }
+                }))
+            }
+        }
+    })
+}
+
+fn progress(action: &LiveAction) -> Markup {
+    let figures = Figures::new()
+        .figure("Time so far", live::age(action), "")
+        .figure("Worker", first_of([&action.worker, format::NONE]), "")
+        .figure("Attempt", action.attempt.max(1), "");
+    html! {
+        @if !action.waiting.is_empty() { (banner(Tone::Waiting, "Waiting", &action.waiting)) }
+        (figures)
+    }
+}
+
+fn cost(run: &ActionRow) -> Markup {
+    let known = |value, show: fn(u64) -> String| {
+        if value > 0 { show(value) } else { format::NONE.to_owned() }
+    };
+    let figures = match run.outcome {
+        Outcome::Miss | Outcome::Uploaded | Outcome::Unknown => return html! {},
+        Outcome::Hit | Outcome::Merged => Figures::new()
+            .figure("Answered in", format::micros(run.total_us), "")
+            .figure("Run time saved", known(run.saved_us, format::micros), ""),
+        Outcome::Executed => Figures::new()
+            .figure("Total time", format::micros(run.total_us), "")
+            .figure("CPU time", known(run.cpu_us, format::micros), "")
+            .figure("Peak memory", known(run.max_rss_bytes, format::bytes), ""),
+    };
+    let exit_code = run.exit_code.map_or_else(|| format::NONE.to_owned(), |code| code.to_string());
+    let status = html! { @if run.status != 0 { "gRPC status " (run.status) } };
+    let phases = [
+        ("Queue", run.queue_us),
+        ("Fetch", run.fetch_us),
+        ("Run", run.exec_us),
+        ("Upload", run.upload_us),
+    ];
+    html! {
+        div.stack {
+            (figures.figure("Exit code", exit_code, status))
+            @if run.outcome == Outcome::Executed { (stacked_bar(&phases, format::micros)) }
+        }
+    }
+}
+
+fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
+    let mut table = Table::new("Outputs", [Column::prose("Path"), Column::number("Size")]);
+    let end = entries.len().min(offset + OUTPUTS_PER_PAGE);
+    for TreeEntry { name, node } in &entries[offset..end] {
+        let size = match node {
+            TreeNode::File { digest, .. } => format::bytes(digest.size_bytes()),
+            TreeNode::Symlink { target } => format!("link to {target}"),
+            TreeNode::Directory { .. } | TreeNode::Tree { .. } => "directory".to_owned(),
+        };
+        table.row(&[
+            &html! { a.mono href=[urls::entry(&subject.stored.instance, node, name)] { (name) } },
+            &size,
+        ]);
+    }
+    let previous =
+        (offset > 0).then(|| subject.url.with("offset", offset.saturating_sub(OUTPUTS_PER_PAGE)));
+    let next = (end < entries.len()).then(|| subject.url.with("offset", end));
+    html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
+}
+
+fn details(subject: &Subject) -> KeyValues {
+    let mut pairs = KeyValues::new();
+    if let Some(run) = subject.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
+        let inputs = format!(
+            "{}, {}",
+            format::plural(run.input_files, "file"),
+            format::bytes(run.input_bytes)
+        );
+        pairs = pairs
+            .row("Worker", html! { @if !run.worker.is_empty() { a href=(urls::node(&run.worker)) { (run.worker) } } })
+            .row("Attempts", run.attempts)
+            .optional("Queued because", (run.queue_cause != QueueCause::Unknown).then(|| run.queue_cause.doc()))
+            .row("Inputs", html! { a href=(subject.url.join("inputs")) { (inputs) } });
+    }
+    if let Some(action) = &subject.action {
+        let timeout = action.timeout_seconds.map(std::time::Duration::from_secs);
+        pairs = pairs
+            .row("Platform", variables(&action.platform))
+            .row("Directory", &action.working_directory)
+            .optional("Timeout", timeout.map(format::duration))
+            .optional("Cacheable", action.do_not_cache.then_some("No"));
+    }
+    let digest = subject.stored.digest;
+    pairs
+        .row("Instance", &subject.stored.instance)
+        .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
+}
+
+fn variables(variables: &[Variable]) -> Markup {
+    html! { @for Variable { name, value } in variables { code.line { span.muted { (name) "=" } (value) } } }
+}

@@ -1,0 +1,133 @@
+//! The action that an address names, the request for it that is shown, and their heading.
+
+use std::sync::Arc;
+
+use bbb_action_diff::ActionView;
+use bbb_html::{Nav, Page, Tabs, Tone, Url, copy_button, format, status};
+use bbb_rows::{ActionRow, ConflictRow, Outcome, Timestamp};
+use bbb_store::ActionResult;
+use bbb_tracker::LiveAction;
+use maud::html;
+
+use crate::error::Result;
+use crate::parts::{action_status, first_of};
+use crate::stored::{Stored, digest_text};
+use crate::visit::Visit;
+use crate::{live, urls};
+
+/// How many requests for the action are read at once.
+pub(super) const MAX_RUNS: usize = 200;
+
+pub(super) struct Subject {
+    pub(super) stored: Stored,
+    /// The address of the overview, with the parameters that select the request.
+    pub(super) url: Url,
+    /// `None` if the action or its command is not in the CAS.
+    pub(super) action: Option<ActionView>,
+    pub(super) result: Option<Arc<ActionResult>>,
+    /// The request at the time `at`, or the last one of `build`, or the last one that ran.
+    pub(super) run: Option<ActionRow>,
+    /// Set instead of `run` while the action is queued or running.
+    pub(super) live: Option<LiveAction>,
+}
+
+impl Subject {
+    pub(super) async fn read(visit: &Visit) -> Result<Self> {
+        let stored = Stored::of(visit)?;
+        let at: Option<i64> = visit.parsed("at")?;
+        let build = visit.url.get("build");
+        let action = match bbb_action_diff::load_action(
+            &*stored.stores.cas,
+            &visit.site.redaction,
+            stored.digest,
+        )
+        .await
+        {
+            Err(bbb_action_diff::Error::Missing(_)) => None,
+            loaded => Some(loaded?),
+        };
+        let mut run = selected_run(visit, &stored, at, build).await?;
+        let has_ended = run.as_ref().is_some_and(|run| run.outcome != Outcome::Miss);
+        let mut live = None;
+        if !has_ended || (at.is_none() && build.is_none()) {
+            live = live::find(&visit.site, &stored).await;
+            run = run.filter(|_| live.is_none());
+        }
+        let result = stored.stores.action_cache.get(stored.digest).await?;
+        if action.is_none() && result.is_none() && run.is_none() && live.is_none() {
+            return Err(bbb_store::Error::Missing(stored.digest).into());
+        }
+        let url = urls::action(&stored.instance, &stored.digest)
+            .with("build", build.unwrap_or_default())
+            .with("at", visit.url.get("at").unwrap_or_default());
+        Ok(Self { stored, url, action, result, run, live })
+    }
+
+    /// The last time that two runs gave different outputs.
+    pub(super) async fn conflict(&self, visit: &Visit) -> Result<Option<ConflictRow>> {
+        let digest = digest_text(&self.stored.digest);
+        let conflicts = visit.site.index.conflicts(Some(&digest), None, MAX_RUNS).await?;
+        Ok(conflicts.into_iter().find(|conflict| conflict.instance == self.stored.instance))
+    }
+
+    /// Whether the request may still end. Its row arrives shortly after it has left the scheduler.
+    pub(super) fn is_pending(&self) -> bool {
+        self.run.as_ref().is_none_or(|run| run.outcome == Outcome::Miss)
+    }
+
+    /// An empty page whose current tab is the one with the path segment `current`.
+    pub(super) fn page(&self, current: &str) -> Page {
+        let ((tone, state), [build, target, mnemonic]) = match (&self.live, &self.run) {
+            (Some(live), _) => {
+                (live::stage(live), [&*live.invocation, &live.target, &live.mnemonic])
+            }
+            (_, Some(run)) => (action_status(run), [&*run.invocation, &run.target, &run.mnemonic]),
+            _ if self.result.is_some() => ((Tone::Good, "In the cache"), [""; 3]),
+            _ => ((Tone::Neutral, "No run recorded"), [""; 3]),
+        };
+        let digest = digest_text(&self.stored.digest);
+        let output = self.action.as_ref().and_then(|action| action.outputs.first());
+        let source =
+            self.live.as_ref().map(|it| &*it.source).or(self.run.as_ref().map(|it| &*it.source));
+        let name = bbb_timeline::action_name(source.unwrap_or(""), output.map_or("", |path| path));
+        let name = first_of([&name, format::short(&digest)]);
+        let mut tabs = Tabs::new().tab("Overview", &self.url, current.is_empty());
+        for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")]
+        {
+            tabs = tabs.tab(label, &self.url.join(segment), segment == current);
+        }
+        let page = Page::new(Nav::Builds, format!("{} {name}", first_of([mnemonic, "Action"])))
+            .crumb("Builds", &urls::history())
+            .meta(status(tone, state))
+            .meta(html! { @if !target.is_empty() { a href=(urls::target(target)) { (target) } } })
+            .meta(html! { @if let Some(run) = &self.run { (format::time(run.ts.0 / 1000)) } })
+            .action(copy_button("Copy digest", &digest))
+            .tabs(tabs);
+        if build.is_empty() { page } else { page.crumb(format::short(build), &urls::build(build)) }
+    }
+}
+
+async fn selected_run(
+    visit: &Visit,
+    stored: &Stored,
+    at: Option<i64>,
+    build: Option<&str>,
+) -> Result<Option<ActionRow>> {
+    let index = &visit.site.index;
+    let digest = digest_text(&stored.digest);
+    let is_wanted = |row: &ActionRow| {
+        row.instance == stored.instance
+            && row.action == digest
+            && at.is_none_or(|at| row.ts.0 == at)
+            && build.is_none_or(|build| row.invocation == build)
+    };
+    let before = at.map(|at| Timestamp(at.saturating_add(1)));
+    let mut rows = index.runs(&digest, before, MAX_RUNS).await?;
+    if let Some(build) = build.filter(|_| rows.len() == MAX_RUNS && !rows.iter().any(is_wanted)) {
+        let digest = digest.clone();
+        rows =
+            index.map_actions_of(build, move |row| (row.action == digest).then_some(row)).await?;
+    }
+    let rank = |row: &ActionRow| (row.outcome.ran(), row.outcome == Outcome::Hit, row.ts);
+    Ok(rows.into_iter().filter(is_wanted).max_by_key(rank))
+}

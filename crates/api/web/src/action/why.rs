@@ -1,0 +1,77 @@
+//! Why an action was not cached: the answer in a sentence, then its proof.
+
+use bbb_action_diff::{ActionDiff, EarlierBuild, Explanation};
+use bbb_html::{Page, Tone, banner, command, format, section};
+use bbb_rows::{ActionRow, Cause, MissReason, Outcome};
+use maud::html;
+use serde::Serialize;
+
+use super::subject::Subject;
+use crate::error::Error;
+use crate::parts::{AllColumns, build_link, run_url};
+use crate::visit::{Answer, Visit};
+use crate::{connect, diff, urls};
+
+#[derive(Serialize)]
+struct Why<'a> {
+    reason: MissReason,
+    sentence: &'a str,
+    causes: &'a [Cause],
+    earlier: Option<AllColumns<ActionRow>>,
+    earlier_build: Option<&'a EarlierBuild>,
+    diff: Option<&'a ActionDiff>,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let subject = Subject::read(&visit).await?;
+    let digest = subject.stored.digest;
+    let cas = &*subject.stored.stores.cas;
+    let explanation = match (visit.url.get("against"), &subject.run) {
+        (Some(other), _) => {
+            let other = bbb_action_diff::parse_digest(digest.function().name(), other).ok_or_else(
+                || Error::bad_request(format!("against={other} is not a hash/size.")),
+            )?;
+            bbb_action_diff::explain_against(cas, &visit.site.redaction, other, digest).await?
+        }
+        (None, Some(run)) => visit.site.explainer.explain(run).await?,
+        (None, None) => Explanation::plain(
+            MissReason::Unknown,
+            "No finished request for this action is recorded yet.",
+        ),
+    };
+    let why = Why {
+        reason: explanation.reason,
+        sentence: &explanation.sentence,
+        causes: &explanation.causes,
+        earlier: explanation.earlier.clone().map(AllColumns),
+        earlier_build: explanation.earlier_build.as_ref(),
+        diff: explanation.diff.as_ref(),
+    };
+    visit.answer(&why, |why| draw(&visit, &subject, why))
+}
+
+fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
+    let instance = &subject.stored.instance;
+    let was_cached = subject.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
+    let tone = if was_cached && explanation.diff.is_none() { Tone::Good } else { Tone::Info };
+    let in_terminal = connect::tool_command(visit, "why", instance, &subject.stored.digest);
+    subject.page("why").live(subject.is_pending()).body(html! {
+        div.stack {
+            (banner(tone, explanation.sentence, ""))
+            @if let Some(AllColumns(earlier)) = &explanation.earlier {
+                p.muted {
+                    "Compared with " a href=[run_url(earlier)] { "the request of " (format::time(earlier.ts.0 / 1000)) }
+                    @if !earlier.invocation.is_empty() { " in build " (build_link(&earlier.invocation)) }
+                    @if let Some(build) = explanation.earlier_build { (build.origin()) } "."
+                }
+            } @else if let Some(changes) = &explanation.diff {
+                p.muted { "Compared with " a href=(urls::action(instance, &changes.before)) { "this action" } "." }
+            }
+        }
+        @if explanation.causes.iter().any(|cause| !explanation.sentence.contains(&cause.name)) {
+            (section("Root causes", html! { ul { @for cause in explanation.causes { li { (diff::cause(cause)) } } } }))
+        }
+        @if let Some(changes) = &explanation.diff { (diff::action(instance, changes)) }
+        (section("In a terminal", command(&in_terminal)))
+    })
+}

@@ -1,0 +1,259 @@
+//! `/cache`: hit rates, causes of misses, differing outputs and evictions.
+
+use bbb_html::chart::{Mark, Unit};
+use bbb_html::format::{self, NONE, bytes, count, percent, plural};
+use bbb_html::{Column, Figures, Nav, Table, Tone, empty, meter, section, section_with};
+use bbb_row_index::rollup::Conflict;
+use bbb_trends::Resources;
+use bbb_trends::cache::{self, Evictions, Lookups, Report};
+use maud::{Markup, html};
+
+use super::layout::{self, hours, remark};
+use super::{answer, cache_causes};
+use crate::conclusion::{Conclusion, Sentence};
+use crate::parts::miss_label;
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+/// The causes of misses that a row of a ranking names.
+const MAIN_CAUSES: usize = 2;
+
+/// The conclusions and the body of one tab.
+type Tab = (fn(&Report) -> Vec<Conclusion>, fn(&Visit, &Report) -> Markup);
+
+pub(super) const OVERVIEW: Tab = (cache_causes::conclusions, overview);
+pub(super) const TARGETS: Tab = (costliest_target, targets);
+pub(super) const DETERMINISM: Tab = (most_differing, determinism);
+pub(super) const EVICTIONS: Tab = (cost_of_evictions, evictions);
+
+pub(super) async fn page(visit: Visit, (conclude, view): Tab) -> Answer {
+    let period = layout::period(&visit)?;
+    // Ranking the targets is most of the work.
+    let shows_targets = visit.wants_json || visit.url.path().contains("/targets");
+    let filter = shows_targets.then(|| layout::filter(&visit));
+    let report =
+        visit.site.index.read(move |db| cache::report(db, period, filter.as_deref())).await?;
+    let page = layout::page(&visit, Nav::Cache, period);
+    answer::send(&visit, page, &conclude(&report), &report, || view(&visit, &report))
+}
+
+fn costliest_target(report: &Report) -> Vec<Conclusion> {
+    let Some(first) = report.targets.first().filter(|it| it.run_us > 0) else { return Vec::new() };
+    let text = answer::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
+        .words(format!(
+            " took longest: {} in {}.",
+            hours(first.run_us),
+            plural(first.misses, "action")
+        ));
+    let url = first.name.contains(':').then(|| answer::target_until(&first.name, report.period.to));
+    vec![answer::conclude("costliest_target", Tone::Info, text, url)]
+}
+
+fn most_differing(report: &Report) -> Vec<Conclusion> {
+    let Some(first) = report.nondeterministic.first() else { return Vec::new() };
+    let text = answer::with_name(Sentence::default(), &first.target).words(format!(
+        " gave different outputs for equal inputs {}.",
+        plural(first.count, "time")
+    ));
+    vec![answer::conclude("nondeterministic", Tone::Warn, text, None)]
+}
+
+fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
+    let (tone, text) = match report.rerun_after_eviction.actions {
+        0 if report.evictions.is_empty() => return Vec::new(),
+        0 => {
+            (Tone::Good, "No action is known to have run again because of an eviction.".to_owned())
+        }
+        actions => (
+            Tone::Info,
+            format!(
+                "{} ran again because a result or an output was no longer in the cache.",
+                plural(actions, "action")
+            ),
+        ),
+    };
+    vec![answer::conclude("evictions", tone, Sentence::new(text), None)]
+}
+
+fn overview(visit: &Visit, report: &Report) -> Markup {
+    let Report { total, series, .. } = report;
+    let series = layout::since_first(series, |point| point.hits + point.misses > 0);
+    let lookups = total.hits + total.misses;
+    if lookups == 0 {
+        return layout::nothing_recorded(visit, "actions");
+    }
+    let figures = Figures::new()
+        .figure(
+            "Action cache hit rate",
+            answer::opens(&answer::builds_of(report.period), percent(total.hits, lookups)),
+            format!("of {}", plural(lookups, "action")),
+        )
+        .figure("Run time saved by hits", hours(total.saved_us), "")
+        .figure("Misses", count(total.misses), "")
+        .figure("Run time of misses", hours(total.run_us), "");
+    let rate = |point: &cache::Point| {
+        let lookups = point.hits + point.misses;
+        (lookups > 0).then(|| 100.0 * point.hits as f64 / lookups as f64)
+    };
+    let chart = layout::over_time(
+        "Hit rate",
+        Unit::Percent,
+        report.period,
+        series.iter().map(|point| point.day),
+    )
+    .links(
+        series.iter().map(|it| answer::builds(it.day, report.period.end_of_step(it.day))).collect(),
+    )
+    .series("Hit rate", Mark::Line(3), series.iter().map(rate));
+    let mut causes = Table::new(
+        "Causes of misses",
+        [Column::main("Cause"), Column::number("Misses"), Column::number("Run time")],
+    );
+    for misses in &total.reasons {
+        let cause = html! { span title=(misses.reason.doc()) { (miss_label(misses.reason)) } };
+        let url = cache_causes::reason_url(misses.reason, report.period);
+        let actions = html! { (answer::opens(&url, count(misses.actions))) (meter(misses.actions, total.misses)) };
+        causes.row(&[&cause, &actions, &hours(misses.run_us)]);
+    }
+    let unknown = empty(
+        "No action ran",
+        "A miss gets its cause when the action runs or its result is uploaded.",
+    );
+    let kinds = ranking("Kind of action", &report.mnemonics, |name| layout::named(name, None));
+    html! {
+        (figures)
+        div.columns { (section("Hit rate", chart)) (section("Causes of misses", causes.or(unknown))) }
+        @if !report.causes.is_empty() {
+            (section_with("Root causes", "An action can have several", cache_causes::table(report)))
+        }
+        (section("By kind of action", kinds))
+    }
+}
+
+fn targets(visit: &Visit, report: &Report) -> Markup {
+    if report.targets.is_empty() && layout::filter(visit).is_empty() {
+        return layout::nothing_recorded(visit, "targets");
+    }
+    let table = ranking("Target", &report.targets, layout::target).or(layout::no_match("targets"));
+    html! { (layout::label_filter(visit)) (section("Targets whose misses took longest", table)) }
+}
+
+fn determinism(_: &Visit, report: &Report) -> Markup {
+    if report.nondeterministic.is_empty() {
+        let how = html! {
+            p { "Outputs are compared whenever a cached action runs again. To check all actions:" }
+            (bbb_html::command("bazel clean && bazel build --noremote_accept_cached //..."))
+        };
+        return empty("No differing outputs in this period", how);
+    }
+    let title = "Different outputs for equal inputs";
+    let columns = [
+        Column::main("Target and differing files"),
+        Column::text("Kind").wide_only(),
+        Column::number("Times"),
+        Column::number("Latest").wide_only(),
+    ];
+    let mut table = Table::new(title, columns);
+    for cache::Nondeterministic { target, count: times, latest } in &report.nondeterministic {
+        let action = bbb_action_diff::parse_digest(&latest.digest_function, &latest.action);
+        let name = html! {
+            (layout::named(target, action.map(|action| urls::action(&latest.instance, &action))))
+            (differing_files(latest))
+        };
+        table.row(&[&name, &latest.mnemonic, &count(*times), &format::ago(latest.ts / 1000)]);
+    }
+    section_with(title, "Each makes the actions that depend on it miss", table)
+}
+
+fn evictions(visit: &Visit, report: &Report) -> Markup {
+    let rerun = &report.rerun_after_eviction;
+    if report.evictions.is_empty() && rerun.actions == 0 {
+        return empty(
+            "Nothing was evicted in this period",
+            "Once the cache is full, this page shows what evictions cost, and which blobs were never read.",
+        );
+    }
+    let sum = |of: fn(&Evictions) -> u64| report.evictions.iter().map(of).sum();
+    let used = Resources { slot_us: rerun.run_us, ..Resources::default() };
+    let cost = visit.site.prices.as_ref().map(|it| Unit::Money(&it.currency).format(it.of(&used)));
+    let figures = Figures::new()
+        .figure("Evicted", bytes(sum(|tier| tier.bytes)), "")
+        .figure(
+            "Written and never read",
+            bytes(sum(|tier| tier.unread_bytes)),
+            plural(sum(|tier| tier.unread_blobs), "blob"),
+        )
+        .figure(
+            "Actions that ran again",
+            count(rerun.actions),
+            format!("{} of misses", percent(rerun.actions, report.total.misses.max(1))),
+        )
+        .figure("Their run time", hours(rerun.run_us), cost.unwrap_or_default());
+    let mut tiers = Table::new(
+        "By store",
+        [
+            Column::main("Store"),
+            Column::number("Entries").wide_only(),
+            Column::number("Evicted"),
+            Column::number("Never read"),
+        ],
+    );
+    let largest = "Largest blobs that were never read";
+    let mut unread = Table::new(
+        largest,
+        [Column::main("Hash"), Column::text("Store").wide_only(), Column::number("Size")],
+    );
+    for tier in &report.evictions {
+        let never_read =
+            if tier.unread_blobs == 0 { NONE.to_owned() } else { bytes(tier.unread_bytes) };
+        tiers.row(&[&tier.tier, &count(tier.entries), &bytes(tier.bytes), &never_read]);
+        for (size, hash) in &tier.largest_unread {
+            unread.row(&[&html! { code { (hash) } }, &tier.tier, &bytes(*size)]);
+        }
+    }
+    let none = || remark("None in this period.");
+    html! {
+        (figures)
+        (section("By store", tiers.or(none())))
+        (section_with(largest, "Counted when a disk evicts them", unread.or(none())))
+    }
+}
+
+fn ranking(heading: &str, rows: &[Lookups], name: fn(&str) -> Markup) -> Table {
+    let columns = [
+        Column::main(heading),
+        Column::text("Main causes of misses").wide_only(),
+        Column::number("Hit rate"),
+        Column::number("Misses").wide_only(),
+        Column::number("Run time"),
+    ];
+    let mut table = Table::new(heading, columns);
+    for row in rows {
+        let lookups = row.hits + row.misses;
+        let rate = html! { (percent(row.hits, lookups)) (meter(row.hits, lookups)) };
+        let causes = html! {
+            @for (rank, misses) in row.reasons.iter().take(MAIN_CAUSES).enumerate() {
+                span.sub[rank > 0] { (miss_label(misses.reason)) " " span.muted { (percent(misses.actions, row.misses)) } }
+            }
+        };
+        table.row(&[&name(&row.name), &causes, &rate, &count(row.misses), &hours(row.run_us)]);
+    }
+    table
+}
+
+fn differing_files(conflict: &Conflict) -> Markup {
+    let left_out = conflict.differing.saturating_sub(conflict.files.len() as u64);
+    html! {
+        @for [path, first, second] in &conflict.files {
+            p.sub {
+                code { (layout::clipped(path)) }
+                @for (label, digest) in [("first", first), ("second", second)] {
+                    @if let Some(digest) = bbb_action_diff::parse_digest(&conflict.digest_function, digest) {
+                        " · " a href=(urls::blob(&conflict.instance, &digest, path)) { (label) }
+                    }
+                }
+            }
+        }
+        @if left_out > 0 { span.sub { "and " (count(left_out)) " more" } }
+    }
+}

@@ -1,0 +1,180 @@
+//! `/data`: the query box, the columns, and how other tools read the tables.
+
+use bbb_html::format::{bytes, count, plural};
+use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};
+use bbb_row_index::SqlAnswer;
+use http::StatusCode;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::layout::{self, remark};
+use super::queries::{self, EXAMPLES, Query};
+use super::query_result;
+use crate::error::Error;
+use crate::visit::{Answer, Visit};
+
+#[derive(Serialize)]
+struct QueryView<'a> {
+    sql: Option<&'a str>,
+    answer: Option<SqlAnswer>,
+}
+
+#[derive(Serialize)]
+struct TablesView {
+    tables: Vec<TableView>,
+}
+
+#[derive(Serialize)]
+struct TableView {
+    name: &'static str,
+    doc: &'static str,
+    rows: u64,
+    bytes: u64,
+    columns: &'static [bbb_rows::Column],
+}
+
+#[derive(Serialize)]
+struct ToolsView<'a> {
+    location: &'a str,
+    tools: Vec<Query<String>>,
+    examples: &'static [Query<&'static str>],
+}
+
+pub(super) async fn query(visit: Visit) -> Answer {
+    let sql = visit.url.get("q");
+    let wants_csv = match visit.url.get("format") {
+        Some(format) if format.eq_ignore_ascii_case("csv") => true,
+        Some(format) => {
+            return Err(Error::bad_request(format!("Cannot read format={format}: expected csv.")));
+        }
+        None => false,
+    };
+    let answer = match sql {
+        Some(sql) => visit.site.index.sql(sql).await.map(Some),
+        None => Ok(None),
+    };
+    let with_form = page(&visit).body(form(sql.unwrap_or(EXAMPLES[0].sql)));
+    match answer {
+        // The form stays, so that the reader can correct the query.
+        Err(error @ bbb_row_index::Error::Query(_)) if !visit.wants_json => {
+            let refusal = banner(Tone::Bad, "The query did not run", error.to_string());
+            let mut response = visit.html(&with_form.body(refusal), false);
+            *response.status_mut() = StatusCode::BAD_REQUEST;
+            Ok(response)
+        }
+        Ok(Some(answer)) if wants_csv => {
+            let is_whole = !answer.truncated && answer.notes.is_empty();
+            let name = if is_whole { "result.csv" } else { "partial-result.csv" };
+            Ok(crate::raw::file(name, query_result::csv(&answer)))
+        }
+        answer => visit.answer(&QueryView { sql, answer: answer? }, |view| {
+            with_form.body(view.answer.as_ref().map(result).unwrap_or_default())
+        }),
+    }
+}
+
+pub(super) async fn tables(visit: Visit) -> Answer {
+    let counts = visit.site.index.counts().await?;
+    let view = |table: &bbb_rows::Table| {
+        let (rows, bytes) =
+            counts.iter().find(|it| it.table == *table).map_or((0, 0), |it| (it.rows, it.bytes));
+        TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
+    };
+    visit.answer(&TablesView { tables: bbb_rows::Table::ALL.iter().map(view).collect() }, |view| {
+        let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
+                          `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
+        view.tables.iter().fold(page(&visit).body(remark(with_code(extras))), |page, table| page.body(columns(table)))
+    })
+}
+
+pub(super) async fn tools(visit: Visit) -> Answer {
+    let location = &visit.site.data_location;
+    // Most tools refuse to define a table that has no files.
+    let counts = visit.site.index.counts().await?;
+    let stored: Vec<_> = counts.iter().filter(|it| it.bytes > 0).map(|it| it.table).collect();
+    let tools = queries::definitions(
+        location,
+        visit.site.data_server.as_ref(),
+        if stored.is_empty() { bbb_rows::Table::ALL } else { &stored },
+    );
+    let wanted = visit.url.get("tool").unwrap_or(tools[0].name);
+    let chosen =
+        tools.iter().position(|tool| tool.name.eq_ignore_ascii_case(wanted)).ok_or_else(|| {
+            let names: Vec<_> = tools.iter().map(|tool| tool.name).collect();
+            Error::bad_request(format!(
+                "Cannot read tool={wanted}: expected one of {}.",
+                names.join(", ")
+            ))
+        })?;
+    visit.answer(&ToolsView { location, tools, examples: EXAMPLES }, |view| {
+        let chosen = &view.tools[chosen];
+        let add = |tabs: Tabs, tool: &Query<_>| tabs.tab(tool.name, &visit.url.with("tool", tool.name), tool.name == chosen.name);
+        let definitions = html! {
+            p.muted {
+                "Each table has one Parquet file a day below " code { (location) "/tables" } ". "
+                "New rows reach the files after about an hour. Columns are only ever added."
+            }
+            (command(&chosen.sql))
+        };
+        page(&visit).body(html! {
+            (section_with("Define the tables", view.tools.iter().fold(Tabs::new(), add).segmented("Tool"), definitions))
+            @for example in view.examples { (section(example.name, command(example.sql))) }
+        })
+    })
+}
+
+fn page(visit: &Visit) -> Page {
+    layout::tabbed(visit, Nav::Data).meta("The rows behind all pages")
+}
+
+fn form(sql: &str) -> Markup {
+    html! {
+        form.stack action="/data" {
+            label {
+                span { "One SELECT statement in the SQL of SQLite" }
+                textarea name="q" rows="7" spellcheck="false" autocapitalize="off" { (sql) }
+            }
+            div.row { button.primary { "Run" } button name="format" value="csv" { "Download CSV" } }
+            ul.meta {
+                li { "Examples:" }
+                @for example in EXAMPLES {
+                    li { a href=(Url::new("/data").with("q", example.sql)) { (example.name) } }
+                }
+            }
+        }
+    }
+}
+
+fn result(answer: &SqlAnswer) -> Markup {
+    let rows = html! { @if answer.truncated { "Only the first " } (plural(answer.rows.len() as u64, "row")) };
+    let body = html! {
+        @for note in &answer.notes { (banner(Tone::Info, "", note)) }
+        (query_result::table(answer).or(remark("No rows match.")))
+    };
+    section_with("Result", rows, body)
+}
+
+fn columns(view: &TableView) -> Markup {
+    let mut table = Table::new(
+        view.name,
+        [Column::text("Column"), Column::text("Type").wide_only(), Column::prose("Meaning")],
+    );
+    for column in view.columns {
+        let meaning = html! {
+            (with_code(column.doc))
+            @for (word, doc) in column.words { span.sub { code { (word) } ": " (with_code(doc)) } }
+        };
+        table.row(&[&html! { code { (column.name) } }, &queries::sql_type(column.kind), &meaning]);
+    }
+    let body = html! {
+        p { (with_code(view.doc)) }
+        details { summary { (count(view.columns.len() as u64)) " columns" } (table) }
+    };
+    let size = html! { (plural(view.rows, "row")) @if view.bytes > 0 { ", " (bytes(view.bytes)) } };
+    section_with(view.name, size, body)
+}
+
+/// Sets what stands between backticks as code.
+fn with_code(doc: &str) -> Markup {
+    html! { @for (index, part) in doc.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
+}

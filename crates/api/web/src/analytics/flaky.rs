@@ -1,0 +1,195 @@
+//! `/tests/flaky`: the ranking, and the logs of a failure and a pass side by side.
+
+use bbb_digest::Digest;
+use bbb_html::format::{self, count, plural};
+use bbb_html::{
+    Column, Nav, Page, Table, Tone, Url, ansi, empty, meter, section, section_with, status,
+};
+use bbb_rows::Timestamp;
+use bbb_store::Wanted;
+use bbb_trends::flaky::{self, Flakes, FlakyBuild, FlakyTest, Report, Run};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::answer::{self, also_opens, conclude, opens, with_name};
+use super::layout::{self, hours};
+use crate::conclusion::{Conclusion, Sentence};
+use crate::error::{Error, Result};
+use crate::parts::{build_link, when};
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+/// How much of the end of each log is read, and shown.
+const MAX_LOG_BYTES: u64 = 64 << 10;
+const MAX_LOG_LINES: usize = 200;
+
+#[derive(Serialize)]
+struct Logs {
+    test: FlakyTest,
+    builds: Vec<FlakyBuild>,
+    failed_log: Option<String>,
+    passed_log: Option<String>,
+}
+
+pub(super) async fn ranking(visit: Visit) -> Answer {
+    let period = layout::period(&visit)?;
+    let filter = layout::filter(&visit);
+    let filtered = !filter.is_empty();
+    let report = visit.site.index.read(move |db| flaky::report(db, period, &filter)).await?;
+    let page = layout::page(&visit, Nav::Tests, period);
+    let logs = layout::same_period(&visit, "/tests/flaky/logs");
+    answer::send(&visit, page, conclusion(&report, &logs).as_slice(), &report, || {
+        if report.count == 0 && !filtered {
+            let how = html! {
+                p { "A test is flaky if it fails and passes on the same inputs. To look for such tests:" }
+                (bbb_html::command("bazel test --runs_per_test=10 //..."))
+            };
+            return empty("No test was seen to flake in this period", how);
+        }
+        let body = html! {
+            (table(&report.tests, &logs).or(layout::no_match("flaky tests")))
+            p.muted {
+                "A flake is a failed run whose inputs also passed. "
+                "If it broke its build, it costs the time of that build; otherwise it costs only its own time."
+                @if report.truncated { " The period has too many failures; the oldest are left out." }
+            }
+        };
+        html! { (layout::label_filter(&visit)) (section_with("Flaky tests", "By the time that they cost", body)) }
+    })
+}
+
+fn conclusion(report: &Report, logs: &Url) -> Option<Conclusion> {
+    let worst = report.tests.first()?;
+    let at_least = if report.truncated { "at least " } else { "" };
+    let broke = match report.broken_builds {
+        0 => "no build".to_owned(),
+        builds => format!("{at_least}{}", plural(builds, "build")),
+    };
+    let harm = format!(" broke {broke} and cost {at_least}{}", format::micros(report.lost_us));
+    let text = if report.count == 1 {
+        with_name(Sentence::new("The flaky test "), &worst.target).words(harm)
+    } else {
+        let tests = Sentence::new(format!("{}{harm}; ", plural(report.count, "flaky test")));
+        with_name(tests, &worst.target)
+            .words(format!(" cost the most, {}", format::micros(worst.lost_us)))
+    };
+    Some(conclude(
+        "flaky_tests",
+        Tone::Warn,
+        text.words("."),
+        Some(logs.with("label", &worst.target)),
+    ))
+}
+
+pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
+    let columns = [
+        Column::main("Test"),
+        Column::number("Flakes"),
+        Column::number("Broken builds").wide_only(),
+        Column::number("Time lost"),
+    ];
+    let mut table = Table::new("Flaky tests", columns);
+    for test in tests {
+        let url = logs.with("label", &test.target);
+        let lost = html! { (hours(test.lost_us)) (meter(test.lost_us, tests[0].lost_us)) };
+        let numbers = [html! { (count(test.flakes)) }, html! { (count(test.broken_builds)) }, lost]
+            .map(|it| also_opens(&url, it));
+        answer::add_row(&mut table, layout::named(&test.target, Some(url)), numbers);
+    }
+    table
+}
+
+pub(super) async fn logs(visit: Visit) -> Answer {
+    let period = layout::period(&visit)?;
+    let label = visit.url.get("label").unwrap_or_default().to_owned();
+    let flakes = visit.site.index.read(move |db| flaky::flakes(db, period, &label)).await?;
+    let Flakes { test, builds } = flakes.ok_or_else(|| {
+        Error::not_found("No flake of this test", "Check the label, or choose a longer period.")
+    })?;
+    let (failed_log, passed_log) =
+        tokio::try_join!(read_end(&visit, &test.failed), read_end(&visit, &test.passed))?;
+    let page = Page::new(Nav::Tests, &test.target)
+        .crumb("Flaky tests", &layout::same_period(&visit, "/tests/flaky"))
+        .meta(status(Tone::Warn, "Flaky"))
+        .meta(layout::dates(period))
+        .action(html! { a.button href=(urls::target(&test.target)) { "All runs" } });
+    let text = Sentence::new(format!(
+        "This test failed {} on inputs that also passed, which broke {} and cost {}.",
+        if test.flakes == 1 { "once".to_owned() } else { format!("{} times", count(test.flakes)) },
+        if test.broken_builds == 0 {
+            "no build".to_owned()
+        } else {
+            plural(test.broken_builds, "build")
+        },
+        format::micros(test.lost_us),
+    ));
+    let logs = Logs { test, builds, failed_log, passed_log };
+    answer::send(&visit, page, &[conclude("flaky_test", Tone::Warn, text, None)], &logs, || {
+        html! {
+            div.columns {
+                (side("Failed", &logs.test.failed, logs.failed_log.as_deref()))
+                (side("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+            }
+            (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
+        }
+    })
+}
+
+fn builds_table(builds: &[FlakyBuild]) -> Table {
+    let columns = [
+        Column::text("Build"),
+        Column::main("Effect"),
+        Column::number("Flakes"),
+        Column::number("When").wide_only(),
+    ];
+    let mut table = Table::new("Builds", columns);
+    for build in builds.iter().filter(|build| !build.invocation.is_empty()) {
+        let effect = if build.broken {
+            status(Tone::Bad, "Broke it")
+        } else {
+            status(Tone::Warn, "Only cost time")
+        };
+        let flakes = opens(&urls::build(&build.invocation), count(build.flakes));
+        table.row(&[&build_link(&build.invocation), &effect, &flakes, &when(Timestamp(build.ts))]);
+    }
+    table
+}
+
+fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
+    let body = html! {
+        ul.meta {
+            li { (format::time(run.ts / 1000)) }
+            @if !run.invocation.is_empty() {
+                li { a href=(urls::build(&run.invocation)) { "Build " (format::short(&run.invocation)) } }
+            }
+            @if let Some((instance, digest)) = text.and(blob_of(run)) {
+                li { a href=(urls::raw(instance, &digest, "test.log")) { "Whole log" } }
+            }
+        }
+        @if let Some(text) = text {
+            (ansi::tail(text.as_bytes(), MAX_LOG_LINES))
+        } @else {
+            (empty("The log is not in the cache", "It was evicted, or no build event named it."))
+        }
+    };
+    section(title, body)
+}
+
+fn blob_of(run: &Run) -> Option<(&str, Digest)> {
+    let log = run.log.as_ref()?;
+    Some((&log.instance, bbb_action_diff::parse_digest(&log.digest_function, &log.digest)?))
+}
+
+async fn read_end(visit: &Visit, run: &Run) -> Result<Option<String>> {
+    let Some((instance, digest)) = blob_of(run) else { return Ok(None) };
+    let end = Wanted::part(digest.size_bytes().saturating_sub(MAX_LOG_BYTES), None);
+    let blob = match visit.stores(instance)?.cas.get(digest, end).await {
+        Err(bbb_store::Error::Missing(_)) => return Ok(None),
+        found => found?,
+    };
+    let pieces: Vec<Bytes> = blob.into_stream().try_collect().await?;
+    let text = String::from_utf8_lossy(&pieces.concat()).into_owned();
+    Ok(Some(visit.site.redaction.text(&text).unwrap_or(text)))
+}

@@ -1,0 +1,247 @@
+//! SQL to copy: statements that make the Parquet files known to other tools, and example questions.
+
+use std::net::IpAddr;
+
+use bbb_rows::{ColumnType, Table};
+use serde::Serialize;
+
+/// How the node reaches its S3 bucket.
+#[derive(Clone, Debug)]
+pub struct S3Server {
+    /// The URL of a server other than Amazon's.
+    pub endpoint: Option<String>,
+    /// The region.
+    pub region: String,
+    /// Whether the bucket is part of the host name.
+    pub virtual_hosted_style: bool,
+}
+
+/// A named piece of SQL.
+#[derive(Serialize)]
+pub(super) struct Query<T> {
+    pub(super) name: &'static str,
+    pub(super) sql: T,
+}
+
+/// Standard SQL, for the query box and for all other tools.
+pub(super) const EXAMPLES: &[Query<&str>] = &[
+    Query {
+        name: "Slot time by kind",
+        sql: "SELECT mnemonic, count(*) AS runs, round(sum(exec_us) / 1e6, 1) AS seconds\n\
+              FROM actions WHERE outcome = 'executed'\n\
+              GROUP BY mnemonic ORDER BY seconds DESC LIMIT 20",
+    },
+    Query {
+        name: "Peak memory by target",
+        sql: "SELECT target, round(max(max_rss_bytes) / 1048576.0) AS mib\n\
+              FROM actions WHERE outcome = 'executed'\n\
+              GROUP BY target ORDER BY mib DESC LIMIT 20",
+    },
+    Query {
+        name: "Failed builds by branch",
+        sql: "SELECT branch, count(DISTINCT invocation) AS failures\n\
+              FROM invocations WHERE status = 'failed'\n\
+              GROUP BY branch ORDER BY failures DESC LIMIT 20",
+    },
+];
+
+/// For each tool, statements that define `tables`. `root` is a folder, or an `s3://` address on `server`.
+///
+/// Files of different releases can have different columns, so each statement matches them by name.
+pub(super) fn definitions(
+    root: &str,
+    server: Option<&S3Server>,
+    tables: &[Table],
+) -> Vec<Query<String>> {
+    let endpoint = server.and_then(|server| Endpoint::of(server, root));
+    let endpoint = endpoint.as_ref();
+    let each = |define: &dyn Fn(Table) -> String| {
+        tables.iter().copied().map(define).collect::<Vec<_>>().join("\n")
+    };
+    let secret = server.map(|server| duckdb_secret(server, endpoint)).unwrap_or_default();
+    let union = "SET schema_inference_mode = 'union';\n".to_owned();
+    let mut tools = vec![
+        Query { name: "DuckDB", sql: secret + &each(&|table| duckdb(root, table)) },
+        Query {
+            name: "ClickHouse",
+            sql: union + &each(&|table| clickhouse(root, endpoint, table)),
+        },
+        Query { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
+    ];
+    // Athena reads only from Amazon.
+    if server.is_some() && endpoint.is_none_or(|it| it.address.contains(".amazonaws.com")) {
+        tools.push(Query { name: "Athena", sql: each(&|table| athena(&backslashed(root), table)) });
+    }
+    tools
+}
+
+/// An S3 server other than Amazon's default.
+struct Endpoint<'a> {
+    scheme: &'a str,
+    /// Host, port and path, without the bucket.
+    address: &'a str,
+    is_path_style: bool,
+}
+
+impl<'a> Endpoint<'a> {
+    fn of(server: &'a S3Server, root: &str) -> Option<Self> {
+        let (scheme, address) =
+            server.endpoint.as_deref()?.trim_end_matches('/').split_once("://")?;
+        // Pages never show credentials.
+        let address = address.rsplit('@').next()?;
+        let uri: http::Uri = format!("{scheme}://{address}").parse().ok()?;
+        // An IP address has no subdomains.
+        let is_path_style = !server.virtual_hosted_style
+            || uri.host()?.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let subdomain = format!("{}.", bucket_and_prefix(root).0);
+        let address =
+            address.strip_prefix(&subdomain).filter(|_| !is_path_style).unwrap_or(address);
+        Some(Self { scheme, address, is_path_style })
+    }
+
+    /// The HTTP form of an `s3://` address.
+    fn url(&self, root: &str) -> String {
+        let Self { scheme, address, is_path_style } = self;
+        let (bucket, prefix) = bucket_and_prefix(root);
+        if *is_path_style {
+            format!("{scheme}://{address}/{bucket}/{prefix}")
+        } else {
+            format!("{scheme}://{bucket}.{address}/{prefix}")
+        }
+    }
+}
+
+fn bucket_and_prefix(root: &str) -> (&str, &str) {
+    root.trim_start_matches("s3://").split_once('/').unwrap_or_default()
+}
+
+fn duckdb_secret(server: &S3Server, endpoint: Option<&Endpoint<'_>>) -> String {
+    let elsewhere = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
+        let style = if *is_path_style { "path" } else { "vhost" };
+        format!(
+            ",\n  ENDPOINT '{}', URL_STYLE '{style}', USE_SSL {}",
+            doubled(address),
+            *scheme == "https"
+        )
+    });
+    let region = doubled(&server.region);
+    format!(
+        "CREATE SECRET (TYPE s3, PROVIDER credential_chain, REGION '{region}'{});\n",
+        elsewhere.unwrap_or_default()
+    )
+}
+
+fn duckdb(root: &str, table: Table) -> String {
+    let name = table.name();
+    format!(
+        "CREATE VIEW {name} AS FROM read_parquet('{}/tables/{name}/*/*.parquet',\n  \
+         hive_partitioning = true, union_by_name = true);",
+        doubled(root)
+    )
+}
+
+fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
+    let name = table.name();
+    let source = if root.starts_with("s3://") { "s3" } else { "file" };
+    let root =
+        backslashed(&endpoint.map_or_else(|| root.to_owned(), |endpoint| endpoint.url(root)));
+    format!(
+        "CREATE VIEW {name} AS SELECT * FROM {source}('{root}/tables/{name}/*/*.parquet', 'Parquet');"
+    )
+}
+
+/// Without the filter, Spark would also read a file that is still being written beside `day.parquet`.
+fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
+    let name = table.name();
+    let root = backslashed(root).replacen("s3://", "s3a://", 1);
+    let elsewhere = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
+        let url = backslashed(&format!("{scheme}://{address}"));
+        format!(",\n    'fs.s3a.endpoint' '{url}', 'fs.s3a.path.style.access' '{is_path_style}'")
+    });
+    format!(
+        "CREATE TEMPORARY VIEW {name} USING parquet\n  \
+         OPTIONS (path '{root}/tables/{name}', pathGlobFilter '*.parquet', mergeSchema 'true'{});",
+        elsewhere.unwrap_or_default()
+    )
+}
+
+/// The content of a string literal in standard SQL.
+pub(super) fn doubled(text: &str) -> String {
+    text.replace('\'', "''")
+}
+
+/// The content of a string literal in the dialects that escape with a backslash.
+fn backslashed(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('\'', "\\'")
+}
+
+pub(super) fn sql_type(kind: ColumnType) -> &'static str {
+    match kind {
+        ColumnType::Bool => "boolean",
+        ColumnType::Int => "bigint",
+        ColumnType::Timestamp => "timestamp",
+        ColumnType::Text => "string",
+    }
+}
+
+/// With partition projection, new days need no `MSCK REPAIR TABLE`.
+fn athena(root: &str, table: Table) -> String {
+    let name = table.name();
+    let columns: Vec<_> =
+        table.columns().iter().map(|it| format!("`{}` {}", it.name, sql_type(it.kind))).collect();
+    format!(
+        "CREATE EXTERNAL TABLE {name} ({})\n\
+         PARTITIONED BY (dt string) STORED AS PARQUET LOCATION '{root}/tables/{name}/'\n\
+         TBLPROPERTIES ('projection.enabled' = 'true', 'projection.dt.type' = 'date',\n  \
+         'projection.dt.format' = 'yyyy-MM-dd', 'projection.dt.range' = 'NOW-400DAYS,NOW');\n",
+        columns.join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn statements(
+        root: &str,
+        endpoint: Option<&str>,
+        virtual_hosted_style: bool,
+    ) -> Vec<Query<String>> {
+        let server = S3Server {
+            endpoint: endpoint.map(String::from),
+            region: "eu-1".into(),
+            virtual_hosted_style,
+        };
+        definitions(root, Some(&server), &[Table::Actions])
+    }
+
+    #[test]
+    fn each_tool_is_told_the_endpoint_but_no_password() {
+        let tools = statements("s3://b/p", Some("http://me:secret@10.0.0.1:9000/"), true);
+        let expected = [
+            "REGION 'eu-1',\n  ENDPOINT '10.0.0.1:9000', URL_STYLE 'path', USE_SSL false",
+            "s3('http://10.0.0.1:9000/b/p/tables/actions/",
+            "'fs.s3a.endpoint' 'http://10.0.0.1:9000', 'fs.s3a.path.style.access' 'true'",
+        ];
+        assert_eq!(tools.len(), expected.len());
+        for (tool, part) in tools.iter().zip(expected) {
+            assert!(tool.sql.contains(part) && !tool.sql.contains("secret@"), "{}", tool.sql);
+        }
+        for endpoint in ["https://s3.example", "https://b.s3.example"] {
+            assert!(
+                statements("s3://b/p", Some(endpoint), true)[1]
+                    .sql
+                    .contains("'https://b.s3.example/p/tables/")
+            );
+        }
+    }
+
+    #[test]
+    fn a_quote_in_the_prefix_stays_inside_the_literal() {
+        let tools = statements("s3://b/it's", None, false);
+        let expected = ["'s3://b/it''s/", r"'s3://b/it\'s/", r"'s3a://b/it\'s/", r"'s3://b/it\'s/"];
+        for (index, literal) in expected.into_iter().enumerate() {
+            assert!(tools[index].sql.contains(literal), "{}", tools[index].sql);
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The answer of the query box, as a table and as CSV.
+//!
+//! SQLite returns times and durations as plain numbers, so a column's name and values decide how it is shown.
+
+use std::ops::Range;
+
+use bbb_html::format::{self, NONE};
+use bbb_html::{Column, Table};
+use bbb_row_index::SqlAnswer;
+use bbb_trends::Day;
+use chrono::{DateTime, SecondsFormat};
+use maud::{Markup, Render, html};
+use serde_json::Value;
+
+use super::csv::{self, Field};
+use crate::urls;
+
+/// Microseconds from 2020 to 2049. No count, size or duration is this large.
+const TIMES_US: Range<i64> = 1_577_836_800_000_000..2_524_608_000_000_000;
+const DAY_US: i64 = 86_400_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Meaning {
+    Time,
+    Day,
+    Duration,
+    Build,
+    Target,
+    Plain,
+}
+
+pub(super) fn table(answer: &SqlAnswer) -> Table {
+    let meanings = meanings(answer);
+    let column = |(index, name): (usize, &String)| {
+        if answer.rows.iter().any(|row| row[index].is_number()) {
+            Column::number(name)
+        } else {
+            Column::text(name)
+        }
+    };
+    let mut table =
+        Table::new("Result", answer.columns.iter().enumerate().map(column).collect::<Vec<_>>());
+    for row in &answer.rows {
+        let cells: Vec<_> =
+            row.iter().zip(&meanings).map(|(value, meaning)| cell(value, *meaning)).collect();
+        table.row(&cells.iter().map(|cell| cell as &dyn Render).collect::<Vec<_>>());
+    }
+    table
+}
+
+/// Times are in UTC, in the form of ISO 8601. Durations stay numbers, so that they can be added up.
+pub(super) fn csv(answer: &SqlAnswer) -> String {
+    let meanings = meanings(answer);
+    let mut text = String::new();
+    csv::write_record(&mut text, answer.columns.iter().cloned().map(Field::Text));
+    for row in &answer.rows {
+        csv::write_record(
+            &mut text,
+            row.iter().zip(&meanings).map(|(value, meaning)| field(value, *meaning)),
+        );
+    }
+    text
+}
+
+fn meanings(answer: &SqlAnswer) -> Vec<Meaning> {
+    let of_column =
+        |(index, name): (usize, &String)| meaning(name, answer.rows.iter().map(|row| &row[index]));
+    answer.columns.iter().enumerate().map(of_column).collect()
+}
+
+fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> Meaning {
+    let name = name.to_ascii_lowercase();
+    // `max(exec_us)` has the unit of `exec_us`; `count(exec_us)` and `exec_us / 1e6` do not.
+    let keeps_unit = |function| name.strip_prefix(function)?.strip_suffix(')');
+    let name = ["min(", "max(", "sum(", "avg("].into_iter().find_map(keeps_unit).unwrap_or(&name);
+    let is_identifier = name.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '.'));
+    let are_times = |factor: i64| {
+        let mut known = values.clone().filter(|value| !value.is_null() && **value != 0).peekable();
+        known.peek().is_some()
+            && known.all(|it| {
+                it.as_i64().is_some_and(|it| TIMES_US.contains(&it.saturating_mul(factor)))
+            })
+    };
+    match name {
+        "invocation" => Meaning::Build,
+        "target" => Meaning::Target,
+        "day" if are_times(DAY_US) => Meaning::Day,
+        _ if name.contains("hash") || name.contains("shape") => Meaning::Plain,
+        _ if are_times(1) => Meaning::Time,
+        _ if is_identifier && name.ends_with("_us") => Meaning::Duration,
+        _ => Meaning::Plain,
+    }
+}
+
+fn cell(value: &Value, meaning: Meaning) -> Markup {
+    let shown = match (value, meaning, value.as_f64()) {
+        (Value::Null, ..) => return NONE.render(),
+        (Value::String(id), Meaning::Build, _) if !id.is_empty() => {
+            return html! { a href=(urls::build(id)) { (id) } };
+        }
+        (Value::String(label), Meaning::Target, _) if !label.is_empty() => {
+            return html! { a href=(urls::target(label)) title=(label) { (label) } };
+        }
+        (Value::String(text), ..) => return html! { span title=(text) { (text) } },
+        (_, Meaning::Time, Some(us)) => return format::time(us as i64 / 1000),
+        (_, Meaning::Day, Some(day)) => Day(day as i64).to_string(),
+        (_, Meaning::Duration, Some(us)) if us >= 0.0 => format::micros(us as u64),
+        _ => return value.to_string().render(),
+    };
+    html! { span title=(value.to_string()) { (shown) } }
+}
+
+fn field(value: &Value, meaning: Meaning) -> Field {
+    match (value, meaning, value.as_i64()) {
+        (Value::Null, ..) | (_, Meaning::Time, Some(0)) => Field::Empty,
+        (Value::String(text), ..) => Field::Text(text.clone()),
+        (_, Meaning::Time, Some(us)) => {
+            let time = DateTime::from_timestamp_micros(us).unwrap_or_default();
+            Field::Text(time.to_rfc3339_opts(SecondsFormat::Micros, true))
+        }
+        (_, Meaning::Day, Some(day)) => Field::Text(Day(day).to_string()),
+        _ => Field::Number(value.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const NOON: i64 = 1_728_475_200_000_000;
+
+    #[test]
+    fn names_and_values_decide_what_a_column_means() {
+        for (name, value, expected) in [
+            ("began", NOON, Meaning::Time),
+            ("max(ts)", NOON, Meaning::Time),
+            ("ts", 5, Meaning::Plain),
+            ("outputs_hash", NOON, Meaning::Plain),
+            ("day", 20_005, Meaning::Day),
+            ("SUM(a.exec_us)", 5, Meaning::Duration),
+            ("count(exec_us)", 5, Meaning::Plain),
+            ("cpu_us / exec_us", 5, Meaning::Plain),
+            ("sum(cpu_us) / sum(exec_us)", 5, Meaning::Plain),
+        ] {
+            assert_eq!(meaning(name, [json!(value), Value::Null].iter()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn csv_has_times_in_utc_and_durations_as_numbers() {
+        let columns = ["ts", "wall_us", "=x"].map(String::from).into();
+        let rows = vec![vec![json!(NOON), json!(1500), json!("-a")]];
+        let answer = SqlAnswer { columns, rows, ..SqlAnswer::default() };
+        assert_eq!(
+            csv(&answer),
+            "\"ts\",\"wall_us\",\"'=x\"\r\n\"2024-10-09T12:00:00.000000Z\",1500,\"'-a\"\r\n"
+        );
+        let html = table(&answer).render().0;
+        assert!(html.contains("2024-10-09 12:00 UTC") && html.contains(">1 ms<"), "{html}");
+    }
+}

@@ -1,0 +1,281 @@
+//! The actions of a build as a table that is filtered, sorted and paged.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use bbb_html::{Column, Filters, Table, Tone, format};
+use bbb_misses::Misses;
+use bbb_rows::{Cause, MissReason, Outcome, Timestamp};
+use bbb_timeline::Action;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::labels::{self, or_dash};
+use super::list::{Paged, Search, Window, choice};
+use super::why_ran::{Explained, PATIENCE};
+use super::{progress, time_spent};
+use crate::conclusion::{self, Conclusion, Sentence};
+use crate::error::{Error, Result};
+use crate::memo::blocking;
+use crate::parts::{miss_label, quiet_link};
+use crate::visit::{Answer, Visit};
+
+/// The most mnemonics that the filter offers.
+const MAX_MNEMONICS: usize = 100;
+
+const OUTCOMES: [(&str, &str); 8] = [
+    ("", "Any"),
+    ("failed", "Failed"),
+    ("unfinished", "In progress"),
+    ("hit", "Cached"),
+    ("miss", "Not cached"),
+    ("executed", "Executed"),
+    ("merged", "Merged"),
+    ("uploaded", "Ran locally"),
+];
+const ORDERS: [(&str, &str); 8] = [
+    ("total", "Total"),
+    ("name", "Action"),
+    ("start", "Start"),
+    ("queue", "Queue"),
+    ("fetch", "Fetch"),
+    ("run", "Run"),
+    ("upload", "Upload"),
+    ("memory", "Memory"),
+];
+
+#[derive(Serialize)]
+struct View {
+    actions: Paged<Action>,
+    conclusions: Vec<Conclusion>,
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let needs_reasons =
+        visit.wants_json || ["reason", "cause"].iter().any(|it| visit.url.get(it).is_some());
+    let explained = if needs_reasons {
+        Explained::load(&visit.site, &build, PATIENCE).await?
+    } else {
+        Explained { actions: build.actions(&visit.site).await?, misses: None }
+    };
+    let unfinished = unfinished(&visit, &build).await;
+    blocking(move || show(&visit, &build, &explained, &unfinished)).await?
+}
+
+/// Redirects from the start of a hash, which is all that the timeline has, to the action.
+pub(super) async fn open(visit: Visit, build: Invocation) -> Answer {
+    let hash = visit.param("hash").to_ascii_lowercase();
+    if visit.is_guest() {
+        return visit.redirect(&build.url("actions").with("q", hash));
+    }
+    let actions = build.actions(&visit.site).await?;
+    let unfinished = unfinished(&visit, &build).await;
+    let url = blocking(move || {
+        let mut all = actions.and_unfinished(&unfinished);
+        let action = all.find(|action| action.digest.hex().as_str().starts_with(&hash))?;
+        Some(labels::action_url(build.id(), action))
+    });
+    let unknown = || Error::not_found("No such action", "This build has no action with this hash.");
+    visit.redirect(&url.await?.ok_or_else(unknown)?)
+}
+
+async fn unfinished(visit: &Visit, build: &Invocation) -> Vec<Action> {
+    progress::as_actions(&progress::read(&visit.site, build).await.actions)
+}
+
+fn show(visit: &Visit, build: &Invocation, explained: &Explained, unfinished: &[Action]) -> Answer {
+    let all: Vec<_> = explained.actions.and_unfinished(unfinished).collect();
+    let order = choice(visit, "sort", &ORDERS)?;
+    let mut chosen = filter(visit, &all)?;
+    if let Some(line) = visit.url.get("cause") {
+        retain_cause(&mut chosen, explained.misses.as_deref(), line)?;
+    }
+    let conclusions = conclude(&chosen, all.len()).into_iter().collect();
+    match order {
+        "name" => chosen.sort_by_key(|action| (&action.target, &action.output)),
+        "start" => chosen.sort_by_cached_key(|action| action.start_us),
+        _ => chosen.sort_by_cached_key(|action| {
+            Reverse(match order {
+                "queue" => action.queue_us,
+                "fetch" => action.fetch_us,
+                "run" => action.exec_us,
+                "upload" => action.upload_us,
+                "memory" => action.max_rss_bytes,
+                _ => action.total_us,
+            })
+        }),
+    }
+    let view = View { actions: Window::of(visit)?.cut(chosen).map(Action::clone), conclusions };
+    frame::answer(visit, build, Tab::Actions, &view, |page| {
+        page.findings(conclusion::draw(visit, &view.conclusions))
+            .body(html! { @if !all.is_empty() { (filters(visit, &all)) } })
+            .body(
+                table(visit, build, &view.actions.items, Some(order))
+                    .or(frame::no_actions(visit, build)),
+            )
+            .body(view.actions.links(&visit.url))
+    })
+}
+
+/// What became of the `chosen` actions, which the filters left of `total`.
+fn conclude(chosen: &[&Action], total: usize) -> Option<Conclusion> {
+    let longest = chosen.iter().max_by_key(|action| action.total_us)?;
+    let mut counts = BTreeMap::new();
+    for action in chosen {
+        let label = labels::action(action);
+        *counts.entry((label.urgency(), label.1)).or_insert(0) += 1;
+    }
+    let counts = counts
+        .iter()
+        .map(|((_, word), count)| format!("{} {}", format::count(*count), word.to_lowercase()));
+    let counts = counts.collect::<Vec<_>>().join(", ");
+    let all = format::plural(total as u64, "action");
+    let mut text = Sentence::new(if chosen.len() == total {
+        format!("{all}: {counts}")
+    } else {
+        format!("The filters leave {} of {all}: {counts}", format::count(chosen.len() as u64))
+    });
+    if chosen.len() > 1 && longest.outcome.ran() {
+        let verb = if longest.progress.is_some() { "has taken" } else { "took" };
+        let took = format!(", {verb} {}", format::micros(longest.total_us));
+        text = time_spent::name_action(text.words("; the longest, "), longest).words(took);
+    }
+    let tone = if chosen.iter().any(|action| action.failed) { Tone::Bad } else { Tone::Info };
+    Some(Conclusion { kind: "actions", tone, text: text.words("."), url: None })
+}
+
+/// The value of the parameter `reason` that selects the misses with this reason.
+pub(super) fn reason_key(reason: MissReason) -> &'static str {
+    if reason == MissReason::Unknown { "unknown" } else { reason.as_str() }
+}
+
+fn reasons() -> Vec<(&'static str, &'static str)> {
+    let all = MissReason::ALL.iter().chain([&MissReason::Unknown]);
+    [("", "Any")]
+        .into_iter()
+        .chain(all.map(|&reason| (reason_key(reason), miss_label(reason))))
+        .collect()
+}
+
+fn filter<'a>(visit: &Visit, actions: &[&'a Action]) -> Result<Vec<&'a Action>> {
+    let search = Search::of(visit)?;
+    let outcome = choice(visit, "outcome", &OUTCOMES)?;
+    let reason = choice(visit, "reason", &reasons())?;
+    let [mnemonic, target, worker] =
+        ["mnemonic", "target", "worker"].map(|name| visit.url.get(name));
+    let equals = |wanted: Option<&str>, value| {
+        wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
+    };
+    // Short words such as `add` are also hexadecimal.
+    let hash =
+        visit.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
+    let hash = hash.map(str::to_ascii_lowercase);
+    let chosen = actions.iter().copied().filter(|action| {
+        let missed = action.outcome != Outcome::Hit;
+        let has_outcome = match outcome {
+            "" => true,
+            "failed" => action.failed,
+            "unfinished" => action.progress.is_some(),
+            "miss" => missed,
+            other => action.outcome.as_str() == other && action.progress.is_none(),
+        };
+        has_outcome
+            && (reason.is_empty() || missed && reason_key(action.miss_reason) == reason)
+            && equals(mnemonic, &action.mnemonic)
+            && equals(target, &action.target)
+            && equals(worker, &action.worker)
+            && (search.matches(&[&action.target, &action.source, &action.output, &action.mnemonic])
+                || hash.as_ref().is_some_and(|hash| action.digest.hex().as_str().starts_with(hash)))
+    });
+    Ok(chosen.collect())
+}
+
+/// Keeps the runs that have the root cause in `line`.
+fn retain_cause(actions: &mut Vec<&Action>, misses: Option<&Misses>, line: &str) -> Result<()> {
+    let wanted = Cause::parse(line).ok_or_else(|| {
+        Error::bad_request(format!(
+            "Cannot read cause={line}: expected a line such as \"file changed lib/a.h\"."
+        ))
+    })?;
+    let misses = misses.ok_or_else(|| {
+        Error::unavailable(io::Error::other("the causes of misses are not known yet"))
+    })?;
+    actions.retain(|action| {
+        let row = misses.get(Timestamp(action.end_us()), action.digest.hex().as_str());
+        action.outcome.ran() && row.is_some_and(|row| row.causes().any(|cause| cause == wanted))
+    });
+    Ok(())
+}
+
+fn filters<'a>(visit: &'a Visit, actions: &[&Action]) -> Filters<'a> {
+    let mut mnemonics = BTreeSet::new();
+    mnemonics
+        .extend(actions.iter().map(|action| &*action.mnemonic).filter(|name| !name.is_empty()));
+    let mut kinds = vec![("", "Any")];
+    kinds.extend(mnemonics.into_iter().take(MAX_MNEMONICS).map(|name| (name, name)));
+    let mut filters = Filters::new(&visit.url).text("q", "Name or digest");
+    for (name, label) in [("target", "Target"), ("worker", "Worker"), ("cause", "Root cause")] {
+        if visit.url.get(name).is_some() {
+            filters = filters.text(name, label);
+        }
+    }
+    filters
+        .select("outcome", "Result", &OUTCOMES)
+        .select("mnemonic", "Kind", &kinds)
+        .select("reason", "Miss reason", &reasons())
+        .keep("sort")
+}
+
+/// With an `order`, the headings are links that sort.
+pub(super) fn table(
+    visit: &Visit,
+    build: &Invocation,
+    actions: &[Action],
+    order: Option<&str>,
+) -> Table {
+    let [total, name, start, queue, fetch, run, upload, memory] = ORDERS.map(|(key, heading)| {
+        let column = match key {
+            "name" => Column::main(heading),
+            "total" => Column::number(heading),
+            _ => Column::number(heading).wide_only(),
+        };
+        match order {
+            Some(order) => {
+                column.sortable(&visit.url.without("offset").with("sort", key), key == order)
+            }
+            None => column,
+        }
+    });
+    let result = Column::text("Result").wide_only();
+    let worker = Column::text("Worker").wide_only();
+    let mut table = Table::new(
+        "Actions",
+        [name, result, worker, start, queue, fetch, run, upload, memory, total],
+    );
+    for action in actions {
+        let worker = if action.outcome.ran() { &*action.worker } else { "" };
+        table.row(&[
+            &labels::action_cell(visit, build.id(), action),
+            &result_cell(visit, build, action),
+            &quiet_link(&build.url("actions").with("worker", worker), worker),
+            &format::millis((action.start_us / 1000).saturating_sub(build.summary.start_ms)),
+            &or_dash(action.queue_us, format::micros),
+            &or_dash(action.fetch_us, format::micros),
+            &or_dash(action.exec_us, format::micros),
+            &or_dash(action.upload_us, format::micros),
+            &or_dash(action.max_rss_bytes, format::bytes),
+            &format::micros(action.total_us),
+        ]);
+    }
+    table
+}
+
+fn result_cell(visit: &Visit, build: &Invocation, action: &Action) -> Markup {
+    html! {
+        (labels::action(action).1)
+        @if action.progress.is_none() { span.sub { (labels::why_cell(visit, build.id(), action)) } }
+    }
+}

@@ -1,0 +1,208 @@
+//! Reads the files that a build names. A share link opens these blobs and no others.
+
+use std::sync::Arc;
+
+use bbb_build_events::{CaseStatus, File, TestAttempt, TestReport};
+use bbb_digest::Digest;
+use bbb_html::Url;
+use bbb_html::ansi::Screen;
+use bbb_store::Wanted;
+use bbb_timeline::Action;
+use futures::TryStreamExt;
+
+use super::invocation::Invocation;
+use crate::error::{Error, Result};
+use crate::excerpt::{self, Excerpt};
+use crate::memo::{Version, blocking};
+use crate::secrets::Secrets;
+use crate::site::Site;
+use crate::visit::Visit;
+
+/// Why a file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unreadable {
+    #[error(
+        "it stayed on the client; Bazel uploads files only with --remote_cache or --remote_executor"
+    )]
+    OnClient,
+    #[error("it is not in this cluster; it was evicted or never uploaded")]
+    Missing,
+    #[error("it is larger than {} MiB", .0 >> 20)]
+    TooLarge(u64),
+    #[error(transparent)]
+    Fault(bbb_store::Error),
+}
+
+impl Unreadable {
+    pub(super) fn sentence(&self, file: &File) -> String {
+        format!("Cannot show {}: {self}.", file.name)
+    }
+}
+
+impl From<bbb_store::Error> for Unreadable {
+    fn from(error: bbb_store::Error) -> Self {
+        match error {
+            bbb_store::Error::Missing(_) => Self::Missing,
+            fault => Self::Fault(fault),
+        }
+    }
+}
+
+/// The last `limit_bytes` of a file.
+pub(super) async fn read_end(
+    site: &Site,
+    file: &File,
+    limit_bytes: u64,
+) -> Result<Vec<u8>, Unreadable> {
+    if let Some(text) = &file.contents {
+        return Ok(text.as_bytes()[text.len().saturating_sub(limit_bytes as usize)..].to_vec());
+    }
+    let (instance, digest) = file.blob().ok_or(Unreadable::OnClient)?;
+    let wanted = Wanted::part(digest.size_bytes().saturating_sub(limit_bytes), None);
+    let mut chunks = site.instances.get(&instance).cas.get(digest, wanted).await?.into_stream();
+    let mut bytes = Vec::with_capacity(digest.size_bytes().min(limit_bytes) as usize);
+    while let Some(chunk) = chunks.try_next().await? {
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+/// A whole file of at most `limit_bytes`.
+pub(super) async fn read(
+    site: &Site,
+    file: &File,
+    limit_bytes: u64,
+) -> Result<Vec<u8>, Unreadable> {
+    if size_bytes(file).is_some_and(|size| size > limit_bytes) {
+        return Err(Unreadable::TooLarge(limit_bytes));
+    }
+    read_end(site, file, limit_bytes).await
+}
+
+pub(super) fn size_bytes(file: &File) -> Option<u64> {
+    file.blob().map(|(_, digest)| digest.size_bytes()).or(file.size_bytes)
+}
+
+/// The page that shows a file as text. Its bytes are at `raw` below that.
+pub(super) fn url(build: &Invocation, file: &File) -> Option<Url> {
+    let (_, digest) = file.blob()?;
+    let name = file.name.rsplit('/').next()?;
+    Some(build.url("files").join(digest.hex()).with("name", name))
+}
+
+/// The output of a failed action that the cluster ran.
+pub(super) fn logs_of(action: &Action) -> impl Iterator<Item = File> {
+    action.logs.iter().map(|(name, digest)| stored_file(name, &action.instance, digest))
+}
+
+fn stored_file(name: &str, instance: &str, digest: &Digest) -> File {
+    let blob = format!("{}/{}/{}", digest.function().name(), digest.hex(), digest.size_bytes());
+    let uri = format!("bytestream://cluster/{instance}/blobs/{blob}");
+    File { name: name.to_owned(), uri, ..File::default() }
+}
+
+/// The build's file with the route's `{hash}`. The parameter `name` chooses among equal files.
+pub(super) async fn requested(visit: &Visit, build: &Invocation) -> Result<File> {
+    let hash = visit.param("hash").to_ascii_lowercase();
+    let has_hash = move |file: &File| {
+        file.uri.contains(&hash) && file.blob().is_some_and(|blob| blob.1.hex().as_str() == hash)
+    };
+    let name = visit.url.get("name").unwrap_or_default().to_owned();
+    let events = build.events.clone();
+    let is_wanted = has_hash.clone();
+    let named = blocking(move || {
+        let files = events.all_files().filter(|file| is_wanted(file));
+        files.min_by_key(|file| file.name.rsplit('/').next() != Some(&name)).cloned()
+    });
+    if let Some(file) = named.await? {
+        return Ok(file);
+    }
+    let actions = build.actions(&visit.site).await?;
+    let log = actions.all.iter().flat_map(logs_of).find(has_hash);
+    log.ok_or_else(|| Error::not_found("No such file", "This build names no file with this hash."))
+}
+
+/// What to mask in the output of a command, which the cluster knows if it has a `run` of it.
+pub(super) async fn secrets(visit: &Visit, run: Option<&Action>) -> Secrets {
+    let secrets = Secrets::of(&visit.site);
+    match run.map(|run| (visit.stores(&run.instance), run.digest)) {
+        Some((Ok(stores), action)) => secrets.and_of_action(&*stores.cas, action).await,
+        _ => secrets,
+    }
+}
+
+/// The first error of a file if its command `failed`, or else its last `lines` lines.
+pub(super) async fn excerpt(
+    visit: &Visit,
+    build: &Invocation,
+    file: &File,
+    secrets: &Secrets,
+    failed: bool,
+    lines: usize,
+) -> Excerpt {
+    let select = if failed { Excerpt::of_failure } else { Excerpt::of_end };
+    let selected = match ends(&visit.site, file, secrets).await {
+        Ok(screen) => {
+            blocking(move || select(&screen, test_log_header(&screen)..screen.len(), lines)).await
+        }
+        Err(error) => Err(error),
+    };
+    let excerpt = match selected {
+        Ok(excerpt) => excerpt,
+        Err(error) => return Excerpt::unreadable(&file.name, error.detail),
+    };
+    let mut url = url(build, file);
+    if excerpt.first_error.is_some() && size_bytes(file).is_some_and(excerpt::is_read_whole) {
+        url = url.map(|url| url.with("line", excerpt.line + 1));
+    }
+    excerpt.from(&file.name, url)
+}
+
+/// Both ends of a file, redacted.
+async fn ends(site: &Site, file: &File, secrets: &Secrets) -> Result<Arc<Screen>> {
+    let unreadable = |why: Unreadable| Error::not_found("Not in the cache", why.sentence(file));
+    if let Some(text) = &file.contents {
+        return Ok(Arc::new(secrets.screen(text.as_bytes())));
+    }
+    let (instance, digest) = file.blob().ok_or_else(|| unreadable(Unreadable::OnClient))?;
+    let bytes = excerpt::read_ends(&*site.instances.get(&instance).cas, digest).await;
+    let bytes = bytes.map_err(|error| unreadable(error.into()))?;
+    let owned = secrets.clone();
+    let parse = blocking(move || owned.screen(&bytes));
+    let version = Version { number: secrets.fingerprint(), growing: false };
+    site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
+}
+
+/// The number of lines that Bazel puts before the output of a test.
+fn test_log_header(screen: &Screen) -> usize {
+    let starts = ["exec ${PAGER", "Executing tests from ", "-----"];
+    let matching =
+        screen.lines().zip(starts).filter(|(line, start)| line.text().starts_with(start));
+    if matching.count() == starts.len() { starts.len() } else { 0 }
+}
+
+/// The cases of an attempt, failures first. They are not redacted. The error is a sentence.
+pub(super) async fn report(
+    site: &Site,
+    attempt: Option<&TestAttempt>,
+    limit_bytes: u64,
+) -> TestReport {
+    let Some(file) = attempt.and_then(TestAttempt::xml) else { return TestReport::default() };
+    let unread = |why| TestReport { error: Some(why), ..TestReport::default() };
+    let xml = match read(site, file, limit_bytes).await {
+        Ok(xml) => xml,
+        Err(error) => return unread(error.sentence(file)),
+    };
+    let parse = blocking(move || {
+        let mut report = TestReport::read(&xml);
+        report.cases.sort_by_key(|case| {
+            (case.status != CaseStatus::Failed, case.status != CaseStatus::Flaky)
+        });
+        let omitted =
+            (report.omitted_cases > 0).then(|| format!("it has {} more", report.omitted_cases));
+        let cause = report.error.take().or(omitted);
+        report.error = cause.map(|cause| format!("Not all cases of test.xml are listed: {cause}."));
+        report
+    });
+    parse.await.unwrap_or_else(|error| unread(error.detail))
+}

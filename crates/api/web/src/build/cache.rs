@@ -1,0 +1,254 @@
+//! How well the caches served a build, and why actions missed.
+//!
+//! The three hit rates count different things, so nothing here adds them up.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
+use bbb_misses::{Group, Wording};
+use bbb_rows::{MissReason, Outcome, TransferRow};
+use bbb_timeline::{Action, ActionSet};
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::action_list::reason_key;
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::labels::{self, or_dash};
+use super::list::{Paged, Window};
+use super::why_ran::{self, Explained};
+use crate::conclusion::{self, Conclusion};
+use crate::error::Error;
+use crate::memo::blocking;
+use crate::parts::miss_label;
+use crate::visit::{Answer, Visit};
+
+const PAGE_ROWS: usize = 10;
+
+#[derive(Serialize)]
+struct View<'a> {
+    conclusions: Vec<Conclusion>,
+    /// The runs by their root causes.
+    causes: Paged<&'a Group>,
+    action_cache: Rate,
+    /// The blobs that the client asked about before uploading.
+    cas: Rate,
+    /// Bazel's own action cache on the client.
+    local_cache: Rate,
+    downloaded_bytes: u64,
+    uploaded_bytes: u64,
+    reasons: Vec<Reason>,
+    mnemonics: Paged<Mnemonic<'a>>,
+    /// In order of their start.
+    misses: Paged<&'a Action>,
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+struct Rate {
+    hits: u64,
+    misses: u64,
+}
+
+#[derive(Default, Serialize)]
+struct Reason {
+    reason: MissReason,
+    actions: u64,
+    exec_us: u64,
+}
+
+#[derive(Serialize)]
+struct Mnemonic<'a> {
+    mnemonic: &'a str,
+    #[serde(flatten)]
+    rate: Rate,
+}
+
+impl Rate {
+    fn total(self) -> u64 {
+        self.hits.saturating_add(self.misses)
+    }
+
+    fn percent(self) -> String {
+        format::percent(self.hits, self.total())
+    }
+
+    fn note(self, noun: &str, verdict: &str, otherwise: &str) -> String {
+        match self.total() {
+            0 => otherwise.to_owned(),
+            total => {
+                format!("{} of {} {verdict}", format::count(self.hits), format::plural(total, noun))
+            }
+        }
+    }
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let explained = Explained::load(&visit.site, &build, why_ran::patience(&visit, &build)).await?;
+    let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
+    blocking(move || show(&visit, &build, &explained, &transfers)).await?
+}
+
+fn show(
+    visit: &Visit,
+    build: &Invocation,
+    Explained { actions, misses: analysis }: &Explained,
+    transfers: &[TransferRow],
+) -> Answer {
+    let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
+    let causes: Vec<_> = groups.filter(|group| !group.causes.is_empty()).collect();
+    let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));
+    let of_kind = |op: &'static str| transfers.iter().filter(move |row| row.op == op);
+    let blobs = |op| of_kind(op).map(|row| row.requests).sum();
+    let bytes = |op| of_kind(op).map(|row| row.bytes).sum();
+    let mut misses: Vec<_> =
+        actions.all.iter().filter(|action| action.outcome != Outcome::Hit).collect();
+    misses.sort_by_cached_key(|action| action.start_us);
+    let totals = &build.summary.actions;
+    let view = View {
+        conclusions: why_ran::conclude(visit, analysis.as_deref(), Wording::Build, evidence),
+        causes: Window::named(visit, "causes", PAGE_ROWS)?.cut(causes),
+        action_cache: Rate { hits: totals.hits, misses: totals.misses() },
+        cas: Rate { hits: blobs("present"), misses: blobs("missing") },
+        local_cache: build.events.metrics.as_ref().map_or_else(Rate::default, |metrics| Rate {
+            hits: metrics.local_cache_hits,
+            misses: metrics.local_cache_misses,
+        }),
+        downloaded_bytes: bytes("read"),
+        uploaded_bytes: bytes("write"),
+        reasons: by_reason(&misses),
+        mnemonics: Window::named(visit, "mnemonics", PAGE_ROWS)?.cut(by_mnemonic(actions)),
+        misses: Window::named(visit, "misses", PAGE_ROWS)?.cut(misses),
+    };
+    frame::answer(visit, build, Tab::Cache, &view, |page| {
+        page.live(build.live || why_ran::is_pending(&view.conclusions))
+            .findings(conclusion::draw(visit, &view.conclusions))
+            .body(draw(visit, build, actions, &view))
+    })
+}
+
+fn by_reason(misses: &[&Action]) -> Vec<Reason> {
+    let mut reasons = BTreeMap::new();
+    for action in misses {
+        let reason = action.miss_reason;
+        let sum = reasons.entry(reason).or_insert(Reason { reason, ..Reason::default() });
+        sum.actions += 1;
+        sum.exec_us = sum.exec_us.saturating_add(action.exec_us);
+    }
+    let mut reasons: Vec<_> = reasons.into_values().collect();
+    reasons.sort_by_key(|reason| Reverse(reason.actions));
+    reasons
+}
+
+fn by_mnemonic(actions: &ActionSet) -> Vec<Mnemonic<'_>> {
+    let mut rates = BTreeMap::<&str, Rate>::new();
+    for action in actions.all.iter().filter(|action| !action.mnemonic.is_empty()) {
+        let rate = rates.entry(&action.mnemonic).or_default();
+        match action.outcome {
+            Outcome::Hit => rate.hits += 1,
+            _ => rate.misses += 1,
+        }
+    }
+    let mut rows: Vec<_> =
+        rates.into_iter().map(|(mnemonic, rate)| Mnemonic { mnemonic, rate }).collect();
+    rows.sort_by_key(|row| Reverse((row.rate.misses, row.rate.hits)));
+    rows
+}
+
+fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>) -> Markup {
+    let View { action_cache, cas, local_cache, .. } = view;
+    let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
+    let figures = Figures::new()
+        .figure(
+            "Action cache",
+            html! { a.quiet href=(with_outcome("miss")) { (action_cache.percent()) } },
+            html! { a.quiet href=(with_outcome("hit")) { (action_cache.note("action", "cached", "No lookups")) } },
+        )
+        .figure(
+            "Blob store (CAS)",
+            cas.percent(),
+            cas.note("blob", "already stored", "No lookups recorded"),
+        )
+        .figure(
+            "Client's local cache",
+            local_cache.percent(),
+            local_cache.note("action", "up to date", "Not reported by this client"),
+        )
+        .figure("Downloaded", or_dash(view.downloaded_bytes, format::bytes), "")
+        .figure("Uploaded", or_dash(view.uploaded_bytes, format::bytes), "");
+    html! {
+        (figures)
+        @if action_cache.total() == 0 { (frame::no_actions(visit, build)) }
+        @if view.causes.total > 0 {
+            (section_with("Root causes", "Generated inputs are followed back to what changed them", html! {
+                (why_ran::cause_table(build, actions, &view.causes.items)) (view.causes.links(&visit.url))
+            }))
+        }
+        div.columns {
+            @if !view.reasons.is_empty() { (section("Why actions missed", reason_table(build, &view.reasons))) }
+            @if view.mnemonics.total > 0 {
+                (section("Action cache by kind", html! {
+                    (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(&visit.url))
+                }))
+            }
+        }
+        @if view.misses.total > 0 {
+            (section_with("First misses", "An early miss often causes the later ones", html! {
+                (miss_table(visit, build.id(), &view.misses.items)) (view.misses.links(&visit.url))
+            }))
+        }
+    }
+}
+
+fn reason_table(build: &Invocation, reasons: &[Reason]) -> Table {
+    let columns = [Column::main("Reason"), Column::number("Actions"), Column::number("Run time")];
+    let mut table = Table::new("Miss reasons", columns);
+    for row in reasons {
+        let url = build.url("actions").with("reason", reason_key(row.reason));
+        let meaning = match row.reason {
+            MissReason::Unknown => "The action is still running, or ran locally without an upload.",
+            known => known.doc(),
+        };
+        table.row(&[
+            &html! { a href=(url) { (miss_label(row.reason)) } span.sub { (meaning.replace('`', "")) } },
+            &html! { a.quiet href=(url) tabindex="-1" { (format::count(row.actions)) } },
+            &or_dash(row.exec_us, format::micros),
+        ]);
+    }
+    table
+}
+
+fn mnemonic_table(build: &Invocation, rows: &[Mnemonic<'_>]) -> Table {
+    let columns = [
+        Column::main("Kind"),
+        Column::number("Hits"),
+        Column::number("Misses"),
+        Column::number("Hit rate"),
+    ];
+    let mut table = Table::new("Hits by kind", columns);
+    for Mnemonic { mnemonic, rate } in rows {
+        let url = build.url("actions").with("mnemonic", mnemonic);
+        let count = |outcome, count| html! { a.quiet href=(url.with("outcome", outcome)) { (format::count(count)) } };
+        table.row(&[
+            &html! { a href=(url) { (mnemonic) } },
+            &count("hit", rate.hits),
+            &count("miss", rate.misses),
+            &html! { (rate.percent()) (meter(rate.hits, rate.total())) },
+        ]);
+    }
+    table
+}
+
+pub(super) fn miss_table(visit: &Visit, build: &str, misses: &[&Action]) -> Table {
+    let columns =
+        [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
+    let mut table = Table::new("Misses", columns);
+    for action in misses {
+        table.row(&[
+            &labels::action_cell(visit, build, action),
+            &labels::why_cell(visit, build, action),
+            &or_dash(action.exec_us, format::micros),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,73 @@
+//! Offers earlier builds to compare a build with.
+
+use bbb_html::{Column, Nav, Page, Table, empty, format, section};
+use bbb_row_index::BuildFilter;
+use bbb_rows::Timestamp;
+use bbb_timeline::Summary;
+use maud::html;
+use serde::Serialize;
+
+use super::invocation::Invocation;
+use super::labels;
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+/// How many earlier builds are examined, and how many of them are offered.
+const EXAMINED: usize = 200;
+const OFFERED: usize = 20;
+
+#[derive(Serialize)]
+struct View<'a> {
+    build: &'a Invocation,
+    /// Earlier builds of the repository; those of the same command and targets first.
+    candidates: Vec<Summary>,
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    if let Some(other) = visit.url.get("with").map(urls::build_id_in).filter(|id| !id.is_empty()) {
+        return visit.redirect(&urls::compare(other, build.id()));
+    }
+    let this = &build.summary;
+    let filter = BuildFilter {
+        repo: Some(this.origin.repo.clone()).filter(|repo| !repo.is_empty()),
+        until: Some(Timestamp(this.start_ms.saturating_mul(1000))),
+        ..BuildFilter::default()
+    };
+    let earlier = visit.site.index.builds(&filter, None, EXAMINED).await?.builds;
+    let mut candidates: Vec<_> = earlier.into_iter().map(Summary::of_index).collect();
+    candidates.retain(|other| other.id != this.id);
+    candidates.sort_by_key(|other| {
+        (other.tool != this.tool, other.pattern != this.pattern, other.command != this.command)
+    });
+    candidates.truncate(OFFERED);
+    visit.answer(&View { build: &build, candidates }, draw)
+}
+
+fn draw(view: &View<'_>) -> Page {
+    let build = view.build;
+    let columns = [
+        Column::main("Build"),
+        Column::number("Cache hits").wide_only(),
+        Column::number("Duration").wide_only(),
+        Column::number("Started"),
+    ];
+    let mut table = Table::new("Earlier builds", columns);
+    for other in &view.candidates {
+        table.row(&[
+            &labels::build_cell(other, &urls::compare(&other.id, build.id())),
+            &other.hit_rate(),
+            &format::millis(other.duration_ms),
+            &format::ago(other.start_ms),
+        ]);
+    }
+    let none =
+        empty("No earlier build of this repository", "Paste the link of any other build above.");
+    Page::new(Nav::Builds, "Compare with another build")
+        .crumb("Builds", &urls::history())
+        .crumb(&build.summary.title(), &urls::build(build.id()))
+        .body(html! { form.filters action=(build.url("vs")) {
+            label { span { "Id or link of a build" } input name="with" required spellcheck="false"; }
+            button { "Compare" }
+        } })
+        .body(section("Earlier builds, most similar first", table.or(none)))
+}

@@ -1,0 +1,229 @@
+//! Finds Bazel's error messages in a build's console output, and the action that one is about.
+
+use std::ops::Range;
+
+use bbb_build_events::FailedAction;
+use bbb_html::ansi::Screen;
+
+/// How many errors are looked at.
+const MAX_ERRORS: usize = 1000;
+const ERROR: &str = "ERROR: ";
+/// Errors that only say that there were others.
+const SUMMARIES: [&str; 2] = ["Build did NOT complete", "command succeeded, but"];
+/// How Bazel's other messages begin.
+const OTHER_MESSAGES: [&str; 8] = [
+    "INFO: ",
+    "WARNING: errors encountered",
+    "Target //",
+    "Target @",
+    "FAIL: //",
+    "TIMEOUT: //",
+    "Use --verbose_failures",
+    "FAILED: Build did NOT",
+];
+
+/// One of Bazel's errors.
+pub(super) struct Message<'a> {
+    /// The first line, without `ERROR: `.
+    text: &'a str,
+    /// That line and those up to Bazel's next message.
+    pub(super) lines: Range<usize>,
+}
+
+/// The errors of a log, in order.
+pub(super) struct Errors<'a>(Vec<Message<'a>>);
+
+impl<'a> Errors<'a> {
+    pub(super) fn of(log: &'a Screen) -> Self {
+        let mut errors = Vec::new();
+        let mut open: Option<Message<'a>> = None;
+        for (index, line) in log.lines().map(|line| line.text()).enumerate() {
+            // The output of an action can have lines that look like Bazel's errors.
+            let in_output = open.as_ref().is_some_and(Message::is_of_action);
+            let error =
+                line.strip_prefix(ERROR).map(|text| Message { text, lines: index..index + 1 });
+            let error = error.filter(|it| !in_output || it.place().is_some() || it.is_summary());
+            if error.is_some() || is_other_message(line) {
+                errors.extend(std::mem::replace(&mut open, error));
+            } else if let Some(message) = open.as_mut().filter(|_| !line.is_empty()) {
+                message.lines.end = index + 1;
+            }
+            if errors.len() == MAX_ERRORS {
+                break;
+            }
+        }
+        errors.extend(open);
+        errors.retain(|error| !error.is_summary());
+        Self(errors)
+    }
+
+    /// The error about `action`, which is one of `all` that failed, unless that is in doubt.
+    pub(super) fn of_action(
+        &self,
+        action: &FailedAction,
+        all: &[FailedAction],
+    ) -> Option<&Message<'a>> {
+        let output = short_path(&action.primary_output);
+        let names_output = |text: &str| !output.is_empty() && text.contains(output);
+        let names_label = |text: &str| {
+            let is_end = |rest: &str| rest.starts_with([')', ' ']);
+            let mut places = text.match_indices(&*action.label);
+            !action.label.is_empty() && places.any(|(at, label)| is_end(&text[at + label.len()..]))
+        };
+        let failures =
+            self.0.iter().filter(|error| error.is_of_action() && error.text.contains(" failed: "));
+        let mut found: Vec<_> =
+            failures.filter(|it| names_label(it.text) || names_output(it.text)).collect();
+        // `Compiling lib/a.cc failed` is about `_objs/lib/a.pic.o`.
+        let stem = output.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or("");
+        let names_source = |it: &&Message<'_>| {
+            let subject = it.text.split(" failed: ").next().unwrap_or("");
+            subject.rsplit(['/', ' ']).next().and_then(|name| name.split('.').next()) == Some(stem)
+        };
+        if all.iter().filter(|other| other.label == action.label).count() > 1 {
+            found.retain(|error| names_output(error.text) || names_source(error));
+        }
+        // Bazel repeats an error for each target that it stops.
+        found.first().copied().filter(|first| found.iter().all(|it| it.reason() == first.reason()))
+    }
+
+    /// What Bazel says about the outputs of the action that `failure` is about.
+    pub(super) fn about_outputs(&self, failure: &Message<'_>) -> Vec<&'a str> {
+        let earlier = self.0.iter().rev().skip_while(|it| it.lines.start >= failure.lines.start);
+        let same_rule = earlier
+            .filter_map(Message::place)
+            .filter(|it| Some(it.0) == failure.place().map(|it| it.0));
+        let mut texts: Vec<_> =
+            same_rule.map(|it| it.1).take_while(|text| is_about_output(text)).collect();
+        texts.reverse();
+        texts
+    }
+
+    /// The errors of loading, of analysis and of Bazel itself, or else all errors.
+    pub(super) fn outside_of_actions(&self) -> Vec<&Message<'a>> {
+        let others: Vec<_> = self.0.iter().filter(|error| !error.is_of_action()).collect();
+        if others.is_empty() { self.0.iter().collect() } else { others }
+    }
+
+    /// Whether an action lacked a source file. Bazel sends no event for that.
+    pub(super) fn has_missing_input(&self) -> bool {
+        self.0
+            .iter()
+            .filter_map(Message::place)
+            .any(|(_, text)| text.contains("missing input file"))
+    }
+}
+
+impl<'a> Message<'a> {
+    /// How the command ended, such as `Exit 2` or `Killed`.
+    pub(super) fn termination(&self) -> Option<&'a str> {
+        let (status, rest) = self.reason()?.strip_prefix('(')?.split_once("): ")?;
+        rest.contains("error executing ").then_some(status)
+    }
+
+    fn reason(&self) -> Option<&'a str> {
+        Some(self.text.split_once(" failed: ")?.1)
+    }
+
+    /// `/src/BUILD:3:8`, and the text after it.
+    fn place(&self) -> Option<(&'a str, &'a str)> {
+        let (place, rest) = self.text.split_once(' ')?;
+        let place = place.trim_end_matches(':');
+        let numbers = place.rsplit(':').take(2).filter(|part| part.parse::<u32>().is_ok());
+        (numbers.count() == 2).then_some((place, rest))
+    }
+
+    fn is_summary(&self) -> bool {
+        SUMMARIES.iter().any(|summary| self.text.starts_with(summary))
+    }
+
+    fn is_of_action(&self) -> bool {
+        let ran = |reason: &str| reason.starts_with('(') || reason.starts_with("not all outputs");
+        self.reason().is_some_and(ran)
+            || self.place().is_some_and(|(_, text)| is_about_output(text))
+    }
+}
+
+fn is_about_output(text: &str) -> bool {
+    text.starts_with("output '") || text.starts_with("declared output '")
+}
+
+fn is_other_message(line: &str) -> bool {
+    let is_count =
+        |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_digit() || c == ',');
+    let progress =
+        line.strip_prefix('[').and_then(|rest| rest.split_once(']')?.0.split_once(" / "));
+    progress.is_some_and(|(done, all)| is_count(done) && is_count(all))
+        || OTHER_MESSAGES.iter().any(|start| line.starts_with(start))
+}
+
+/// A path without `bazel-out/CONFIGURATION/bin/`.
+fn short_path(path: &str) -> &str {
+    path.split_once("bazel-out/").and_then(|(_, rest)| rest.splitn(3, '/').nth(2)).unwrap_or(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_html::ansi;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LOG: &str = "\
+ERROR: /ws/f/BUILD:4:6: output 'f/link.out' is a dangling symbolic link
+ERROR: /ws/f/BUILD:4:6: Shell f/link.out failed: not all outputs were created or valid
+ERROR: /ws/f/BUILD:2:6: Shell f/none.out failed: (Exit 34): mandatory output f/none.out was not created
+ERROR: /ws/f/BUILD:7:1: Compiling f/a.cc failed: (Exit 2): gcc failed: error executing CppCompile command (from target //f:lib) gcc a
+ERROR: a line of the tool
+f/a.cc:1:1: error: no
+
+[8 / 1,012] Compiling f/b.cc
+ERROR: /ws/f/BUILD:7:1: Compiling f/b.cc failed: (Killed): gcc failed: error executing CppCompile command (from target //f:lib) gcc b
+INFO: Found 6 targets...
+ERROR: no such package 'absent'
+ - absent
+ERROR: Build did NOT complete successfully";
+
+    fn action(label: &str, output: &str) -> FailedAction {
+        let primary_output = format!("bazel-out/k8-fastbuild/bin/f/{output}");
+        FailedAction { label: label.into(), primary_output, ..FailedAction::default() }
+    }
+
+    #[test]
+    fn tells_the_errors_of_several_actions_apart() {
+        let log = ansi::parse(LOG.as_bytes());
+        let errors = Errors::of(&log);
+        let found = |label, output| {
+            let error = errors.of_action(
+                &action(label, output),
+                &[action("//f:lib", "a"), action("//f:lib", "b")],
+            )?;
+            Some((error.lines.clone(), error.termination(), errors.about_outputs(error)))
+        };
+        let dangling = "output 'f/link.out' is a dangling symbolic link";
+        assert_eq!(found("//f:link", "link.out"), Some((1..2, None, vec![dangling])));
+        assert_eq!(found("//f:none", "none.out"), Some((2..3, None, vec![])));
+        assert_eq!(found("//f:lib", "_objs/lib/a.pic.o"), Some((3..6, Some("Exit 2"), vec![])));
+        assert_eq!(found("//f:lib", "_objs/lib/b.pic.o"), Some((8..9, Some("Killed"), vec![])));
+        assert_eq!(found("//f:lib", "lib.so"), None);
+        assert_eq!(found("//f:li", "li.so"), None);
+        let others: Vec<_> =
+            errors.outside_of_actions().iter().map(|it| it.lines.clone()).collect();
+        assert_eq!(others, vec![10..12]);
+    }
+
+    proptest! {
+        #[test]
+        fn errors_lie_within_any_log_and_do_not_overlap(
+            pieces in prop::collection::vec(prop::sample::select(LOG.split_inclusive([' ', '\n']).collect::<Vec<_>>()), 0..60),
+        ) {
+            let log = ansi::parse(pieces.concat().replace("ERROR", "\nERROR").as_bytes());
+            let errors = Errors::of(&log);
+            if let Some(error) = errors.of_action(&action("//f:lib", "é"), &[]) {
+                prop_assert!(errors.about_outputs(error).len() <= error.lines.start);
+            }
+            let bounds = errors.0.iter().flat_map(|error| [error.lines.start, error.lines.end]);
+            prop_assert!(bounds.chain([log.len()]).is_sorted());
+        }
+    }
+}

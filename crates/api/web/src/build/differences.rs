@@ -1,0 +1,208 @@
+//! Finds the differences between two builds, for the comparison page.
+//!
+//! An action's *shape* is a hash of its instance, target, mnemonic and output paths, or 0 if these
+//! are unknown. It pairs actions whose digests differ. A `Label` is a displayed status.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bbb_build_events::{Build, TestAttempt};
+use bbb_rows::Outcome;
+use bbb_timeline::{Action, ActionSet};
+use serde::Serialize;
+
+use super::invocation::Invocation;
+use super::labels::{self, Label};
+
+/// Settings that differ between any two builds and affect nothing.
+const ALWAYS_DIFFERENT: [&str; 8] = [
+    "--invocation_id",
+    "--build_request_id",
+    "--startup_time",
+    "--command_wait_time",
+    "--extract_data_time",
+    "--restart_reason",
+    "BUILD_TIMESTAMP",
+    "FORMATTED_DATE",
+];
+/// Something is slower if it takes this much longer, and a tenth longer.
+const MIN_SLOWDOWN_US: u64 = 100_000;
+
+/// A value that differs. `None` means that the build does not have it.
+#[derive(Debug, Serialize)]
+pub(super) struct Change<T> {
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) before: Option<T>,
+    pub(super) after: Option<T>,
+}
+
+/// An action of the second build, and its counterpart in the first.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Pair<'a> {
+    pub(super) before: &'a Action,
+    pub(super) after: &'a Action,
+}
+
+/// The actions of the second build that were not cached, costliest first.
+#[derive(Default)]
+pub(super) struct ActionChanges<'a> {
+    /// The counterpart was a hit.
+    pub(super) lost_hits: Vec<Pair<'a>>,
+    /// The counterpart was not cached either.
+    pub(super) ran_again: Vec<Pair<'a>>,
+    /// Those that ran longer than their counterpart.
+    pub(super) slower: Vec<Pair<'a>>,
+    /// There is no counterpart: the action is new, or was up to date on the client.
+    pub(super) added: Vec<&'a Action>,
+}
+
+type Values<T> = BTreeMap<String, T>;
+
+/// The origin, options, metadata and environment variables that differ.
+pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Change<String>> {
+    let mut changes = differing("build", &origin(before), &origin(after));
+    if before.has_events() && after.has_events() {
+        let [before, after] = [&before.events, &after.events];
+        changes.extend(differing("option", &options(before), &options(after)));
+        changes.extend(differing("environment", &before.environment, &after.environment));
+        changes.extend(differing("metadata", &before.metadata, &after.metadata));
+        changes.extend(differing(
+            "workspace_status",
+            &before.workspace_status,
+            &after.workspace_status,
+        ));
+    }
+    changes.retain(|change| !ALWAYS_DIFFERENT.contains(&&*change.name));
+    changes
+}
+
+/// The targets and tests whose result differs, new failures first.
+pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Change<Label>> {
+    if !before.has_events() || !after.has_events() {
+        return Vec::new();
+    }
+    let mut changes = differing("target", &verdicts(&before.events), &verdicts(&after.events));
+    changes.sort_by_key(|change| {
+        (change.after.map_or(u8::MAX, Label::urgency), change.before.is_none())
+    });
+    changes
+}
+
+/// The tests that took longer, in milliseconds, by how much. A cached result has the duration of another build's run.
+pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Change<u64>> {
+    let times = |build: &Build| {
+        let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;
+        let ran = build.tests.iter().filter(|test| !test.attempts.iter().any(is_cached));
+        ran.map(|test| (test.label.clone(), test.duration_ms)).collect()
+    };
+    let loss = |change: &Change<u64>| {
+        slowdown(change.before?.saturating_mul(1000), change.after?.saturating_mul(1000))
+    };
+    let mut changes = differing("test", &times(before), &times(after));
+    changes.retain(|change| loss(change).is_some());
+    changes.sort_by_key(|change| Reverse(loss(change)));
+    changes
+}
+
+pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> ActionChanges<'a> {
+    let mut by_digest = HashMap::new();
+    let mut by_output = HashMap::new();
+    let mut by_shape = HashMap::new();
+    let mut by_name = HashMap::new();
+    for action in &before.all {
+        by_digest.insert(&action.digest, action);
+        by_output.insert((action.shape, &action.output), action);
+        by_shape.insert(action.shape, action);
+        by_name.insert((&action.target, &action.mnemonic), action);
+    }
+    let mut misses: Vec<_> =
+        after.all.iter().filter(|action| action.outcome != Outcome::Hit).collect();
+    misses.sort_by_cached_key(|action| Reverse(action.exec_us));
+    let mut changes = ActionChanges::default();
+    for after in misses {
+        let counterpart = by_digest.get(&after.digest).or_else(|| match after.shape {
+            // A cache miss lists no outputs, so match it by target and mnemonic.
+            0 => {
+                by_name.get(&(&after.target, &after.mnemonic)).filter(|_| !after.target.is_empty())
+            }
+            shape => by_output.get(&(shape, &after.output)).or_else(|| by_shape.get(&shape)),
+        });
+        match counterpart {
+            Some(before) if before.outcome == Outcome::Hit => {
+                changes.lost_hits.push(Pair { before, after });
+            }
+            Some(before) => changes.ran_again.push(Pair { before, after }),
+            None => changes.added.push(after),
+        }
+    }
+    let loss = |pair: &Pair<'_>| slowdown(pair.before.exec_us, pair.after.exec_us);
+    changes.slower =
+        changes.ran_again.iter().copied().filter(|pair| loss(pair).is_some()).collect();
+    changes.slower.sort_by_cached_key(|pair| Reverse(loss(pair)));
+    changes
+}
+
+fn slowdown(before_us: u64, after_us: u64) -> Option<u64> {
+    let loss_us = after_us.checked_sub(before_us)?;
+    (before_us > 0 && loss_us >= MIN_SLOWDOWN_US.max(before_us / 10)).then_some(loss_us)
+}
+
+fn differing<T: Clone + PartialEq>(
+    kind: &'static str,
+    before: &Values<T>,
+    after: &Values<T>,
+) -> Vec<Change<T>> {
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let names = names.into_iter().filter(|&name| before.get(name) != after.get(name));
+    names
+        .map(|name| Change {
+            kind,
+            name: name.clone(),
+            before: before.get(name).cloned(),
+            after: after.get(name).cloned(),
+        })
+        .collect()
+}
+
+fn origin(build: &Invocation) -> Values<String> {
+    let summary = &build.summary;
+    let values = [
+        ("Branch", &summary.origin.branch),
+        ("Client", &summary.tool),
+        ("Client version", &summary.tool_version),
+        ("Command", &summary.command),
+        ("Commit", &summary.origin.commit),
+        ("Host", &summary.origin.host),
+        ("Instance", &summary.instance),
+        ("Repository", &summary.origin.repo),
+        ("Targets", &summary.pattern),
+        ("User", &summary.origin.user),
+    ];
+    let known = values.into_iter().filter(|(_, value)| !value.is_empty());
+    known.map(|(name, value)| (name.to_owned(), value.clone())).collect()
+}
+
+/// The values of each option, one on each line: the order of repeated options matters.
+fn options(build: &Build) -> Values<String> {
+    let mut options = Values::<Vec<&str>>::new();
+    // Metadata is compared key by key.
+    for option in build.options.iter().filter(|option| option.name != "build_metadata") {
+        options.entry(format!("--{}", option.name)).or_default().push(&option.value);
+    }
+    options.into_iter().map(|(name, values)| (name, values.join("\n"))).collect()
+}
+
+/// The worst result of each target over its configurations. A test's result replaces `Built`.
+fn verdicts(build: &Build) -> Values<Label> {
+    let mut targets: Vec<_> =
+        build.targets.iter().map(|target| (&target.label, labels::target(target.status))).collect();
+    let mut tests: Vec<_> =
+        build.tests.iter().map(|test| (&test.label, labels::test(test.status))).collect();
+    let mut verdicts = Values::new();
+    for results in [&mut targets, &mut tests] {
+        results.sort_by_key(|(_, label)| Reverse(label.urgency()));
+        verdicts.extend(results.iter().map(|&(name, label)| (name.clone(), label)));
+    }
+    verdicts
+}

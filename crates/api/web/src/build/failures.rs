@@ -1,0 +1,442 @@
+//! Finds what made a build fail: for each failure the cause, the first error and the command.
+
+mod card;
+
+use bbb_build_events::{CaseStatus, FailedAction, REDACTED, Test, TestAttempt, TestStatus};
+use bbb_html::ansi::Screen;
+use bbb_html::{Url, format};
+use bbb_rows::BuildStatus;
+use bbb_timeline::{Action, ActionSet};
+use futures::future::join_all;
+use serde::Serialize;
+
+pub(super) use self::card::draw;
+use super::console::{Errors, Message};
+use super::invocation::Invocation;
+use super::list::{Paged, Window};
+use super::repeat::{Repeat, shell_line};
+use super::{attachment, labels, test_findings, test_list};
+use crate::cause::{self, Ending};
+use crate::conclusion::Conclusion;
+use crate::error::Result;
+use crate::excerpt::Excerpt;
+use crate::secrets::Secrets;
+use crate::test_case;
+use crate::visit::Visit;
+
+/// The most failures on a page, whatever `limit` says: each one reads blobs.
+const MAX_PAGE_FAILURES: usize = 20;
+const EXCERPT_LINES: usize = 25;
+/// The largest `test.xml` that is read for a card.
+const MAX_REPORT_BYTES: u64 = 2 << 20;
+/// How many failed cases a card shows, and how many lines from each end of their traces.
+const MAX_CASES: usize = 3;
+const TRACE_LINES: usize = 5;
+/// Bazel's exit code for a failure of the command, as opposed to one of the remote execution.
+const BUILD_FAILURE: i32 = 1;
+
+#[derive(Default, Serialize)]
+pub(super) struct Failure {
+    /// `action`, `test` or `build`.
+    pub(super) kind: &'static str,
+    pub(super) label: String,
+    /// The cause.
+    pub(super) message: String,
+    /// The failing command.
+    pub(super) command: Option<String>,
+    pub(super) output: Vec<Excerpt>,
+    /// The page of the action or test.
+    pub(super) url: Option<Url>,
+    /// The command that repeats only this target.
+    pub(super) repeat: Option<String>,
+    /// The first of a test's `failed_cases`.
+    pub(super) cases: Vec<FailedCase>,
+    pub(super) failed_cases: usize,
+    /// What earlier builds say about a test.
+    pub(super) history: Vec<Conclusion>,
+}
+
+#[derive(Serialize)]
+pub(super) struct FailedCase {
+    pub(super) suite: String,
+    pub(super) name: String,
+    /// The message, and both ends of the trace.
+    pub(super) text: String,
+    /// The page with its history.
+    url: Url,
+}
+
+enum Cause<'a> {
+    Reported(&'a FailedAction),
+    Test(&'a Test),
+    /// A failed action of a client that sends no events.
+    Recorded(&'a Action),
+    /// An error of loading, analysis or Bazel itself, which only the log describes.
+    Other,
+}
+
+/// All that is known about a build.
+struct Sources<'a> {
+    visit: &'a Visit,
+    build: &'a Invocation,
+    actions: &'a ActionSet,
+    log: &'a Screen,
+    errors: Errors<'a>,
+}
+
+/// The failures that the request asks for; `rows` of them unless it sets `limit`.
+pub(super) async fn find(
+    visit: &Visit,
+    build: &Invocation,
+    log: &Screen,
+    rows: usize,
+) -> Result<Paged<Failure>> {
+    let mut window = Window::named(visit, "offset", rows)?;
+    window.limit = window.limit.min(MAX_PAGE_FAILURES);
+    if build.summary.status == BuildStatus::Passed {
+        return Ok(window.cut([]));
+    }
+    let mut actions = Default::default();
+    if build.summary.actions.failed > 0 || !build.events.failed_actions.is_empty() {
+        match build.actions(&visit.site).await {
+            // With events, the rows only add to a card, so a fault must not hide the failure.
+            Err(_) if build.has_events() => {}
+            read => actions = read?,
+        }
+    }
+    let sources = Sources { visit, build, actions: &actions, log, errors: Errors::of(log) };
+    let causes = window.cut(sources.causes());
+    let described: Vec<_> = causes.items.iter().map(|cause| sources.describe(cause)).collect();
+    let mut failures = join_all(described).await.into_iter();
+    Ok(causes.map(|_| failures.next().unwrap_or_default()))
+}
+
+impl<'a> Sources<'a> {
+    fn causes(&self) -> Vec<Cause<'a>> {
+        if !self.build.has_events() {
+            return self.actions.all.iter().filter(|run| run.failed).map(Cause::Recorded).collect();
+        }
+        let events = &self.build.events;
+        let ran_and_failed =
+            |test: &&Test| test.status.is_failure() && test.status != TestStatus::FailedToBuild;
+        let mut causes: Vec<_> = events.failed_actions.iter().map(Cause::Reported).collect();
+        causes.extend(events.tests.iter().filter(ran_and_failed).map(Cause::Test));
+        let has_other = !events.problems.is_empty() || self.errors.has_missing_input();
+        if self.build.summary.status == BuildStatus::Failed && (causes.is_empty() || has_other) {
+            causes.insert(0, Cause::Other);
+        }
+        causes
+    }
+
+    async fn describe(&self, cause: &Cause<'_>) -> Failure {
+        match cause {
+            Cause::Reported(action) => self.reported(action).await,
+            Cause::Test(test) => self.test(test).await,
+            Cause::Recorded(run) => self.recorded(run).await,
+            Cause::Other => self.other(),
+        }
+    }
+
+    async fn reported(&self, action: &FailedAction) -> Failure {
+        let all = &self.build.events.failed_actions;
+        let run = run_of(action, all, self.actions);
+        let printed = self.errors.of_action(action, all);
+        let secrets = attachment::secrets(self.visit, run).await;
+        let mut files: Vec<_> = action.stdout.iter().chain(&action.stderr).cloned().collect();
+        if let Some(run) = run.filter(|_| files.iter().all(|file| file.blob().is_none())) {
+            files = attachment::logs_of(run).collect();
+        }
+        let mut output = self.excerpts(&files, &secrets).await;
+        if let Some(copy) = printed.and_then(|message| self.console_copy(message)) {
+            let is_unreadable = output.iter().all(|output| output.text.is_empty());
+            let has_output = action.stdout.is_some() || action.stderr.is_some();
+            // The event stream knew secrets that no page knows, such as those of the client's environment.
+            if copy.has_mask || is_unreadable && has_output {
+                output = vec![copy.excerpt];
+            }
+        }
+        let command =
+            if action.mnemonic == "TestRunner" { &self.build.events.command } else { "build" };
+        Failure {
+            kind: "action",
+            label: action.label.clone(),
+            message: secrets.text(&reported_cause(action, run, printed, &self.errors)),
+            command: (!action.command.is_empty()).then(|| shell_line(&action.command)),
+            output,
+            url: run.map(|run| labels::action_url(self.build.id(), run)),
+            repeat: self.repeat(command, &action.label),
+            ..Failure::default()
+        }
+    }
+
+    async fn test(&self, test: &Test) -> Failure {
+        let Self { visit, build, .. } = *self;
+        let attempt = test_list::decisive_attempt(test).map(|index| &test.attempts[index]);
+        let is_run = |run: &&Action| {
+            run.failed && &*run.mnemonic == "TestRunner" && *run.target == test.label
+        };
+        let runs: Vec<_> = self.actions.all.iter().filter(is_run).collect();
+        let secrets = attachment::secrets(visit, runs.first().copied()).await;
+        let read_log = async {
+            let file = attempt.and_then(TestAttempt::log)?;
+            let failed = test.status != TestStatus::Timeout;
+            Some(attachment::excerpt(visit, build, file, &secrets, failed, EXCERPT_LINES).await)
+        };
+        let (log, report, history) = tokio::join!(
+            read_log,
+            attachment::report(&visit.site, attempt, MAX_REPORT_BYTES),
+            test_findings::conclusions(visit, build, test),
+        );
+        // Which run belongs to the attempt is not known, so the runs must agree.
+        let said = runs.first().filter(|first| runs.iter().all(|run| run.message == first.message));
+        let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
+        let words = [
+            said.map_or("", |run| &run.message),
+            attempt.map_or("", |attempt| &attempt.details),
+            placeholder.map_or("", |case| &case.message),
+        ];
+        let cases = report.cases.iter().filter(|_| report.placeholder().is_none());
+        let failed: Vec<_> = cases.filter(|case| case.status == CaseStatus::Failed).collect();
+        let cases = failed.iter().take(MAX_CASES).map(|case| {
+            let case = test_case::shown(case, &secrets);
+            let url =
+                test_case::url(&test.label, &case, attempt.map_or(1, |attempt| attempt.shard));
+            let text = test_case::trace(&case, TRACE_LINES).text;
+            FailedCase { suite: case.suite, name: case.name, text, url }
+        });
+        Failure {
+            kind: "test",
+            label: test.label.clone(),
+            message: secrets
+                .text(&cause::with_words(test_result(test, attempt), &words.join("\n"))),
+            output: log.into_iter().collect(),
+            url: Some(test_list::url(build, test)),
+            repeat: self.repeat(&build.events.command, &test.label),
+            cases: cases.collect(),
+            failed_cases: failed.len(),
+            history,
+            ..Failure::default()
+        }
+    }
+
+    async fn recorded(&self, run: &Action) -> Failure {
+        let site = &self.visit.site;
+        let secrets = attachment::secrets(self.visit, Some(run)).await;
+        let mut command = None;
+        if let Ok(stores) = self.visit.stores(&run.instance)
+            && let Ok(stored) =
+                bbb_action_diff::load_action(&*stores.cas, &site.redaction, run.digest).await
+        {
+            command = Some(shell_line(&stored.arguments));
+        }
+        let Action { mnemonic, status, exit_code, message: words, .. } = run;
+        let ending = Ending { mnemonic, status: *status, exit_code: *exit_code, words };
+        Failure {
+            kind: "action",
+            label: run.name(),
+            message: secrets.text(&ending.sentence()),
+            command,
+            output: self.excerpts(&attachment::logs_of(run).collect::<Vec<_>>(), &secrets).await,
+            url: Some(labels::action_url(self.build.id(), run)),
+            ..Failure::default()
+        }
+    }
+
+    fn other(&self) -> Failure {
+        let events = &self.build.events;
+        let problem = events.problems.first();
+        let reason = problem.map_or(&events.exit_name, |problem| &problem.reason);
+        let mut reason = reason.replace('_', " ").to_lowercase();
+        if let Some(initial) = reason.get_mut(..1) {
+            initial.make_ascii_uppercase();
+        }
+        let errors = self.errors.outside_of_actions();
+        let lines = errors.iter().flat_map(|error| error.lines.clone()).take(EXCERPT_LINES);
+        let output = errors
+            .first()
+            .map(|first| self.in_log(Excerpt::of_lines(self.log, lines, Some(first.lines.start))));
+        let detail = problem.map_or(&events.failure, |problem| &problem.message);
+        Failure {
+            kind: "build",
+            label: problem.map(|problem| problem.label.clone()).unwrap_or_default(),
+            message: if output.is_some() { reason } else { cause::with_words(reason, detail) },
+            output: output.into_iter().collect(),
+            ..Failure::default()
+        }
+    }
+
+    /// Output with a recognized error comes first.
+    async fn excerpts(&self, files: &[bbb_build_events::File], secrets: &Secrets) -> Vec<Excerpt> {
+        let mut excerpts = Vec::new();
+        for file in files {
+            excerpts.push(
+                attachment::excerpt(self.visit, self.build, file, secrets, true, EXCERPT_LINES)
+                    .await,
+            );
+        }
+        excerpts.sort_by_key(|excerpt| excerpt.first_error.is_none());
+        excerpts
+    }
+
+    /// The output of an action as Bazel printed it below its error.
+    fn console_copy(&self, message: &Message<'_>) -> Option<ConsoleCopy> {
+        let text = |index: usize| self.log.line(index).map_or("", |line| line.text());
+        let mut lines = message.lines.start + 1..message.lines.end;
+        // The command follows the error under --verbose_failures, and then some hints.
+        let is_hint = |line: &str| {
+            line.starts_with("Use --sandbox_debug") || line.starts_with("# Execution platform")
+        };
+        lines.start =
+            lines.clone().rfind(|&index| is_hint(text(index))).map_or(lines.start, |hint| hint + 1);
+        lines.start = lines.clone().find(|&index| !text(index).is_empty())?;
+        Some(ConsoleCopy {
+            has_mask: lines.clone().any(|index| text(index).contains(REDACTED)),
+            excerpt: self.in_log(Excerpt::of_failure(self.log, lines, EXCERPT_LINES)),
+        })
+    }
+
+    fn in_log(&self, excerpt: Excerpt) -> Excerpt {
+        let url = self.build.url("log").with("line", excerpt.line + 1);
+        excerpt.from("log", Some(url))
+    }
+
+    fn repeat(&self, command: &str, label: &String) -> Option<String> {
+        let repeat = Repeat::of_targets(&self.build.events, command, [label]);
+        repeat.filter(|_| !label.is_empty()).map(|repeat| repeat.command)
+    }
+}
+
+struct ConsoleCopy {
+    excerpt: Excerpt,
+    has_mask: bool,
+}
+
+/// The cluster's row for an action that Bazel reports, unless that is in doubt.
+fn run_of<'a>(
+    action: &FailedAction,
+    all: &[FailedAction],
+    runs: &'a ActionSet,
+) -> Option<&'a Action> {
+    let is_alike =
+        |label: &str, mnemonic: &str| label == action.label && mnemonic == action.mnemonic;
+    let alike = || {
+        runs.all.iter().rev().filter(|run| is_alike(&run.target, &run.mnemonic) && !run.cancelled())
+    };
+    // The recorded output is the first by name, such as `a.d` for the primary output `a.o`.
+    let stem = |path: &'_ str| path.rsplit_once('.').map_or(path, |parts| parts.0).to_owned();
+    let same_output = alike().find(|run| {
+        !run.output.is_empty() && stem(&action.primary_output).ends_with(&stem(&run.output))
+    });
+    let is_only_failure =
+        all.iter().filter(|other| is_alike(&other.label, &other.mnemonic)).count() == 1;
+    // A shard that merely failed is no failed action for Bazel.
+    let explains =
+        |run: &&Action| run.failed && (&*run.mnemonic != "TestRunner" || run.status != 0);
+    same_output.or_else(|| alike().find(explains).filter(|_| is_only_failure))
+}
+
+fn reported_cause(
+    action: &FailedAction,
+    run: Option<&Action>,
+    printed: Option<&Message<'_>>,
+    errors: &Errors<'_>,
+) -> String {
+    let termination =
+        printed.and_then(Message::termination).filter(|_| action.exit_code == BUILD_FAILURE);
+    let printed_code = termination.and_then(|text| text.strip_prefix("Exit ")?.parse().ok());
+    let signal = termination.filter(|_| printed_code.is_none()).unwrap_or_default();
+    let about_outputs =
+        printed.map(|error| errors.about_outputs(error).join("\n")).unwrap_or_default();
+    let run = run.filter(|run| run.failed);
+    let words = [
+        run.map_or("", |run| &run.message),
+        &about_outputs,
+        cause::bazel_words(&action.failure),
+        signal,
+    ];
+    let ending = Ending {
+        mnemonic: &action.mnemonic,
+        status: run.map_or(0, |run| run.status),
+        exit_code: run.map_or(printed_code, |run| run.exit_code),
+        words: crate::parts::first_of(words),
+    };
+    ending.sentence()
+}
+
+fn test_result(test: &Test, attempt: Option<&TestAttempt>) -> String {
+    let time = format::millis(attempt.map_or(test.duration_ms, |attempt| attempt.duration_ms));
+    match test.status {
+        TestStatus::Timeout => format!("Test timed out after {time}"),
+        TestStatus::RemoteFailure => "Test could not run remotely".to_owned(),
+        _ => format!("Test failed after {time}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_html::ansi;
+    use bbb_rows::{ActionRow, Outcome};
+    use bbb_timeline::Converter;
+
+    use super::*;
+
+    fn reported(name: &str, exit_code: i32, failure: &str) -> FailedAction {
+        FailedAction {
+            label: "//:lib".into(),
+            mnemonic: "Compile".into(),
+            primary_output: format!("bazel-out/k8/bin/{name}.o"),
+            exit_code,
+            failure: failure.into(),
+            ..FailedAction::default()
+        }
+    }
+
+    fn row(name: &str, exit_code: Option<i64>, status: u64, message: &str) -> ActionRow {
+        ActionRow {
+            target: "//:lib".into(),
+            mnemonic: "Compile".into(),
+            output: format!("bazel-out/k8/bin/{name}.d"),
+            digest_function: "sha256".into(),
+            action: format!("{}/1", "ab".repeat(32)),
+            outcome: Outcome::Executed,
+            exit_code,
+            status,
+            message: message.into(),
+            ..ActionRow::default()
+        }
+    }
+
+    #[test]
+    fn each_action_of_a_target_gets_its_own_cause_and_no_exit_code_of_bazels() {
+        let generic = "Compile returned a non-zero exit code when running remotely";
+        let all = [
+            reported("a", 1, generic),
+            reported("a_b", 34, "remote spawn failed: mandatory output a_b.o was not created"),
+            reported("c", 34, "remote spawn failed: Remote Execution Failure:\nUnavailable"),
+            reported("local", 1, "gcc failed: error executing Compile command"),
+            reported("silent", 1, generic),
+        ];
+        let rows =
+            [row("a", Some(7), 0, ""), row("a_b", Some(0), 0, ""), row("c", None, 9, "no worker")];
+        let mut converter = Converter::new(3);
+        let runs = ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into());
+        let log = ansi::parse(b"ERROR: /BUILD:1:1: Compiling local.c failed: (Exit 3): gcc failed: error executing Compile command (from target //:lib) gcc");
+        let errors = Errors::of(&log);
+        let causes = all.each_ref().map(|action| {
+            reported_cause(
+                action,
+                run_of(action, &all, &runs),
+                errors.of_action(action, &all),
+                &errors,
+            )
+        });
+        let expected = [
+            "Compile failed with exit code 7",
+            "Compile failed: mandatory output a_b.o was not created",
+            "Compile failed: no worker",
+            "Compile failed with exit code 3",
+            "Compile failed",
+        ];
+        assert_eq!(causes, expected);
+    }
+}

@@ -1,0 +1,167 @@
+//! The outputs and logs that a build names, and their download.
+
+use std::collections::{BTreeMap, HashSet};
+
+use bbb_build_events::File;
+use bbb_digest::{Digest, InstanceName};
+use bbb_html::{Column, Filters, Table, Url, format};
+use maud::html;
+use serde::Serialize;
+
+use super::attachment;
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::list::{Paged, Search, Window};
+use super::test_list::attempt_name;
+use crate::error::{Error, Result};
+use crate::memo::blocking;
+use crate::raw;
+use crate::site::Site;
+use crate::visit::{Answer, Visit};
+
+/// Files with these endings open in the log viewer.
+const TEXT_ENDINGS: [&str; 6] = [".log", ".txt", ".xml", ".json", "stdout", "stderr"];
+
+/// The most targets that the filter suggests.
+const MAX_SUGGESTED: usize = 200;
+
+#[derive(Serialize)]
+struct View {
+    files: Paged<ListedFile>,
+}
+
+#[derive(Serialize)]
+pub(super) struct ListedFile {
+    name: String,
+    /// The test attempt or failed action that wrote the file.
+    owner: String,
+    size_bytes: Option<u64>,
+    location: Location,
+    download: Option<Url>,
+    #[serde(skip)]
+    viewer: Option<Url>,
+    #[serde(skip)]
+    blob: Option<(InstanceName, Digest)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Location {
+    Cluster,
+    Client,
+    /// Named as a blob, but evicted or never uploaded.
+    Missing,
+}
+
+impl ListedFile {
+    pub(super) fn new(build: &Invocation, owner: &str, file: &File) -> Self {
+        let url = attachment::url(build, file);
+        Self {
+            name: file.name.clone(),
+            owner: owner.to_owned(),
+            size_bytes: attachment::size_bytes(file),
+            location: if url.is_some() { Location::Cluster } else { Location::Client },
+            download: url.as_ref().map(|url| url.join("raw")),
+            viewer: url.filter(|_| TEXT_ENDINGS.iter().any(|end| file.name.ends_with(end))),
+            blob: file.blob(),
+        }
+    }
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let listing = {
+        let visit = visit.clone();
+        let build = build.clone();
+        blocking(move || list(&visit, &build))
+    };
+    let mut view = View { files: listing.await?? };
+    check_presence(&visit.site, &mut view.files.items).await?;
+    frame::answer(&visit, &build, Tab::Files, &view, |page| {
+        let none = frame::no_rows(&visit, &build, "files", "No target of this build has outputs.");
+        let on_client = view.files.items.iter().any(|file| file.location == Location::Client);
+        let labels = build.events.targets.iter().take(MAX_SUGGESTED).map(|target| &target.label);
+        page.body(Filters::new(&visit.url).text("q", "Name").suggest("target", "Target", labels))
+            .body(table(&view.files.items).or(none))
+            .body(view.files.links(&visit.url))
+            .body(html! { @if on_client { p.muted {
+                "Bazel uploads files only with " code { "--remote_cache" } " or " code { "--remote_executor" } "."
+            } } })
+    })
+}
+
+pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
+    let file = attachment::requested(&visit, &build).await?;
+    let (instance, digest) =
+        file.blob().ok_or_else(|| Error::bad_request("The file is on the client."))?;
+    raw::blob(&visit.site.instances.get(&instance), &digest, &file.name).await
+}
+
+fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
+    let events = &build.events;
+    let search = Search::of(visit)?;
+    let target = visit.url.get("target");
+    let wanted = |label: &str| target.is_none_or(|target| target.eq_ignore_ascii_case(label));
+    let targets = events.targets.iter().filter(|target| wanted(&target.label));
+    let outputs = events.files(targets.flat_map(|target| &target.outputs));
+    let mut files: Vec<_> = outputs.map(|file| (String::new(), file)).collect();
+    files.sort_by_key(|(_, file)| (&file.name, &file.uri));
+    files.dedup();
+    for action in events.failed_actions.iter().filter(|action| wanted(&action.label)) {
+        files.extend(
+            action.stdout.iter().chain(&action.stderr).map(|file| (action.label.clone(), file)),
+        );
+    }
+    for test in events.tests.iter().filter(|test| wanted(&test.label)) {
+        for attempt in &test.attempts {
+            let owner = match test.attempts.len() {
+                1 => test.label.clone(),
+                _ => format!("{} · {}", test.label, attempt_name(test, attempt)),
+            };
+            files.extend(attempt.files.iter().map(|file| (owner.clone(), file)));
+        }
+    }
+    files.extend(
+        events.tool_logs.iter().filter(|_| target.is_none()).map(|file| (String::new(), file)),
+    );
+    files.retain(|(_, file)| !file.uri.is_empty() && search.matches(&[&file.name]));
+    Ok(Window::of(visit)?.cut(files).map(|(owner, file)| ListedFile::new(build, &owner, file)))
+}
+
+/// Removes the links of files that the cluster lacks. Bazel also names blobs it never uploaded.
+pub(super) async fn check_presence(site: &Site, files: &mut [ListedFile]) -> Result<()> {
+    let mut by_instance = BTreeMap::<_, Vec<_>>::new();
+    for (instance, digest) in files.iter().filter_map(|file| file.blob.clone()) {
+        by_instance.entry(instance).or_default().push(digest);
+    }
+    let mut missing = HashSet::new();
+    for (instance, digests) in by_instance {
+        let digests = site.instances.get(&instance).cas.find_missing(&digests).await?;
+        missing.extend(digests.into_iter().map(|digest| Some((instance.clone(), digest))));
+    }
+    for file in files.iter_mut().filter(|file| missing.contains(&file.blob)) {
+        file.location = Location::Missing;
+        file.download = None;
+        file.viewer = None;
+    }
+    Ok(())
+}
+
+pub(super) fn table(files: &[ListedFile]) -> Table {
+    let columns = [Column::main("File"), Column::number("Size"), Column::number("Content")];
+    let mut table = Table::new("Files", columns);
+    for file in files {
+        table.row(&[
+            &html! { (file.name) span.sub { (file.owner) } },
+            &file.size_bytes.map_or(format::NONE.to_owned(), format::bytes),
+            &html! { span.links {
+                @if let Some(url) = &file.viewer { a href=(url) { "View" } }
+                @match (&file.download, file.location) {
+                    (Some(url), _) => a href=(url) download { "Download" },
+                    (None, Location::Client) => span.muted { "On the client" },
+                    (None, _) => span.muted { "Not in this cluster" },
+                }
+            } },
+        ]);
+    }
+    table
+}

@@ -1,0 +1,263 @@
+//! Joins a build's events with the rows that the cluster recorded for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bbb_build_events::{Build, CommitLink, Outcome};
+use bbb_html::Url;
+use bbb_misses::Misses;
+use bbb_reapi::REQUEST_METADATA_HEADER;
+use bbb_row_index::Attempts;
+use bbb_rows::{BuildStatus, RunId, Timestamp};
+use bbb_timeline::{ActionSet, Converter, Summary};
+use serde::Serialize;
+
+use super::attempts::{self, Attempt};
+use crate::error::{Error, Result};
+use crate::memo::{Version, blocking};
+use crate::site::Site;
+use crate::urls;
+
+/// Pages refresh for this long after the last event, because action rows can arrive later.
+const SETTLE_MS: u64 = 15_000;
+/// A client without build events may still be building this long after its last action.
+const QUIET_MS: u64 = 120_000;
+
+/// One build.
+#[derive(Clone, Serialize)]
+pub(super) struct Invocation {
+    #[serde(flatten)]
+    pub(super) summary: Summary,
+    /// Empty unless the `source` is `Events`.
+    #[serde(skip)]
+    pub(super) events: Arc<Build>,
+    pub(super) source: Source,
+    /// Whether the content may still change.
+    pub(super) live: bool,
+    /// What the pages lack, in sentences.
+    pub(super) warnings: Vec<String>,
+    /// The page of the commit on its forge.
+    pub(super) commit_link: Option<CommitLink>,
+    /// All attempts of the command, if there are several. They are other builds, which a guest must not see.
+    #[serde(skip)]
+    pub(super) attempts: Vec<Attempt>,
+    /// The id under which the index has its rows.
+    #[serde(skip)]
+    indexed_id: String,
+}
+
+/// Where the description of a build comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Source {
+    Events,
+    /// The build's row in the tables, which outlives its events.
+    Tables,
+    /// The metadata of the client's requests.
+    Requests,
+}
+
+impl Invocation {
+    /// Finds a build by its id as typed, or else in lower case.
+    pub(super) async fn load(site: &Site, id: &str) -> Result<Option<Self>> {
+        let normalized = id.trim().to_ascii_lowercase();
+        let mut found = match Self::load_exact(site, id).await? {
+            None if normalized != id => Self::load_exact(site, &normalized).await?,
+            found => found,
+        };
+        let max_rows = site.build_memos.max_rows;
+        if let Some(build) = found.as_mut().filter(|build| build.summary.action_rows() > max_rows) {
+            build.warnings.push(format!("Lists and charts cover only {max_rows} of its requests."));
+        }
+        Ok(found)
+    }
+
+    /// A fault of one source is only a warning if the other source has the build.
+    async fn load_exact(site: &Site, id: &str) -> Result<Option<Self>> {
+        let (events, attempts) = tokio::join!(site.builds.get(id), site.index.attempts(id));
+        let (attempts, index_fault) = match attempts {
+            Ok(attempts) => (attempts, None),
+            Err(fault) => (Attempts::default(), Some(fault)),
+        };
+        let indexed = own_run(&attempts, id, events.as_ref().ok().and_then(Option::as_deref));
+        let mut build = match (events, indexed) {
+            (Ok(Some(events)), indexed) => Self::of_events(events, indexed),
+            (events, Some(indexed)) => {
+                let mut build = Self::of_index(indexed);
+                build.warnings.extend(events.err().map(|error| format!("Build events: {error}.")));
+                build
+            }
+            (Err(error), None) => return Err(Error::unavailable(error)),
+            (Ok(None), None) => {
+                return index_fault.map_or(Ok(None), |it| Err(Error::unavailable(it)));
+            }
+        };
+        if RunId::parse(id).start_ms.is_some() {
+            id.trim().clone_into(&mut build.summary.id);
+        }
+        build.attempts = attempts::list(&attempts.builds, &build.indexed_id, build.summary.status);
+        let count_fault = build.count_own_actions(site, &attempts).await.err();
+        let index_fault = index_fault.as_ref().map(ToString::to_string);
+        let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
+        let unrecorded = build.unrecorded_actions().filter(|_| !build.live).map(dropped_header);
+        build.warnings.extend(fault.map(|fault| format!("Actions: {fault}.")).or(unrecorded));
+        Ok(Some(build))
+    }
+
+    /// Sums up the rows of a run that shares its invocation id with others.
+    async fn count_own_actions(&mut self, site: &Site, attempts: &Attempts) -> Result<()> {
+        let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
+            return Ok(());
+        };
+        let rows = Summary { actions: all, ..Summary::default() }.action_rows();
+        let version = self.version(rows + attempts.builds.len() as u64);
+        let count = async { Ok(site.index.action_totals(&self.indexed_id).await?) };
+        self.summary.actions = *site.build_memos.totals.get(self.id(), version, count).await?;
+        Ok(())
+    }
+
+    pub(super) fn of_events(events: Arc<Build>, indexed: Option<bbb_row_index::Build>) -> Self {
+        let indexed = indexed.unwrap_or_default();
+        let mut summary = Summary::of_events(&events, indexed.totals);
+        if indexed.row.status == BuildStatus::Retried {
+            summary.status = BuildStatus::Retried;
+        }
+        let indexed_id = indexed.row.invocation;
+        let attempts = Vec::new();
+        let variable = |name: &str| events.environment.get(name).map(String::as_str);
+        let commit_link = CommitLink::new(&events.origin.repo, &events.origin.commit, variable);
+        let now_ms = Timestamp::now().0 / 1000;
+        let ended = events.complete || events.outcome == Outcome::Abandoned;
+        let live = !ended || now_ms.abs_diff(summary.end_ms()) < SETTLE_MS;
+        if events.outcome == Outcome::Running && summary.start_ms > 0 {
+            // A long action sends no events.
+            summary.duration_ms = now_ms.max(summary.end_ms()).abs_diff(summary.start_ms);
+        }
+        let omitted = [
+            (events.omitted.missing_events, "Events that have not reached the bucket yet"),
+            (events.omitted.malformed_events, "Events that could not be parsed"),
+            (events.omitted.oversize_events, "Events shortened or left out for their size"),
+        ];
+        let omitted = omitted.iter().filter(|(count, _)| *count > 0);
+        let warnings = omitted.map(|(count, what)| format!("{what}: {count}.")).collect();
+        Self {
+            summary,
+            events,
+            source: Source::Events,
+            live,
+            warnings,
+            commit_link,
+            attempts,
+            indexed_id,
+        }
+    }
+
+    fn of_index(indexed: bbb_row_index::Build) -> Self {
+        let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
+        let summary = Summary::of_index(indexed);
+        let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
+        Self {
+            commit_link: CommitLink::new(&summary.origin.repo, &summary.origin.commit, |_| None),
+            indexed_id: summary.id.clone(),
+            summary,
+            events: Arc::default(),
+            source,
+            live,
+            warnings: Vec::new(),
+            attempts: Vec::new(),
+        }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.summary.id
+    }
+
+    /// The address of one of the build's pages.
+    pub(super) fn url(&self, page: &str) -> Url {
+        urls::build(self.id()).join(page)
+    }
+
+    pub(super) fn has_events(&self) -> bool {
+        self.source == Source::Events
+    }
+
+    /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded none under the build's id.
+    pub(super) fn unrecorded_actions(&self) -> Option<u64> {
+        let runners = self.events.metrics.iter().flat_map(|metrics| &metrics.runners);
+        let remote =
+            runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
+        let count = remote.map(|runner| runner.count).fold(0, u64::saturating_add);
+        (count > 0 && self.summary.action_rows() == 0).then_some(count)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.summary.status == BuildStatus::Running
+    }
+
+    pub(super) fn version(&self, number: u64) -> Version {
+        // Another run may take over the id.
+        let number = number ^ self.events.start_ms.rotate_left(32);
+        Version { number, growing: self.is_running() }
+    }
+
+    /// Why its actions ran. `None` if that is not known within `patience`.
+    pub(super) async fn misses(&self, site: &Site, patience: Duration) -> Option<Arc<Misses>> {
+        if self.summary.action_rows() == 0 {
+            return Some(Arc::default());
+        }
+        site.explainer.of_build(&self.indexed_id, patience).await
+    }
+
+    /// How its actions differ from those of `before`. `None` if that is not known within `patience`.
+    pub(super) async fn changes_since(
+        &self,
+        before: &Self,
+        site: &Site,
+        patience: Duration,
+    ) -> Option<Arc<Misses>> {
+        if self.summary.action_rows() == 0 || before.summary.action_rows() == 0 {
+            return Some(Arc::default());
+        }
+        site.explainer.between(&before.indexed_id, &self.indexed_id, patience).await
+    }
+
+    pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {
+        let rows = self.summary.action_rows();
+        if rows == 0 {
+            return Ok(Arc::default());
+        }
+        let read = async {
+            let mut converter = Converter::new(site.build_memos.max_rows);
+            let actions =
+                site.index.map_actions_of(&self.indexed_id, move |row| converter.convert(row));
+            let actions = actions.await.map_err(Error::unavailable)?;
+            blocking(|| ActionSet::new(actions)).await
+        };
+        site.build_memos.actions.get(self.id(), self.version(rows), read).await
+    }
+}
+
+/// The run among `attempts` that has this id, or whose `events` these are. The index learns of a run after its events.
+fn own_run(attempts: &Attempts, id: &str, events: Option<&Build>) -> Option<bbb_row_index::Build> {
+    let wanted = RunId::parse(id.trim());
+    let started = events.filter(|events| !events.command.is_empty() && events.start_ms > 0);
+    let start_ms = started.map(|events| events.start_ms).or(wanted.start_ms);
+    let is_own = |build: &&bbb_row_index::Build| {
+        let run = RunId::parse(&build.row.invocation);
+        let is_same_run = match start_ms.filter(|_| !build.row.command.is_empty()) {
+            Some(start_ms) => start_ms.try_into() == Ok(build.row.started.0 / 1000),
+            None => run.start_ms == wanted.start_ms,
+        };
+        is_same_run && run.invocation.eq_ignore_ascii_case(wanted.invocation)
+    };
+    attempts.builds.iter().find(is_own).cloned()
+}
+
+/// Names the likely causes of [`Invocation::unrecorded_actions`].
+fn dropped_header(count: u64) -> String {
+    format!(
+        "Bazel counts {count} remote runs and cache hits, but this cluster has recorded none under the build's id. \
+         Either they went to another server, or a proxy dropped the header {REQUEST_METADATA_HEADER}. \
+         nginx does that unless it has the setting ignore_invalid_headers off."
+    )
+}

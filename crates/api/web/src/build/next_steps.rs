@@ -1,0 +1,126 @@
+//! What to do about a failed build: repeat its failed tests, or compare it with one that passed.
+
+use std::collections::BTreeSet;
+
+use bbb_html::{Url, format, section};
+use bbb_row_index::BuildFilter;
+use bbb_rows::spelling::DEFAULT_BRANCHES;
+use bbb_rows::{BuildStatus, InvocationRow, Timestamp};
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::invocation::Invocation;
+use super::repeat::Repeat;
+use crate::urls;
+use crate::visit::Visit;
+
+/// More labels would not fit a command line everywhere. Repeating the build runs them all.
+const MAX_REPEATED_TESTS: usize = 200;
+/// How far back a build that passed is looked for, and among how many.
+const MAX_AGE_MS: i64 = 30 * 86_400_000;
+const EXAMINED_BUILDS: usize = 20;
+
+#[derive(Default, Serialize)]
+pub(super) struct NextSteps {
+    /// The number of tests that failed, also those that failed to build.
+    pub(super) failed_tests: u64,
+    pub(super) repeat_failed_tests: Option<Repeat>,
+    pub(super) last_green: Option<GreenBuild>,
+}
+
+/// The latest build that passed before this one.
+#[derive(Serialize)]
+pub(super) struct GreenBuild {
+    id: String,
+    /// That of this build, or else the default branch.
+    pub(super) branch: String,
+    pub(super) commit: String,
+    start_ms: i64,
+    /// The comparison.
+    pub(super) url: Url,
+}
+
+impl NextSteps {
+    pub(super) async fn of(visit: &Visit, build: &Invocation) -> Self {
+        if build.summary.status != BuildStatus::Failed {
+            return Self::default();
+        }
+        let events = &build.events;
+        let failed = events.tests.iter().filter(|test| test.status.is_failure());
+        let labels: BTreeSet<_> = failed.map(|test| &test.label).collect();
+        let repeat = (1..=MAX_REPEATED_TESTS)
+            .contains(&labels.len())
+            .then(|| Repeat::of_targets(events, &events.command, labels.iter().copied()));
+        Self {
+            failed_tests: labels.len() as u64,
+            repeat_failed_tests: repeat.flatten(),
+            last_green: last_green(visit, build).await,
+        }
+    }
+
+    /// The heading of `repeat_failed_tests`.
+    pub(super) fn repeat_title(&self) -> String {
+        match self.failed_tests {
+            1 => "Repeat the failed test".to_owned(),
+            count => format!("Repeat the {count} failed tests"),
+        }
+    }
+
+    pub(super) fn draw(&self) -> Markup {
+        let compare = html! { @if let Some(green) = &self.last_green { div.row {
+            a.button href=(green.url) { "Compare with the last green build" }
+            span.muted {
+                (format::clip(&green.branch, 48)) " " code { (format::short(&green.commit)) } " "
+                (format::ago(green.start_ms))
+            }
+        } } };
+        match &self.repeat_failed_tests {
+            Some(repeat) => section(&self.repeat_title(), html! { (repeat) (compare) }),
+            None => compare,
+        }
+    }
+}
+
+/// Without a known branch, the user's own builds stand for it.
+async fn last_green(visit: &Visit, build: &Invocation) -> Option<GreenBuild> {
+    if visit.is_guest() || build.summary.command.is_empty() {
+        return None;
+    }
+    let this = &build.summary;
+    let origin = &this.origin;
+    let time = |ms: i64| Some(Timestamp(ms.saturating_mul(1000)));
+    let defaults = DEFAULT_BRANCHES.into_iter().filter(|_| !origin.branch.is_empty());
+    for branch in std::iter::once(&*origin.branch).chain(defaults) {
+        let filter = BuildFilter {
+            repo: Some(origin.repo.clone()),
+            branch: Some(branch.to_owned()),
+            user: branch.is_empty().then(|| origin.user.clone()),
+            command: Some(this.command.clone()),
+            status: Some(BuildStatus::Passed),
+            since: time(this.start_ms - MAX_AGE_MS),
+            until: time(this.start_ms),
+            ..BuildFilter::default()
+        };
+        let found = visit.site.index.builds(&filter, None, EXAMINED_BUILDS).await.ok()?.builds;
+        let rows = found.into_iter().map(|found| found.row).filter(|row| row.invocation != this.id);
+        // An empty filter matches every value.
+        let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());
+        let rows = rows.filter(|row| row.branch.is_empty() == branch.is_empty());
+        if let Some(row) = rows.min_by_key(|row| row.pattern != this.pattern) {
+            return Some(GreenBuild::new(row, &this.id));
+        }
+    }
+    None
+}
+
+impl GreenBuild {
+    fn new(row: InvocationRow, failed: &str) -> Self {
+        Self {
+            url: urls::compare(&row.invocation, failed),
+            id: row.invocation,
+            branch: row.branch,
+            commit: row.commit_sha,
+            start_ms: row.started.0 / 1000,
+        }
+    }
+}

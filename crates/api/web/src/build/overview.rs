@@ -1,0 +1,208 @@
+//! The first page of a build: the failures or the end of the log, the findings and the headline figures.
+
+use bbb_build_events::Counts;
+use bbb_html::{Figures, KeyValues, Tone, Url, banner, format, section, section_with};
+use bbb_rows::BuildStatus;
+use bbb_timeline::Action;
+use bbb_tracker::LiveAction;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::counts::{self, counted};
+use super::failures::{self, Failure};
+use super::frame::{self, Tab};
+use super::invocation::{Invocation, Source};
+use super::list::Paged;
+use super::next_steps::NextSteps;
+use super::repeat::Repeat;
+use super::{action_list, labels, log, progress, report, time_spent, why_ran};
+use crate::conclusion::{self, Conclusion};
+use crate::error::Result;
+use crate::excerpt::Excerpt;
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+const PAGE_FAILURES: usize = 3;
+const LOG_LINES: usize = 14;
+const LISTED_ACTIONS: usize = 8;
+
+#[derive(Serialize)]
+pub(super) struct View {
+    pub(super) conclusions: Vec<Conclusion>,
+    pub(super) failures: Paged<Failure>,
+    pub(super) next_steps: NextSteps,
+    targets: Counts,
+    tests: Counts,
+    critical_path_ms: u64,
+    log: Excerpt,
+    pub(super) repeat: Option<Repeat>,
+    /// The first actions that are running or queued.
+    in_progress: Vec<LiveAction>,
+    /// Stands in for the log of a build without events.
+    latest_actions: Vec<Action>,
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let view = view(&visit, &build, PAGE_FAILURES).await?;
+    frame::answer(&visit, &build, Tab::Overview, &view, |page| {
+        page.live(build.live || why_ran::is_pending(&view.conclusions))
+            .body(draw(&visit, &build, &view))
+    })
+}
+
+/// The content of the page and of its Markdown form, with `rows` failures by default.
+pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Result<View> {
+    let events = &build.events;
+    let screen = log::console_screen(&visit.site, build).await?;
+    let mut latest_actions = Vec::new();
+    if !build.has_events() {
+        let actions = build.actions(&visit.site).await?;
+        latest_actions.extend(actions.all.iter().rev().take(LISTED_ACTIONS).cloned());
+    }
+    let (time, causes, failures, next_steps) = tokio::join!(
+        time_spent::conclusions(visit, build),
+        why_ran::conclusions(visit, build),
+        failures::find(visit, build, &screen, rows),
+        NextSteps::of(visit, build),
+    );
+    Ok(View {
+        conclusions: [time, causes].concat(),
+        failures: failures?,
+        next_steps,
+        targets: events.target_counts(),
+        tests: events.test_counts(),
+        critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
+        log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
+            .from("log", Some(build.url("log"))),
+        repeat: Repeat::of_build(events),
+        in_progress: progress::first_actions(&visit.site, build).await,
+        latest_actions,
+    })
+}
+
+impl View {
+    /// `3 tests (1 failed)`, and likewise the targets.
+    pub(super) fn counts(&self, build: &Invocation) -> Vec<String> {
+        let all = [
+            (self.targets.total, "target", counts::of_targets(build, &self.targets)),
+            (self.tests.total, "test", counts::of_tests(build, &self.tests)),
+        ];
+        let present = all.into_iter().filter(|(total, ..)| *total > 0);
+        present
+            .map(|(total, noun, note)| format!("{} ({note})", format::plural(total, noun)))
+            .collect()
+    }
+}
+
+fn draw(visit: &Visit, build: &Invocation, view: &View) -> Markup {
+    // The log of a failed build ends with what the cards show.
+    let shows_log = view.failures.total == 0 || build.summary.status != BuildStatus::Failed;
+    html! {
+        (failures::draw(visit, &view.failures))
+        (view.next_steps.draw())
+        @if build.summary.status == BuildStatus::Disconnected {
+            (banner(Tone::Warn, "The events stopped before the result",
+                "The client was killed or lost its connection. This is what arrived until then."))
+        }
+        (conclusion::draw(visit, &view.conclusions))
+        (figures(build, view))
+        @if !view.in_progress.is_empty() { (section("In progress", progress::table(visit, &view.in_progress))) }
+        @if shows_log && !view.log.text.is_empty() {
+            (section_with("Log", html! { a href=(build.url("log")) { "Full log" } }, &view.log))
+        }
+        @if !view.latest_actions.is_empty() {
+            (section_with("Latest actions", html! { a href=(build.url("actions")) { "All actions" } },
+                action_list::table(visit, build, &view.latest_actions, None)))
+        }
+        div.columns {
+            (section("About", about(visit, build)))
+            @match (&view.repeat, build.source) {
+                (Some(repeat), _) => (section("Repeat this build", repeat)),
+                (None, Source::Requests) => (section("No build events", html! { p.muted {
+                    "This page is made from the client's requests, so it has no log, targets or tests. "
+                    "Bazel sends those when " code { "--bes_backend" } " names this cluster."
+                    @if build.id().ends_with("-auto") {
+                        " The client sent no invocation id either, so these are the requests that one node "
+                        "received close together. They can belong to several builds."
+                    }
+                } })),
+                (None, Source::Tables) => (section("No build events", html! { p.muted {
+                    "The log, targets and tests are not available. They are deleted after "
+                    code { "--bes_keep" } "; actions are kept for " code { "--insight_keep" } "."
+                } })),
+                (None, Source::Events) => {}
+            }
+        }
+    }
+}
+
+fn figures(build: &Invocation, view: &View) -> Figures {
+    let summary = &build.summary;
+    let totals = &summary.actions;
+    let link =
+        |url: &Url, text: String| html! { @if !text.is_empty() { a.quiet href=(url) { (text) } } };
+    let time = |us: u64, what| {
+        if us > 0 { format!("{} {what}", format::micros(us)) } else { String::new() }
+    };
+    let [timing, actions] = ["timing", "actions"].map(|page| build.url(page));
+    let mut figures = Figures::new().figure(
+        "Duration",
+        link(&timing, format::millis(summary.duration_ms)),
+        link(&timing, time(view.critical_path_ms.saturating_mul(1000), "critical path")),
+    );
+    // These lists begin with what did not pass.
+    if build.has_events() {
+        let url = build.url("targets");
+        let count = link(&url, format::count(view.targets.total));
+        figures =
+            figures.figure("Targets", count, link(&url, counts::of_targets(build, &view.targets)));
+    }
+    if view.tests.total > 0 {
+        let url = build.url("tests");
+        let count = link(&url, format::count(view.tests.total));
+        figures = figures.figure("Tests", count, link(&url, counts::of_tests(build, &view.tests)));
+    }
+    let ran = [
+        (totals.executed, "executed", "executed"),
+        (totals.merged, "merged", "merged"),
+        (totals.uploaded, "ran locally", "uploaded"),
+    ];
+    let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|part| part.0 > 0).enumerate() {
+        @if index > 0 { ", " }
+        (link(&actions.with("outcome", outcome), counted(&[(*count, what)])))
+    } };
+    let by_run_time = actions.with("sort", "run");
+    figures
+        .figure("Remote actions", link(&actions, format::count(summary.action_count())), ran)
+        .figure(
+            "Action cache hits",
+            link(&build.url("cache"), summary.hit_rate()),
+            link(&actions.with("outcome", "hit"), time(totals.saved_us, "saved")),
+        )
+        .figure(
+            "Run time of actions",
+            link(&by_run_time, labels::or_dash(totals.exec_us, format::micros)),
+            link(&by_run_time, time(totals.cpu_us, "of CPU")),
+        )
+}
+
+fn about(visit: &Visit, build: &Invocation) -> KeyValues {
+    let summary = &build.summary;
+    let origin = &summary.origin;
+    let link = |url: Url, text: &str| html! { @if !text.is_empty() { (visit.link(&url, text)) } };
+    let exit = summary.exit_code.filter(|&code| code != 0);
+    KeyValues::new()
+        .row("Id", html! { code { (summary.id) } })
+        .row("Client", format!("{} {}", summary.tool, summary.tool_version).trim())
+        .optional(
+            "Exit code",
+            exit.map(|code| labels::joined(&[&code.to_string(), &build.events.exit_name])),
+        )
+        .row("Repository", link(urls::history().with("repo", &origin.repo), &origin.repo))
+        .row("Commit", html! { @if !origin.commit.is_empty() { code { (origin.commit) } } })
+        .row("Group", link(Url::new("/g").join(&origin.group), &origin.group))
+        .row("Host", &origin.host)
+        .row("Role", &origin.role)
+        .row("Instance", &summary.instance)
+        .row("Report", html! { a href=(report::url(build)) { "Markdown" } })
+}

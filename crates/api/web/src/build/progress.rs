@@ -1,0 +1,235 @@
+//! A build that runs: how far it is, and which of its actions the cluster has now.
+
+use std::sync::LazyLock;
+
+use bbb_build_events::{Log, TestStatus};
+use bbb_html::{Column, Table, Tone, ansi, format};
+use bbb_rows::{ActionRow, Outcome, Timestamp};
+use bbb_timeline::{Action, Converter, Progress};
+use bbb_tracker::{LiveAction, LiveActions, LiveStage};
+use regex::Regex;
+
+use super::invocation::Invocation;
+use super::{labels, similar, time_spent};
+use crate::conclusion::{Conclusion, Sentence};
+use crate::live;
+use crate::parts::first_of;
+use crate::site::Site;
+use crate::visit::Visit;
+
+/// The rows of the table on the overview.
+const LISTED_ACTIONS: usize = 8;
+/// How much of the end of the log is searched for Bazel's count.
+const SEARCHED_LOG_BYTES: usize = 16 << 10;
+/// A client without events may wait for one action this long after its last recorded request.
+const MAX_SILENCE_MS: u64 = 6 * 3_600_000;
+
+/// The build's queued and running actions. An action that another build asked for first is not among them.
+pub(super) async fn read(site: &Site, build: &Invocation) -> LiveActions {
+    search(site, build, live::MAX_SEARCHED).await
+}
+
+/// The first of those.
+pub(super) async fn first_actions(site: &Site, build: &Invocation) -> Vec<LiveAction> {
+    search(site, build, LISTED_ACTIONS).await.actions
+}
+
+async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
+    let totals = &build.summary.actions;
+    let has_open_lookups = totals.miss_rows > totals.executed + totals.merged + totals.uploaded
+        && (Timestamp::now().0 / 1000).abs_diff(build.summary.end_ms()) < MAX_SILENCE_MS;
+    let may_run = build.is_running() || !build.has_events() && (build.live || has_open_lookups);
+    if !may_run {
+        return LiveActions::default();
+    }
+    live::search(site, |state| *state.invocation == *build.id(), limit).await
+}
+
+/// The actions in the form of finished ones that end now.
+pub(super) fn as_actions(unfinished: &[LiveAction]) -> Vec<Action> {
+    let now = Timestamp::now();
+    let mut converter = Converter::new(unfinished.len() as u64);
+    let convert = |live: &LiveAction| {
+        let age_us = now.micros_since(live.queued);
+        let progress = match live.stage {
+            LiveStage::Queued => Progress::Queued,
+            LiveStage::Fetching => Progress::Preparing,
+            LiveStage::Running | LiveStage::Uploading => Progress::Running,
+        };
+        let row = ActionRow {
+            ts: now,
+            instance: live.instance.clone(),
+            digest_function: live.digest_function.clone(),
+            action: live.action.clone(),
+            target: live.target.clone(),
+            mnemonic: live.mnemonic.clone(),
+            output: live.output.clone(),
+            source: live.source.clone(),
+            worker: live.worker.clone(),
+            outcome: Outcome::Executed,
+            queue_us: if progress == Progress::Queued { age_us } else { 0 },
+            total_us: age_us,
+            ..ActionRow::default()
+        };
+        Some(Action { progress: Some(progress), ..converter.convert(row)? })
+    };
+    unfinished.iter().filter_map(convert).collect()
+}
+
+/// What the build waits for, how far it is, and how long it may take.
+pub(super) async fn conclusions(
+    visit: &Visit,
+    build: &Invocation,
+    unfinished: &LiveActions,
+) -> Vec<Conclusion> {
+    let waiting = waiting(unfinished).map(|(tone, text)| {
+        let list = build.url("actions").with("outcome", "unfinished");
+        Conclusion { kind: "waiting", tone, text, url: unfinished.actions.first().map(|_| list) }
+    });
+    [waiting, how_far(build), similar::conclusion(visit, build).await]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn waiting(unfinished: &LiveActions) -> Option<(Tone, Sentence)> {
+    let all = &unfinished.actions;
+    let unmatched = all.iter().filter(|action| action.has_no_worker);
+    let Some(oldest) = unmatched.clone().next().or(all.first()) else {
+        let text = "The cluster has no action from this build now. \
+                    The client works by itself, or waits for an action that another build started.";
+        return unfinished.complete.then(|| (Tone::Running, Sentence::new(text)));
+    };
+    let action = as_actions(std::slice::from_ref(oldest)).pop()?;
+    let named = |start: &str| time_spent::name_action(Sentence::new(start), &action);
+    let age = live::age(oldest);
+    let at_least = if unfinished.complete { "" } else { "at least " };
+    if oldest.has_no_worker {
+        let count = format::plural(unmatched.count() as u64, "queued action");
+        let start = format!("No worker has the platform for {at_least}{count}; ");
+        return Some((Tone::Bad, named(&start).words(format!(" has waited for {age}."))));
+    }
+    let start = match all.len() {
+        1 if unfinished.complete => "The build waits for ".to_owned(),
+        _ => format!("The build waits for {at_least}{}, among them ", count_by_stage(all)),
+    };
+    let state = |sentence: Sentence| match oldest.stage {
+        LiveStage::Queued => sentence.words("is still queued"),
+        LiveStage::Fetching => sentence.words("is being prepared on ").name(&oldest.worker),
+        LiveStage::Running => sentence.words("is running on ").name(&oldest.worker),
+        LiveStage::Uploading => sentence.words("is storing its outputs on ").name(&oldest.worker),
+    };
+    let sentence = named(&start).words(format!(", which was requested {age} ago and "));
+    Some((Tone::Running, state(sentence).words(".")))
+}
+
+/// `2 running and 3 unstarted actions`.
+fn count_by_stage(all: &[LiveAction]) -> String {
+    let has_started =
+        |it: &&LiveAction| matches!(it.stage, LiveStage::Running | LiveStage::Uploading);
+    let total = all.len() as u64;
+    let running = all.iter().filter(has_started).count() as u64;
+    let noun = |count, adjective| format::plural(count, &format!("{adjective} action"));
+    match (running, total - running) {
+        (0, _) => noun(total, "unstarted"),
+        (_, 0) => noun(total, "running"),
+        (_, rest) => format!("{} running and {}", format::count(running), noun(rest, "unstarted")),
+    }
+}
+
+fn how_far(build: &Invocation) -> Option<Conclusion> {
+    let totals = &build.summary.actions;
+    let finished = totals.hits + totals.executed + totals.merged + totals.uploaded;
+    let mut text = match reported_count(&build.events.log) {
+        Some((done, known)) => {
+            format!("Bazel last reported {done} of {known} known actions as done")
+        }
+        None if finished > 0 => {
+            format!("The cluster has recorded {}", format::plural(finished, "finished action"))
+        }
+        None => return None,
+    };
+    let tests = &build.events.tests;
+    if !tests.is_empty() {
+        let ended = tests.iter().filter(|test| test.status != TestStatus::Pending).count();
+        let all = format::plural(tests.len() as u64, "test");
+        text += &format!(", with results for {} of {all}", format::count(ended as u64));
+    }
+    let url = Some(build.url("actions"));
+    Some(Conclusion { kind: "progress", tone: Tone::Info, text: Sentence::new(text + "."), url })
+}
+
+/// The two numbers of Bazel's last line like `[1,234 / 5,678] Compiling…`.
+fn reported_count(log: &Log) -> Option<(String, String)> {
+    static COUNT: LazyLock<Option<Regex>> = LazyLock::new(|| {
+        Regex::new(r"^(?:\([0-9:]{8}\) )?\[([0-9,]{1,13}) / ([0-9,]{1,13})\] ").ok()
+    });
+    let text = if log.tail.is_empty() { &log.head } else { &log.tail }.as_bytes();
+    let screen = ansi::parse(&text[text.len().saturating_sub(SEARCHED_LOG_BYTES)..]);
+    let found = screen.lines().rev().find_map(|line| COUNT.as_ref()?.captures(line.text()))?;
+    Some((found[1].to_owned(), found[2].to_owned()))
+}
+
+pub(super) fn table(visit: &Visit, actions: &[LiveAction]) -> Table {
+    let columns =
+        [Column::main("Action"), Column::prose("State").wide_only(), Column::number("Age")];
+    let mut table = Table::new("Actions in progress", columns);
+    for action in actions {
+        let Some(url) = live::url(action) else { continue };
+        let place = first_of([&action.worker, &action.waiting]);
+        table.row(&[
+            &live::title(action, |name| visit.link(&url, name)),
+            &labels::joined(&[live::stage(action).1, place]),
+            &live::age(action),
+        ]);
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn action(name: &str, stage: LiveStage) -> LiveAction {
+        LiveAction {
+            target: format!("//:{name}"),
+            digest_function: "sha256".into(),
+            action: format!("{}/1", "a".repeat(64)),
+            worker: "w".into(),
+            // In the future, so that the age is 0.
+            queued: Timestamp(i64::MAX),
+            stage,
+            ..LiveAction::default()
+        }
+    }
+
+    fn says(actions: &[LiveAction], complete: bool) -> Option<String> {
+        Some(waiting(&LiveActions { actions: actions.into(), complete })?.1.to_string())
+    }
+
+    #[test]
+    fn says_what_the_build_waits_for() {
+        let mut actions = [action("a", LiveStage::Running), action("b", LiveStage::Queued)];
+        let end = "//:a, which was requested 0 ms ago and is running on w.";
+        assert_eq!(says(&actions[..1], true), Some(format!("The build waits for {end}")));
+        let start = "The build waits for at least 1 running and 1 unstarted action, among them";
+        assert_eq!(says(&actions, false), Some(format!("{start} {end}")));
+        actions[1].has_no_worker = true;
+        let stuck = "No worker has the platform for 1 queued action; //:b has waited for 0 ms.";
+        assert_eq!(says(&actions, true).unwrap(), stuck);
+    }
+
+    #[test]
+    fn does_not_take_a_silent_scheduler_for_an_empty_queue() {
+        assert_eq!(says(&[], false), None);
+        assert!(says(&[], true).is_some());
+    }
+
+    #[test]
+    fn reads_the_last_count_that_bazel_printed() {
+        let count = |head: &str| reported_count(&Log { head: head.into(), ..Log::default() });
+        let log = "[3 / 9] Compiling a.cc\n\x1b[32m[1,200 / 5,000]\x1b[0m 4 actions\ntest says [7 / 8] ok\n";
+        assert_eq!(count(log), Some(("1,200".into(), "5,000".into())));
+        assert_eq!(count("[1/2] ninja\n"), None);
+    }
+}

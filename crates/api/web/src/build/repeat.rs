@@ -1,0 +1,139 @@
+//! The shell command that repeats a build.
+
+use std::borrow::Cow;
+
+use bbb_build_events::{Build, REDACTED};
+use maud::{Markup, Render, html};
+use serde::Serialize;
+
+/// Options that identify one run. Repeating them would file the new build under the old id.
+const IDENTIFYING: [&str; 2] = ["--invocation_id=", "--build_request_id="];
+
+#[derive(Debug, Serialize)]
+pub(super) struct Repeat {
+    /// The command for a POSIX shell.
+    pub(super) command: String,
+    /// The options that the command lacks, because their values were not stored.
+    pub(super) redacted_options: Vec<String>,
+}
+
+impl Repeat {
+    /// The whole build. `None` while the command is not known.
+    pub(super) fn of_build(build: &Build) -> Option<Self> {
+        let has_file = build.explicit_options.iter().any(|option| names_patterns(option));
+        let patterns = build.patterns.iter().filter(|_| !has_file);
+        Self::new(&build.command, build.explicit_options.iter(), patterns)
+    }
+
+    /// `command` for some targets, with the options of `build`.
+    pub(super) fn of_targets<'a>(
+        build: &'a Build,
+        command: &'a str,
+        labels: impl IntoIterator<Item = &'a String>,
+    ) -> Option<Self> {
+        let options = build.explicit_options.iter().filter(|option| !names_patterns(option));
+        Self::new(command, options, labels.into_iter())
+    }
+
+    fn new<'a>(
+        command: &'a str,
+        options: impl Iterator<Item = &'a String>,
+        patterns: impl Iterator<Item = &'a String>,
+    ) -> Option<Self> {
+        let (redacted, options): (Vec<_>, Vec<_>) = (options.map(String::as_str))
+            .filter(|option| !identifies_run(option))
+            .partition(|option| option.contains(REDACTED));
+        let patterns: Vec<_> = patterns.map(String::as_str).collect();
+        let mut words = vec!["bazel", command];
+        words.extend(options);
+        if patterns.iter().any(|pattern| pattern.starts_with('-')) {
+            words.push("--");
+        }
+        words.extend(patterns);
+        let before_value = redacted.iter().filter_map(|option| option.split(REDACTED).next());
+        let redacted_options = before_value.map(|start| format!("{start}…")).collect();
+        (!command.is_empty()).then(|| Self { command: shell_line(&words), redacted_options })
+    }
+}
+
+impl Render for Repeat {
+    fn render(&self) -> Markup {
+        html! {
+            (bbb_html::command(&self.command))
+            @if !self.redacted_options.is_empty() {
+                p.muted {
+                    "Add these options yourself, because their values are not stored: "
+                    code { (self.redacted_options.join(" ")) }
+                }
+            }
+        }
+    }
+}
+
+/// With the origin of a CI job, a run with local changes would count as a result of that commit.
+fn identifies_run(option: &str) -> bool {
+    let key = option.strip_prefix("--build_metadata=").and_then(|pair| pair.split('=').next());
+    key.is_some_and(|key| bbb_build_events::describes_origin(&key.to_ascii_uppercase()))
+        || IDENTIFYING.iter().any(|name| option.starts_with(name))
+}
+
+/// Bazel refuses this option beside patterns.
+fn names_patterns(option: &str) -> bool {
+    option.starts_with("--target_pattern_file=")
+}
+
+/// Joins `words` so that a POSIX shell splits the line into the same words.
+pub(super) fn shell_line(words: &[impl AsRef<str>]) -> String {
+    words.iter().map(|word| quote(word.as_ref())).collect::<Vec<_>>().join(" ")
+}
+
+fn quote(word: &str) -> Cow<'_, str> {
+    // Outside of an option, `=` can make an assignment, or an expansion in zsh.
+    let punctuation = if word.starts_with('-') { "-_./:@+,=" } else { "-_./:@+," };
+    if !word.is_empty()
+        && word.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+    {
+        return word.into();
+    }
+    // A terminal acts on pasted control characters even between quotes.
+    let word = word.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
+    format!("'{}'", word.replace('\'', r"'\''")).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn leaves_out_ids_and_secrets_and_protects_negative_patterns() {
+        let options = [
+            "--copt=-DA=a b",
+            "--invocation_id=1",
+            "--build_metadata=ROLE=CI",
+            "--target_pattern_file=targets",
+            "--test_env=KEY=<redacted:1a2b>",
+            "-k",
+        ];
+        let explicit_options = options.map(String::from).into();
+        let build = Build { explicit_options, ..Build::default() };
+        let patterns = ["//a:*".into(), "-//a:b".into()];
+        let repeat = Repeat::of_targets(&build, "test", &patterns).unwrap();
+        assert_eq!(repeat.command, "bazel test '--copt=-DA=a b' -k -- '//a:*' -//a:b");
+        assert_eq!(repeat.redacted_options, ["--test_env=KEY=…"]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(16))]
+
+        #[test]
+        fn a_shell_reads_the_same_words(
+            words in prop::collection::vec("[-q=é'\"\\\\$`*?~#!;&|(){} \n\t]{0,6}", 1..100),
+        ) {
+            let script = format!(r"printf '%s\0' {}", shell_line(&words));
+            let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+            prop_assert_eq!(String::from_utf8(output.stdout).unwrap(), words.join("\0") + "\0");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! A build as short Markdown, for pull requests, CI summaries and coding agents.
+
+use axum::response::IntoResponse;
+use bbb_html::{Url, format};
+use bbb_rows::BuildStatus;
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+
+use super::failures::Failure;
+use super::invocation::Invocation;
+use super::next_steps::NextSteps;
+use super::overview::{self, View};
+use super::{frame, labels};
+use crate::conclusion::Conclusion;
+use crate::markdown::{self, Document, Links, code, code_block};
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+/// The sizes of the four parts, which add up to 16 KiB. So no part can push out another.
+const VERDICT_BYTES: usize = 2 << 10;
+const FAILURES_BYTES: usize = 9 << 10;
+const CONCLUSIONS_BYTES: usize = 2 << 10;
+const NEXT_STEPS_BYTES: usize = 3 << 10;
+const FAILURES: usize = 5;
+/// The most output of one failure, and of one of its lines.
+const OUTPUT_BYTES: usize = 1500;
+const LINE_CHARS: usize = 200;
+
+pub(super) fn url(build: &Invocation) -> Url {
+    Url::new(&format!("{}.md", urls::build(build.id())))
+}
+
+/// Answers 202 instead of 200 while a later request may get more.
+pub(super) async fn page(visit: Visit) -> Answer {
+    let id = visit.param("id");
+    let build = Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))?;
+    let view = overview::view(&visit, &build, FAILURES).await?;
+    let links = Links { base: visit.site.access.base_url(&visit.host) };
+    let text = [
+        verdict(&build, &view, &links),
+        failures(&view.failures.items, &links, visit.is_guest()),
+        conclusions(&view.conclusions, &links, visit.is_guest()),
+        next_steps(&build, &view, &links),
+    ];
+    let status = if is_settled(&build) { StatusCode::OK } else { StatusCode::ACCEPTED };
+    // Some browsers would offer Markdown as a download.
+    let content_type = if visit.wants_html() {
+        "text/plain; charset=utf-8"
+    } else {
+        "text/markdown; charset=utf-8"
+    };
+    Ok((status, [(CONTENT_TYPE, content_type)], text.concat()).into_response())
+}
+
+/// Whether the last event has arrived, and the rows of the actions that Bazel counts.
+fn is_settled(build: &Invocation) -> bool {
+    let events = &build.events;
+    let runners = events.metrics.iter().flat_map(|metrics| &metrics.runners);
+    let remote = runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
+    let reported = remote.map(|runner| runner.count).fold(0, u64::saturating_add);
+    !build.live || events.complete && build.summary.action_count() >= reported
+}
+
+fn verdict(build: &Invocation, view: &View, links: &Links) -> String {
+    let summary = &build.summary;
+    let origin = &summary.origin;
+    let mut document = Document::new(VERDICT_BYTES);
+    document.push(&format!("## {}: {}", labels::build(summary.status).1, code(&summary.title())));
+    let mut facts = vec![format::millis(summary.duration_ms)];
+    facts.extend(view.counts(build).iter().map(|count| markdown::words(count)));
+    let sources = [&format::clip(&origin.branch, 80), format::short(&origin.commit)];
+    facts.extend(sources.into_iter().filter(|text| !text.is_empty()).map(code));
+    facts.push(links.to("Open the build", &urls::build(build.id())));
+    document.push(&facts.join(" · "));
+    document.push(match summary.status {
+        BuildStatus::Running => "The build has not ended. This is what has arrived so far.",
+        BuildStatus::Disconnected => "The client stopped sending events before the result.",
+        _ => "",
+    });
+    for warning in &build.warnings {
+        document.push(&format!("Incomplete: {}", code(warning)));
+    }
+    document.finish()
+}
+
+/// Each failure gets an equal share of the space.
+fn failures(failures: &[Failure], links: &Links, is_guest: bool) -> String {
+    let share = FAILURES_BYTES / failures.len().max(1);
+    let of_failure = |failure: &Failure| {
+        let mut document = Document::new(share);
+        let name = if failure.label.is_empty() {
+            "The build failed".to_owned()
+        } else {
+            code(&failure.label)
+        };
+        let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !is_guest);
+        if !url.is_some_and(|url| document.push(&format!("### {}", links.to(&name, url)))) {
+            document.push(&format!("### {name}"));
+        }
+        document.push(&code(&failure.message));
+        document.push(&list(&failure.history, links, is_guest));
+        let output = output(failure);
+        // A third of the lines still holds the first error, with which the output begins.
+        for bytes in [OUTPUT_BYTES, OUTPUT_BYTES / 3] {
+            if output.is_empty() || document.push(&code_block("text", &shortened(&output, bytes))) {
+                break;
+            }
+        }
+        document.finish()
+    };
+    failures.iter().map(of_failure).collect()
+}
+
+fn output(failure: &Failure) -> String {
+    let mut text = String::new();
+    for case in &failure.cases {
+        text += &format!("FAILED {}\n{}", labels::joined(&[&case.suite, &case.name]), case.text);
+    }
+    if let more @ 1.. = failure.failed_cases - failure.cases.len() {
+        text += &format!("({})\n", format::plural(more as u64, "more failed case"));
+    }
+    if !failure.has_case_messages() {
+        text.extend(failure.output.iter().map(|output| &*output.text));
+    }
+    text
+}
+
+/// Cuts long lines, and then drops lines from the middle until about `limit_bytes` are left.
+fn shortened(text: &str, limit_bytes: usize) -> String {
+    let mut lines: Vec<_> = text.lines().map(|line| format::clip(line, LINE_CHARS)).collect();
+    let mut gap = None;
+    while lines.len() > 1 && lines.iter().map(|line| line.len() + 1).sum::<usize>() > limit_bytes {
+        let index = lines.len() * 3 / 4;
+        lines.remove(index);
+        gap = Some(index);
+    }
+    if let Some(index) = gap {
+        lines.insert(index, "…".to_owned());
+    }
+    lines.join("\n")
+}
+
+fn conclusions(conclusions: &[Conclusion], links: &Links, is_guest: bool) -> String {
+    let mut document = Document::new(CONCLUSIONS_BYTES);
+    let block = |count| format!("### Findings\n\n{}", list(&conclusions[..count], links, is_guest));
+    (1..=conclusions.len()).rev().find(|&count| document.push(&block(count)));
+    document.finish()
+}
+
+fn list(conclusions: &[Conclusion], links: &Links, is_guest: bool) -> String {
+    let item = |conclusion: &Conclusion| {
+        let url = conclusion.url.as_ref().filter(|_| !is_guest);
+        let link = url.map(|url| format!(" {}", links.to("Details", url))).unwrap_or_default();
+        format!("- {}{link}\n", conclusion.text.markdown())
+    };
+    conclusions.iter().map(item).collect()
+}
+
+fn next_steps(build: &Invocation, view: &View, links: &Links) -> String {
+    let mut document = Document::new(NEXT_STEPS_BYTES);
+    let failures = &view.failures;
+    if failures.total == 0 {
+        return document.finish();
+    }
+    let NextSteps { repeat_failed_tests, last_green, .. } = &view.next_steps;
+    let mut steps = Vec::new();
+    if let more @ 1.. = failures.total - failures.items.len() {
+        let label = format!("See {}", format::plural(more as u64, "more failure"));
+        steps.push(links.to(label, &urls::build(build.id()).with("offset", failures.items.len())));
+    }
+    if let Some(green) = last_green {
+        let sources = [&*green.branch, format::short(&green.commit)];
+        let sources = sources
+            .into_iter()
+            .filter(|text| !text.is_empty())
+            .map(|text| format!(" {}", code(text)));
+        let link = links.to("Compare with the last green build", &green.url);
+        steps.push(link + &sources.collect::<String>());
+    }
+    if build.has_events() {
+        steps.push(links.to("Read the whole log", &build.url("log").join("raw")));
+    }
+    document.push("### Next steps");
+    document.push(&steps.iter().map(|step| format!("- {step}\n")).collect::<String>());
+    let tests = repeat_failed_tests.as_ref().map(|repeat| (view.next_steps.repeat_title(), repeat));
+    let all = view.repeat.as_ref().map(|repeat| ("Repeat the build".to_owned(), repeat));
+    for (title, repeat) in tests.into_iter().chain(all) {
+        let mut block = format!("{title}:\n\n{}", code_block("sh", &repeat.command));
+        if !repeat.redacted_options.is_empty() {
+            block += &format!(
+                "\n\nAdd these options yourself: {}",
+                code(&repeat.redacted_options.join(" "))
+            );
+        }
+        if document.push(&block) {
+            break;
+        }
+    }
+    document.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_html::ansi;
+
+    use super::*;
+    use crate::excerpt::Excerpt;
+
+    #[test]
+    fn every_failure_keeps_its_first_error_within_the_limit() {
+        let output =
+            format!("a.c:1:1: error: first\n{}", format!("{}\n", "é".repeat(500)).repeat(50));
+        let screen = ansi::parse(output.as_bytes());
+        let failure = |_| Failure {
+            label: "//a:b".into(),
+            message: "m".repeat(600),
+            output: vec![Excerpt::of_failure(&screen, 0..screen.len(), 25)],
+            ..Failure::default()
+        };
+        let all: Vec<_> = (0..FAILURES).map(failure).collect();
+        let text = failures(&all, &Links { base: "http://host".into() }, false);
+        assert_eq!(text.matches("```text\na.c:1:1: error: first\n").count(), FAILURES);
+        assert!(text.len() <= FAILURES_BYTES);
+    }
+}

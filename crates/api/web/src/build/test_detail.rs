@@ -1,0 +1,234 @@
+//! One test of a build: its shards and attempts, and the cases and log of one attempt.
+
+use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
+use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
+use bbb_rows::Timestamp;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::files::{self, ListedFile};
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::list::{Paged, Window};
+use super::repeat::Repeat;
+use super::test_list::{TestSummary, attempt_name, decisive_attempt};
+use super::{attachment, labels, test_findings};
+use crate::conclusion::{self, Conclusion};
+use crate::error::{Error, Result};
+use crate::excerpt::Excerpt;
+use crate::memo::blocking;
+use crate::parts::first_of;
+use crate::secrets::Secrets;
+use crate::visit::{Answer, Visit};
+use crate::{test_case, urls};
+
+const MAX_REPORT_BYTES: u64 = 16 << 20;
+const LOG_LINES: usize = 60;
+const PAGE_ROWS: usize = 20;
+/// The lines from each end of a trace.
+const TRACE_LINES: usize = 20;
+/// The test's action is looked for among this many of its target, up to this long after the build.
+const EXAMINED_RUNS: usize = 8;
+const CLOCK_MARGIN_MS: i64 = 5000;
+
+#[derive(Serialize)]
+struct View<'a> {
+    test: TestSummary<'a>,
+    repeat: Option<Repeat>,
+    attempts: Paged<Numbered<'a>>,
+    /// The `number` of the attempt that the following keys describe.
+    selected: Option<usize>,
+    cases: Paged<TestCase>,
+    /// Why cases are missing.
+    cases_error: Option<String>,
+    log: Option<Excerpt>,
+    files: Paged<ListedFile>,
+    /// What earlier builds say about a failed test.
+    history: Vec<Conclusion>,
+}
+
+#[derive(Serialize)]
+struct Numbered<'a> {
+    number: usize,
+    #[serde(flatten)]
+    attempt: &'a TestAttempt,
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    if !build.has_events() {
+        // A target's history also links to builds whose events have expired.
+        return visit.redirect(&urls::build(build.id()));
+    }
+    let test = requested_test(&visit, &build)?;
+    let selected = visit.parsed("attempt")?.or(decisive_attempt(test).map(|index| index + 1));
+    let attempt = selected.and_then(|number| test.attempts.get(number.checked_sub(1)?));
+    if selected.is_some() && attempt.is_none() {
+        let attempts = format::plural(test.attempts.len() as u64, "attempt");
+        return Err(Error::not_found("No such attempt", format!("This test has {attempts}.")));
+    }
+    let secrets = secrets(&visit, &build, test).await;
+    let read_log = async {
+        let failed = attempt?.status == TestStatus::Failed;
+        Some(
+            attachment::excerpt(&visit, &build, attempt?.log()?, &secrets, failed, LOG_LINES).await,
+        )
+    };
+    let (log, report, history) = tokio::join!(
+        read_log,
+        attachment::report(&visit.site, attempt, MAX_REPORT_BYTES),
+        test_findings::conclusions(&visit, &build, test),
+    );
+    let cases = Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases);
+    let cases_error = report.error.map(|error| secrets.text(&error));
+    let cases = blocking(move || cases.map(|case| test_case::shown(&case, &secrets))).await?;
+    let outputs = attempt.map_or(&[][..], |attempt| &attempt.files);
+    let outputs = Window::named(&visit, "files", PAGE_ROWS)?.cut(outputs);
+    let mut files = outputs.map(|file| ListedFile::new(&build, "", file));
+    files::check_presence(&visit.site, &mut files.items).await?;
+    let attempts =
+        test.attempts.iter().zip(1..).map(|(attempt, number)| Numbered { number, attempt });
+    let view = View {
+        test: TestSummary::new(&build, test),
+        repeat: Repeat::of_targets(&build.events, &build.events.command, [&test.label]),
+        attempts: Window::named(&visit, "attempts", PAGE_ROWS)?.cut(attempts),
+        selected,
+        cases,
+        cases_error,
+        log,
+        files,
+        history,
+    };
+    frame::answer(&visit, &build, Tab::Tests, &view, |page| {
+        page.body(heading(&visit, &build, test, &view)).body(match attempt {
+            Some(attempt) => draw_attempt(&visit, test, attempt, &view),
+            None => empty(
+                "This test has not run",
+                "It is still waiting, was skipped, or could not be built.",
+            ),
+        })
+    })
+}
+
+fn requested_test<'a>(visit: &Visit, build: &'a Invocation) -> Result<&'a Test> {
+    let label =
+        visit.url.get("label").ok_or_else(|| Error::bad_request("Name a test with ?label=."))?;
+    let config = visit.url.get("config").unwrap_or_default();
+    let mut tests = build.events.tests.iter();
+    tests.find(|test| test.label == label && test.configuration.starts_with(config)).ok_or_else(
+        || {
+            Error::not_found(
+                "No such test",
+                format!("The stored events of this build name no test {label}."),
+            )
+        },
+    )
+}
+
+/// Asks for the target's rows, because all those of the build would take much longer to read.
+async fn secrets(visit: &Visit, build: &Invocation, test: &Test) -> Secrets {
+    let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
+    let before = Timestamp(end_ms.saturating_mul(1000));
+    let rows = visit.site.index.target_actions(&test.label, Some(before), EXAMINED_RUNS).await;
+    let runs = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
+    let run = runs.min_by_key(|row| row.invocation != build.id());
+    let secrets = Secrets::of(&visit.site);
+    match run.map(|row| (visit.stores(&row.instance), bbb_action_diff::action_digest(row))) {
+        Some((Ok(stores), Some(action))) => secrets.and_of_action(&*stores.cas, action).await,
+        _ => secrets,
+    }
+}
+
+fn heading(visit: &Visit, build: &Invocation, test: &Test, view: &View<'_>) -> Markup {
+    html! { section {
+        div.toolbar {
+            div {
+                h2 { (view.test.label) }
+                ul.meta {
+                    li { (labels::test(view.test.status)) }
+                    @if view.test.timeout_ms > 0 { li { "Time limit " (format::millis(view.test.timeout_ms)) } }
+                }
+            }
+            div.row {
+                @if !visit.is_guest() { a.button href=(urls::target(&test.label)) { "History" } }
+                a.button href=(build.url("actions").with("target", &test.label)) { "Actions" }
+                @if let Some(repeat) = &view.repeat { (copy_button("Copy Bazel command", &repeat.command)) }
+            }
+        }
+        (conclusion::draw(visit, &view.history))
+        (attempt_table(visit, test, view).or(html! {}))
+        (view.attempts.links(&visit.url))
+    } }
+}
+
+fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
+    let columns = [
+        Column::main("Attempt"),
+        Column::text("Result").wide_only(),
+        Column::text("Where").wide_only(),
+        Column::number("Duration"),
+    ];
+    let mut table = Table::new("Attempts", columns);
+    for &Numbered { number, attempt } in &view.attempts.items {
+        let label = labels::test(attempt.status);
+        let place = if attempt.cached_locally {
+            "local cache".to_owned()
+        } else if attempt.cached_remotely {
+            "remote cache".to_owned()
+        } else {
+            labels::joined(&[&attempt.strategy, &attempt.host])
+        };
+        let url = visit.url.without("cases").without("files").with("attempt", number);
+        table.row(&[
+            &html! {
+                (label.icon())
+                a href=(url) { (attempt_name(test, attempt)) }
+                @if view.selected == Some(number) && view.attempts.total > 1 { span.muted { " · shown below" } }
+                span.sub { (format::clip(&attempt.details, 300)) }
+            },
+            &label.1,
+            &place,
+            &format::millis(attempt.duration_ms),
+        ]);
+    }
+    table
+}
+
+fn draw_attempt(visit: &Visit, test: &Test, attempt: &TestAttempt, view: &View<'_>) -> Markup {
+    let name = if view.attempts.total > 1 { attempt_name(test, attempt) } else { String::new() };
+    html! {
+        @if view.cases.total > 0 || view.cases_error.is_some() {
+            (section_with("Cases", name, html! {
+                @if let Some(error) = &view.cases_error { p.muted { (error) } }
+                (case_table(visit, test, attempt, &view.cases.items).or(html! {}))
+                (view.cases.links(&visit.url))
+            }))
+        }
+        @if let Some(log) = &view.log {
+            (section_with("Log", html! { @if let Some(url) = &log.url { a href=(url) { "Full log" } } }, log))
+        }
+        @if view.files.total > 0 {
+            (section("Files", html! { (files::table(&view.files.items)) (view.files.links(&visit.url)) }))
+        }
+    }
+}
+
+fn case_table(visit: &Visit, test: &Test, attempt: &TestAttempt, cases: &[TestCase]) -> Table {
+    let columns =
+        [Column::main("Case"), Column::text("Suite").wide_only(), Column::number("Duration")];
+    let mut table = Table::new("Cases", columns);
+    for case in cases {
+        let (tone, label) = test_case::label(case.status);
+        let history = test_case::url(&test.label, case, attempt.shard);
+        let trace = test_case::trace(case, TRACE_LINES).text;
+        table.row(&[
+            &html! {
+                (status_icon(tone, label))
+                (visit.link(&history, format::clip(first_of([&case.name, "(no name)"]), 300)))
+                @if !trace.is_empty() { pre.trace { (trace) } }
+            },
+            &format::clip(&case.suite, 300),
+            &labels::or_dash(case.duration_ms, format::millis),
+        ]);
+    }
+    table
+}

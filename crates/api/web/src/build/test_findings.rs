@@ -1,0 +1,236 @@
+//! Answers "is it my change?" for a failed test, from its results in earlier builds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bbb_build_events::{Test, TestStatus};
+use bbb_html::{Tone, Url, format};
+use bbb_rows::Timestamp;
+use bbb_trends::failed_test::{self, FLAKY_DAYS, FailedTest, Finding, Flakes, Verdict};
+use tokio::time::{Instant, timeout_at};
+
+use super::invocation::Invocation;
+use crate::conclusion::{Conclusion, Sentence};
+use crate::error::Result;
+use crate::memo::Version;
+use crate::site::Site;
+use crate::urls;
+use crate::visit::Visit;
+
+/// How many results are read at first, and how many if those leave a question open.
+const READ_ROWS: [usize; 2] = [60, 1000];
+/// The longest wait for them. A slow bucket must not hold back the failure itself.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+/// Findings are reused for up to this long, because the page of a running build refreshes every second.
+const REUSE_SECONDS: u64 = 10;
+/// A build that began earlier counts if it ended at most this much later.
+const OVERLAP_MS: i64 = 15 * 60_000;
+
+/// Empty unless the test ran and failed, and for a guest, who may know nothing of other builds.
+pub(super) async fn conclusions(visit: &Visit, build: &Invocation, test: &Test) -> Vec<Conclusion> {
+    if visit.is_guest() || !matches!(test.status, TestStatus::Failed | TestStatus::Timeout) {
+        return Vec::new();
+    }
+    let failed = failed_test(build, test);
+    let key = format!("{} {} {}", build.id(), test.configuration, test.label);
+    let version = Version { number: visit.now / REUSE_SECONDS, growing: false };
+    let deadline = Instant::now() + MAX_WAIT;
+    let before = Timestamp(build.summary.end_ms().saturating_add(OVERLAP_MS).saturating_mul(1000));
+    let compute = async {
+        let mut findings = Vec::new();
+        for limit in READ_ROWS {
+            let read = timeout_at(deadline, read(&visit.site, &failed, before, limit)).await;
+            let Ok(Ok((found, has_older))) = read else { break };
+            findings = found;
+            if !has_older || !failed_test::needs_older_rows(&findings) {
+                break;
+            }
+        }
+        Ok(findings)
+    };
+    let findings = visit.site.build_memos.test_findings.get(&key, version, compute).await;
+    let findings = findings.unwrap_or_else(|_| Arc::default());
+    if findings.is_empty() {
+        let text = Sentence::new("The earlier results of this test could not be read just now.");
+        let url = Some(urls::target(&test.label));
+        return vec![Conclusion {
+            kind: "test_history_unavailable",
+            tone: Tone::Neutral,
+            text,
+            url,
+        }];
+    }
+    findings.iter().map(|finding| conclusion(finding, &failed)).collect()
+}
+
+fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
+    let origin = &build.summary.origin;
+    let failures = test.attempts.iter().filter(|attempt| attempt.status.is_failure());
+    let any_run_passed = test.runs > 1 && failures.clone().count() < test.attempts.len();
+    let attempts = failures.map(|attempt| attempt.attempt as usize).max().unwrap_or(1);
+    FailedTest {
+        label: test.label.clone(),
+        config: test.configuration.clone(),
+        failed_attempts: if any_run_passed { 1 } else { attempts },
+        build: failed_test::Build {
+            id: build.id().to_owned(),
+            started: Timestamp(build.summary.start_ms.saturating_mul(1000)),
+            repo: origin.repo.clone(),
+            branch: origin.branch.clone(),
+            commit: origin.commit.clone(),
+            user: origin.user.clone(),
+            is_ci: origin.role.eq_ignore_ascii_case("CI"),
+        },
+    }
+}
+
+/// The findings from the latest `limit` results, and whether there may be older ones.
+async fn read(
+    site: &Site,
+    test: &FailedTest,
+    before: Timestamp,
+    limit: usize,
+) -> Result<(Vec<Finding>, bool)> {
+    let mut rows = site.index.test_history(&test.label, Some(before), limit).await?;
+    let has_older = rows.len() == limit;
+    if let Some(cut) = rows.last().filter(|_| has_older).map(|row| row.ts) {
+        // The limit may have cut off the shard that failed.
+        rows.retain(|row| row.ts != cut);
+    }
+    let test = test.clone();
+    Ok((site.index.read(move |db| failed_test::findings(db, &test, &rows)).await?, has_older))
+}
+
+fn conclusion(finding: &Finding, test: &FailedTest) -> Conclusion {
+    let history = urls::target(&test.label);
+    let result = |verdict: &Verdict| urls::test(&verdict.build.id, &test.label, &verdict.config);
+    let (kind, tone, url) = match finding {
+        Finding::PassedOnSameInputs(id) => ("passed_on_same_inputs", Tone::Warn, urls::build(id)),
+        Finding::Flaky(_) => ("flaky", Tone::Warn, Url::new("/tests/flaky").with("q", &test.label)),
+        Finding::Persistent(_) => ("fails_repeatedly", Tone::Bad, history),
+        Finding::Failing { latest, .. } => ("fails_on_default_branch", Tone::Warn, result(latest)),
+        Finding::FailingInSomeConfigs(it) => {
+            ("fails_in_some_configurations", Tone::Warn, result(it))
+        }
+        Finding::Fixed { failed, .. } => ("fixed_on_default_branch", Tone::Info, result(failed)),
+        Finding::Passed(pass) => ("passed_on_default_branch", Tone::Info, result(pass)),
+        Finding::PassedHere(pass) => {
+            ("passed_on_this_branch", Tone::Info, urls::compare(&pass.build.id, &test.build.id))
+        }
+        Finding::NoBaseline => ("no_baseline", Tone::Neutral, history),
+    };
+    Conclusion { kind, tone, text: sentence(finding, test), url: Some(url) }
+}
+
+fn sentence(finding: &Finding, test: &FailedTest) -> Sentence {
+    let on = |words: &str, it: &Verdict| Sentence::new(words).name(&it.build.branch);
+    let end = |start: Sentence, verdict: &Verdict| start.words(circumstances(verdict, test));
+    match finding {
+        Finding::PassedOnSameInputs(_) => {
+            Sentence::new("Flaky: another build passed this test on the same inputs.")
+        }
+        Finding::Flaky(Flakes { times, only_on_branch }) => {
+            let times = if *times == 1 { "once".into() } else { format::plural(*times, "time") };
+            let place = if *only_on_branch { ", only on this branch" } else { "" };
+            Sentence::new(format!(
+                "Flaky: {times} in the {FLAKY_DAYS} days before this build{place}."
+            ))
+        }
+        Finding::Persistent(times) => Sentence::new(format!(
+            "Failed {times} times in a row, so this may be more than a flake."
+        )),
+        Finding::Failing { latest, builds, since: Some(commit) } => {
+            let start = on("Also fails on ", latest).words(" since ").name(format::short(commit));
+            let count =
+                if *builds > 1 { format!(" in {builds} builds, last") } else { String::new() };
+            end(start.words(format!(". It failed there{count}")), latest)
+        }
+        Finding::Failing { latest, builds: 1, .. } => {
+            end(on("Also failed in the latest build of ", latest).words(","), latest)
+        }
+        Finding::Failing { latest, builds, .. } => {
+            let start = on(&format!("Also failed in the latest {builds} builds of "), latest);
+            end(start.words(", last"), latest)
+        }
+        Finding::FailingInSomeConfigs(failure) => on("On ", failure).words(
+            " it fails in some configurations and passes in others. This build has yet another.",
+        ),
+        Finding::Fixed { passed, .. } => {
+            let start = on("Was broken on ", passed).words(", and passes there since ");
+            end(start.name(format::short(&passed.build.commit)).words(","), passed)
+                .words(" Check that you have that commit.")
+        }
+        Finding::Passed(pass) => end(at_commit(on("Passed on ", pass), pass), pass),
+        Finding::PassedHere(pass) if pass.build.branch.is_empty() => {
+            end(Sentence::new("Passed for ").name(&pass.build.user), pass)
+        }
+        Finding::PassedHere(pass) => end(Sentence::new("Passed on this branch"), pass),
+        Finding::NoBaseline => Sentence::new(
+            "Whether it also fails without your change is not known: no earlier result of CI on the default branch was found.",
+        ),
+    }
+}
+
+fn at_commit(start: Sentence, verdict: &Verdict) -> Sentence {
+    match &*verdict.build.commit {
+        "" => start,
+        commit => start.words(" at ").name(format::short(commit)).words(","),
+    }
+}
+
+/// ` 2 hours before this build (cached).`
+fn circumstances(verdict: &Verdict, test: &FailedTest) -> String {
+    let time = match test.build.started.micros_since(verdict.build.started) / 60_000_000 {
+        0 => "less than a minute".to_owned(),
+        minutes @ 1..120 => format::plural(minutes, "minute"),
+        minutes @ 120..2880 => format::plural(minutes / 60, "hour"),
+        minutes => format::plural(minutes / 1440, "day"),
+    };
+    let remark = match (verdict.cached, verdict.config == test.config) {
+        (false, true) => "",
+        (true, true) => " (cached)",
+        (false, false) => " (with other build options)",
+        (true, false) => " (cached, with other build options)",
+    };
+    format!(" {time} before this build{remark}.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sentences_name_the_commit_the_time_and_what_differed() {
+        let build = |minute: i64| failed_test::Build {
+            started: Timestamp(minute * 60_000_000),
+            branch: "main".into(),
+            commit: "0123456789".into(),
+            ..Default::default()
+        };
+        let test = FailedTest {
+            label: "//:a".into(),
+            config: "a".into(),
+            failed_attempts: 1,
+            build: build(200),
+        };
+        let verdict = |minute, config: &str| Verdict {
+            build: build(minute),
+            config: config.into(),
+            passed: true,
+            cached: false,
+        };
+        let text = |finding| sentence(&finding, &test).to_string();
+        assert_eq!(
+            text(Finding::Passed(verdict(0, "b"))),
+            "Passed on main at 01234567, 3 hours before this build (with other build options)."
+        );
+        assert_eq!(
+            text(Finding::Failing {
+                latest: verdict(199, "a"),
+                builds: 2,
+                since: Some("abc".into())
+            }),
+            "Also fails on main since abc. It failed there in 2 builds, last 1 minute before this build."
+        );
+    }
+}

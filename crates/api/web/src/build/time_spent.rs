@@ -1,0 +1,270 @@
+//! Says where the time of a build went, or what a running build waits for.
+
+use bbb_html::{Tone, Url, format};
+use bbb_rows::{Outcome, QueueCause};
+use bbb_timeline::{Action, Cause, Delay, Step, TimeSpent, Timeline};
+use tokio::time::timeout;
+
+use super::invocation::Invocation;
+use super::{attachment, labels, progress, timing};
+use crate::conclusion::{Conclusion, Sentence};
+use crate::live;
+use crate::visit::Visit;
+
+/// The overview lays out a build only up to these sizes. The timing page has the answer for larger ones.
+const MAX_OVERVIEW_ROWS: u64 = 20_000;
+const MAX_OVERVIEW_PROFILE_BYTES: u64 = 1 << 20;
+const MAX_NAME_CHARS: usize = 120;
+/// A shorter delay is no reason for a warning.
+const NOTABLE_DELAY_US: u64 = 10_000_000;
+
+/// The conclusions for the overview.
+pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
+    let unfinished = progress::read(&visit.site, build).await;
+    if build.is_running() || !unfinished.actions.is_empty() {
+        return progress::conclusions(visit, build, &unfinished).await;
+    }
+    let profile_bytes = build.events.profile().and_then(attachment::size_bytes).unwrap_or(0);
+    if build.summary.action_rows() > MAX_OVERVIEW_ROWS || profile_bytes > MAX_OVERVIEW_PROFILE_BYTES
+    {
+        return of_metrics(build).into_iter().collect();
+    }
+    match timeout(live::MAX_WAIT, timing::load(&visit.site, build, &[])).await {
+        Ok(Ok(timeline)) => of_timeline(visit, build, &timeline).into_iter().collect(),
+        _ => of_metrics(build).into_iter().collect(),
+    }
+}
+
+/// The conclusion about a build that has ended.
+pub(super) fn of_timeline(
+    visit: &Visit,
+    build: &Invocation,
+    timeline: &Timeline,
+) -> Option<Conclusion> {
+    let spent = timeline.time_spent.as_ref()?;
+    // The time of an action without a row would pass for time outside of the cluster.
+    if !spent.has_profile && lacks_rows(build, visit.site.build_memos.max_rows) {
+        return None;
+    }
+    let (kind, text) = describe(spent, build.summary.duration_ms.saturating_mul(1000));
+    let is_delayed = matches!(spent.cause, Cause::Delay(_) | Cause::Step(_, Some(_)));
+    let tone =
+        if is_delayed && spent.part_us >= NOTABLE_DELAY_US { Tone::Warn } else { Tone::Info };
+    Some(Conclusion { kind, tone, text, url: Some(evidence(visit, build, &spent.cause)) })
+}
+
+/// What Bazel's own figures say, without a look at single actions.
+fn of_metrics(build: &Invocation) -> Option<Conclusion> {
+    let path_us = build.events.metrics.as_ref()?.critical_path_ms.saturating_mul(1000);
+    let share = format::micros_of(path_us, build.summary.duration_ms.saturating_mul(1000));
+    (path_us > 0).then(|| Conclusion {
+        kind: "time_critical_path",
+        tone: Tone::Info,
+        text: Sentence::new(format!("The longest chain of dependent actions took {share}.")),
+        url: Some(build.url("timing")),
+    })
+}
+
+fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
+    let runners = build.events.metrics.iter().flat_map(|metrics| &metrics.runners);
+    let remote = runners.filter(|runner| runner.name == "remote").map(|runner| runner.count).max();
+    let totals = &build.summary.actions;
+    build.summary.action_rows() > max_rows || remote > Some(totals.executed + totals.merged)
+}
+
+fn evidence(visit: &Visit, build: &Invocation, cause: &Cause) -> Url {
+    let sorted = |order| build.url("actions").with("sort", order);
+    match cause {
+        Cause::Step(Step { action: Some(action), .. }, _) if action.outcome != Outcome::Miss => {
+            if visit.is_guest() {
+                build.url("actions").with("q", action.short_hash())
+            } else {
+                labels::action_url(build.id(), action)
+            }
+        }
+        Cause::Delay(Delay::Queue(_)) => sorted("queue"),
+        Cause::Delay(Delay::Fetch) => sorted("fetch"),
+        Cause::Delay(Delay::Upload) => sorted("upload"),
+        _ => build.url("timing"),
+    }
+}
+
+/// The kind of the conclusion, and its sentence.
+fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
+    let share = format::micros_of(spent.part_us, duration_us);
+    let went_to = |what: &str| Sentence::new(format!("{share} went to {what}"));
+    let during = |what: &str| Sentence::new(format!("For {share}, {what}"));
+    let with_longest = |start: Sentence, step: &Step| {
+        let took = format!(", took {}.", format::micros(step.duration_us));
+        name_step(start.words("; the longest, "), step).words(took)
+    };
+    let place = if spent.has_profile { "" } else { " in the cluster" };
+    match &spent.cause {
+        Cause::Startup => ("time_startup", went_to("starting Bazel, before it loaded any target.")),
+        Cause::Repositories(longest) => {
+            let start = went_to("fetching external repositories; the slowest was ");
+            ("time_repositories", start.name(longest).words("."))
+        }
+        Cause::Analysis => ("time_analysis", went_to("loading and analysis.")),
+        Cause::Preparation => {
+            ("time_preparation", went_to("starting Bazel, loading and analysis."))
+        }
+        Cause::Step(step, delay) => {
+            ("time_step", name_step(went_to(""), step).words(explain_step(step, *delay)).words("."))
+        }
+        Cause::Parallel(count, longest) => (
+            "time_parallel",
+            with_longest(went_to(&format!("{count} long actions side by side")), longest),
+        ),
+        Cause::Chain(count, longest) => {
+            let chain = format!(
+                "a chain of {} actions that each need the one before",
+                format::count(*count as u64)
+            );
+            ("time_chain", with_longest(went_to(&chain), longest))
+        }
+        Cause::Delay(delay) => {
+            let (kind, what) = explain_delay(*delay);
+            (kind, during(&what))
+        }
+        Cause::Serial(longest) => (
+            "time_serial",
+            with_longest(
+                during(&format!("only one action at a time was in progress{place}")),
+                longest,
+            ),
+        ),
+        Cause::Idle if spent.has_profile => {
+            ("time_idle", during("Bazel's profile shows no action in progress."))
+        }
+        Cause::Idle => {
+            ("time_idle", during("no action of this build was in progress in the cluster."))
+        }
+        Cause::Spread(longest) => {
+            let start = Sentence::new(format!("No single action{place} dominates; the longest, "));
+            let end = if spent.part_us > duration_us / 2 {
+                format!(", took {share}, beside other actions.")
+            } else {
+                format!(
+                    ", took {} of {}.",
+                    format::micros(spent.part_us),
+                    format::micros(duration_us)
+                )
+            };
+            ("time_spread", name_step(start, longest).words(end))
+        }
+    }
+}
+
+fn explain_step(step: &Step, delay: Option<(Delay, u64)>) -> String {
+    let Some((delay, delay_us)) = delay else {
+        return match step.action.as_ref().map(|action| action.outcome) {
+            Some(Outcome::Uploaded) => ", which ran on the client",
+            Some(Outcome::Merged) => {
+                ", which waited for an equal action that was already in progress"
+            }
+            _ => "",
+        }
+        .to_owned();
+    };
+    let time = format::micros(delay_us);
+    match delay {
+        Delay::Queue(QueueCause::Retry | QueueCause::Drain) => {
+            format!(", which had to start again after {time}")
+        }
+        Delay::Queue(cause) => format!(", which waited {time} for a worker{}", because(cause)),
+        Delay::Fetch => format!(", whose worker fetched inputs for {time}"),
+        Delay::Upload => format!(", whose worker stored outputs for {time}"),
+        Delay::Client => format!(
+            ", where the client spent {time} before and after the request, as for transfers"
+        ),
+    }
+}
+
+fn explain_delay(delay: Delay) -> (&'static str, String) {
+    match delay {
+        Delay::Queue(QueueCause::Retry | QueueCause::Drain) => {
+            ("time_queue", "actions waited, or ran in attempts that had to be repeated.".to_owned())
+        }
+        Delay::Queue(cause) => {
+            ("time_queue", format!("actions waited for a worker{}.", because(cause)))
+        }
+        Delay::Fetch => ("time_fetch", "workers were fetching inputs.".to_owned()),
+        Delay::Upload => ("time_upload", "workers were storing outputs.".to_owned()),
+        Delay::Client => ("time_client", "the client was busy.".to_owned()),
+    }
+}
+
+fn because(cause: QueueCause) -> &'static str {
+    match cause {
+        QueueCause::NoWorker => " because none had the requested platform",
+        QueueCause::OwnActions => " because this build's own actions filled the slots",
+        QueueCause::OtherActions => " because other builds filled most slots",
+        QueueCause::SchedulerMoved => " because the cluster had no scheduler",
+        QueueCause::Retry | QueueCause::Drain | QueueCause::Unknown => "",
+    }
+}
+
+fn name_step(sentence: Sentence, step: &Step) -> Sentence {
+    match &step.action {
+        Some(action) => name_action(sentence, action),
+        None => sentence.name(format::clip(&step.name, MAX_NAME_CHARS)),
+    }
+}
+
+/// Appends `main.c` of `//app:app`, or the label alone if the file only repeats it.
+pub(super) fn name_action(sentence: Sentence, action: &Action) -> Sentence {
+    let [name, detail] =
+        [action.name(), action.detail()].map(|it| format::clip(&it, MAX_NAME_CHARS));
+    let repeats_label =
+        action.source.is_empty() && detail.split('.').next() == name.rsplit(':').next();
+    if detail.is_empty() || repeats_label {
+        return sentence.name(name);
+    }
+    sentence.name(detail).words(" of ").name(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_rows::ActionRow;
+    use bbb_timeline::Converter;
+
+    use super::*;
+
+    const MINUTE_US: u64 = 60_000_000;
+
+    fn step(output: &str, source: &str) -> Step {
+        let row = ActionRow {
+            target: "//app:link".into(),
+            output: output.into(),
+            source: source.into(),
+            digest_function: "sha256".into(),
+            action: format!("{}/1", "a".repeat(64)),
+            ..ActionRow::default()
+        };
+        let action = Converter::new(1).convert(row);
+        Step { name: "Linking".into(), start_us: 0, duration_us: MINUTE_US, action }
+    }
+
+    fn sentence(cause: Cause, minutes: u64, has_profile: bool) -> String {
+        let spent = TimeSpent { cause, part_us: minutes * MINUTE_US, has_profile };
+        describe(&spent, 11 * MINUTE_US).1.to_string()
+    }
+
+    #[test]
+    fn names_the_step_and_what_it_waited_for() {
+        let delay = Some((Delay::Queue(QueueCause::OtherActions), 8 * MINUTE_US));
+        assert_eq!(
+            sentence(Cause::Step(step("bin/link.exe", ""), delay), 9, true),
+            "9 of 11 minutes went to //app:link, which waited 8 min 00 s for a worker because other builds filled most slots."
+        );
+    }
+
+    #[test]
+    fn speaks_only_of_the_cluster_without_a_profile() {
+        assert_eq!(
+            sentence(Cause::Spread(step("bin/main.pic.d", "app/main.c")), 1, false),
+            "No single action in the cluster dominates; the longest, main.c of //app:link, took 1 min 00 s of 11 min 00 s."
+        );
+    }
+}

@@ -1,0 +1,349 @@
+//! Where a build's time went: the timeline, and the same content as tables.
+
+use std::collections::HashMap;
+use std::io::Read;
+use std::sync::Arc;
+
+use axum::response::IntoResponse;
+use bbb_build_events::{Profile, Redaction};
+use bbb_html::{
+    Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section,
+    section_with,
+};
+use bbb_rows::Timestamp;
+use bbb_timeline::{Step, Timeline, Usage, WorkerUsage};
+use bbb_tracker::LiveAction;
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::attachment::{self, Unreadable};
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::labels::{self, or_dash};
+use super::list::{Paged, Window};
+use super::{progress, time_spent};
+use crate::conclusion::{self, Conclusion};
+use crate::error::{Error, Result};
+use crate::memo::{Version, blocking};
+use crate::parts::quiet_link;
+use crate::site::Site;
+use crate::visit::{Answer, Visit};
+
+pub(super) const SCRIPT: Asset = asset!("timeline.js");
+pub(super) const CANVAS_SCRIPT: Asset = asset!("timeline-canvas.js");
+
+/// The largest profile that is read, as stored.
+const MAX_PROFILE_BYTES: u64 = 64 << 20;
+const PAGE_ROWS: usize = 15;
+
+#[derive(Serialize)]
+struct View<'a> {
+    critical_path: Paged<&'a Step>,
+    critical_path_estimated: bool,
+    phases: Paged<&'a Step>,
+    workers: Paged<&'a WorkerUsage>,
+    mnemonics: Paged<&'a Usage>,
+    notes: &'a [String],
+    conclusions: Vec<Conclusion>,
+}
+
+pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
+    let unfinished = progress::read(&visit.site, &build).await;
+    let timeline = load(&visit.site, &build, &unfinished.actions).await?;
+    let conclusions = if build.is_running() || !unfinished.actions.is_empty() {
+        progress::conclusions(&visit, &build, &unfinished).await
+    } else {
+        time_spent::of_timeline(&visit, &build, &timeline).into_iter().collect()
+    };
+    let window = |name| Window::named(&visit, name, PAGE_ROWS);
+    let view = View {
+        critical_path: window("critical_path")?.cut(&timeline.critical_path),
+        critical_path_estimated: timeline.critical_path_estimated,
+        phases: window("phases")?.cut(&timeline.phases),
+        workers: window("workers")?.cut(&timeline.workers),
+        mnemonics: window("mnemonics")?.cut(&timeline.mnemonics),
+        notes: &timeline.notes,
+        conclusions,
+    };
+    frame::answer(&visit, &build, Tab::Timing, &view, |page| {
+        let page = if timeline.bars > 0 { page.asset(SCRIPT) } else { page };
+        page.findings(conclusion::draw(&visit, &view.conclusions)).body(html! { section {
+            @if timeline.bars > 0 {
+                (chart(&build, &timeline))
+            } @else if build.summary.action_count() > 0 {
+                (empty("No action has run", "The timeline shows actions that run. Cache hits take no slot."))
+            } @else {
+                (frame::no_actions(&visit, &build))
+            }
+            @for note in view.notes { p.muted { (note) } }
+        } })
+        .body(tables(&visit, &build, &view))
+    })
+}
+
+/// The data of the chart.
+pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
+    if visit.wants_json {
+        return visit.redirect(&build.url("timing"));
+    }
+    let unfinished = progress::read(&visit.site, &build).await;
+    let gzip = load(&visit.site, &build, &unfinished.actions).await?.columns.clone();
+    let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
+        return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());
+    }
+    blocking(move || {
+        let mut plain = Vec::new();
+        flate2::read::GzDecoder::new(&*gzip).read_to_end(&mut plain).map_err(Error::unavailable)?;
+        Ok(plain.into_response())
+    })
+    .await?
+}
+
+/// The timeline of the recorded actions and of those that are `unfinished`.
+pub(super) async fn load(
+    site: &Site,
+    build: &Invocation,
+    unfinished: &[LiveAction],
+) -> Result<Arc<Timeline>> {
+    let actions = build.actions(site).await?;
+    let file = build.events.profile();
+    // Each term only grows, so the sum changes whenever one of them does.
+    let facts = [
+        file.is_some(),
+        !build.is_running(),
+        build.events.metrics.is_some(),
+        build.events.complete,
+    ];
+    let mut version = build.version(actions.rows + facts.map(u64::from).iter().sum::<u64>());
+    if !unfinished.is_empty() {
+        // The bars of unfinished actions grow. The time in microseconds exceeds every count of rows.
+        version = Version { number: Timestamp::now().0.unsigned_abs(), growing: true };
+    }
+    let lay_out = async {
+        let mut note = None;
+        let mut bytes = None;
+        if let Some(file) = file {
+            match attachment::read(site, file, MAX_PROFILE_BYTES).await {
+                Ok(read) => bytes = Some(read),
+                Err(Unreadable::Fault(fault)) => return Err(fault.into()),
+                Err(error) => note = Some(error.sentence(file)),
+            }
+        } else if build.events.complete {
+            note = Some("Bazel sent no profile. Add --profile=/tmp/bazel.profile.gz to see its phases and threads.".into());
+        }
+        let summary = build.summary.clone();
+        let redaction = Arc::clone(&site.redaction);
+        let unfinished = progress::as_actions(unfinished);
+        let analysis_ms = build.events.metrics.as_ref().map_or(0, |metrics| metrics.analysis_ms);
+        blocking(move || {
+            let actions = if unfinished.is_empty() {
+                actions
+            } else {
+                Arc::new(actions.with_unfinished(&unfinished))
+            };
+            let mut profile = bytes.map(|bytes| Profile::read(&*bytes)).unwrap_or_default();
+            redact(&mut profile, &redaction);
+            let mut timeline = Timeline::new(&summary, &actions, &profile, analysis_ms)
+                .map_err(Error::unavailable)?;
+            timeline.notes.extend(note);
+            Ok(timeline)
+        })
+        .await?
+    };
+    site.build_memos.timelines.get(build.id(), version, lay_out).await
+}
+
+/// Spans quote the commands and addresses of repository rules. Most names occur many times.
+fn redact(profile: &mut Profile, redaction: &Arc<Redaction>) {
+    let mut known = HashMap::new();
+    for span in profile.spans.iter_mut().chain(&mut profile.critical_path) {
+        let redacted = known.entry(span.name.clone()).or_insert_with(|| redaction.text(&span.name));
+        if let Some(redacted) = redacted {
+            span.name.clone_from(redacted);
+        }
+    }
+}
+
+fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
+    // The script loads the data again when this address changes.
+    let end_us = timeline
+        .critical_path
+        .last()
+        .map(|step| step.start_us.saturating_add_unsigned(step.duration_us));
+    let columns =
+        build.url("timeline").with("bars", timeline.bars).with("end", end_us.unwrap_or(0));
+    html! {
+        div #timeline .needs-script data-columns=(columns)
+            data-actions=(build.url("actions")) data-canvas=(CANVAS_SCRIPT.url()) {
+            div.toolbar data-static {
+                div.filters {
+                    label { span { "Highlight" } input name="highlight" spellcheck="false"; }
+                    label { span { "Longer than" } select name="longer" {
+                        option value="0" { "Any" }
+                        @for ms in [10, 100, 1000, 10_000, 60_000] { option value=(ms) { (format::millis(ms)) } }
+                    } }
+                }
+                div.row {
+                    button type="button" data-key="c" aria-pressed="false" { "Thin rows" }
+                    button type="button" data-key="-" aria-label="Zoom out" { "−" }
+                    button type="button" data-key="+" aria-label="Zoom in" { "+" }
+                    button type="button" data-key="0" { "Fit" }
+                }
+            }
+            div.chart-frame data-static {
+                div.viewport tabindex="0" role="application" aria-label="Timeline" aria-describedby="timeline-keys" {
+                    div { canvas {} }
+                }
+                div.readout role="status" { "Loading the timeline…" }
+            }
+            ul.legend { @for colour in &timeline.legend { li class={ "kind-" (colour.kind) } {
+                @if colour.is_mnemonic && timeline.mnemonics.iter().any(|usage| usage.name == colour.name) {
+                    (quiet_link(&build.url("actions").with("mnemonic", &colour.name), &colour.name))
+                } @else {
+                    (colour.name)
+                }
+            } } }
+        }
+        div.toolbar.small.muted {
+            span #timeline-keys .needs-script.wide {
+                "Drag or ← → to pan · Ctrl+wheel or + − to zoom · N, P, J, K to select · F to frame · Enter to open"
+            }
+            a href=(build.url("actions").with("sort", "start")) { "The timeline as a table" }
+        }
+    }
+}
+
+fn tables(visit: &Visit, build: &Invocation, view: &View<'_>) -> Markup {
+    let totals = &build.summary.actions;
+    let stages = [
+        ("Queue", totals.queue_us),
+        ("Fetch", totals.fetch_us),
+        ("Run", totals.exec_us),
+        ("Upload", totals.upload_us),
+    ];
+    let sorted =
+        ["queue", "fetch", "run", "upload"].map(|order| build.url("actions").with("sort", order));
+    let source = if view.critical_path_estimated {
+        "Estimated from the order of requests"
+    } else {
+        "From Bazel's profile"
+    };
+    let url = &visit.url;
+    html! {
+        @if totals.exec_us > 0 {
+            (section_with("Time in actions", "Summed over all finished actions", linked_stacked_bar(&stages, &sorted, format::micros)))
+        }
+        @if view.critical_path.total > 0 {
+            (section_with("Critical path", source, html! {
+                (path_table(visit, build, &view.critical_path.items)) (view.critical_path.links(url))
+            }))
+        }
+        div.columns {
+            @if view.phases.total > 0 {
+                (section("Phases", html! { (phase_table(build, &view.phases.items)) (view.phases.links(url)) }))
+            }
+            @if view.mnemonics.total > 0 {
+                (section("Kinds of action", html! { (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(url)) }))
+            }
+        }
+        @if view.workers.total > 0 {
+            (section("Workers", html! { (worker_table(build, &view.workers.items)) (view.workers.links(url)) }))
+        }
+    }
+}
+
+fn share(part_us: u64, whole_us: u64) -> Markup {
+    html! { (format::micros(part_us)) (meter(part_us, whole_us)) }
+}
+
+/// The number and the run time of the actions at `url`.
+fn usage_cells(build: &Invocation, usage: &Usage, url: &Url) -> [Markup; 2] {
+    let time = quiet_link(&url.with("sort", "run"), format::micros(usage.exec_us));
+    [
+        quiet_link(url, format::count(usage.actions)),
+        html! { (time) (meter(usage.exec_us, build.summary.actions.exec_us)) },
+    ]
+}
+
+fn path_table(visit: &Visit, build: &Invocation, steps: &[&Step]) -> Table {
+    let [start, queue, run] =
+        ["Start", "Queue", "Run"].map(|name| Column::number(name).wide_only());
+    let result = Column::text("Result").wide_only();
+    let mut table = Table::new(
+        "Critical path",
+        [Column::main("Step"), result, start, queue, run, Column::number("Duration")],
+    );
+    for step in steps {
+        let action = step.action.as_ref();
+        table.row(&[
+            &match action {
+                Some(action) => visit.link(&labels::action_url(build.id(), action), &step.name),
+                None => html! { (step.name) },
+            },
+            &action.map_or("", |action| labels::action(action).1),
+            &format::micros(step.start_us),
+            &or_dash(action.map_or(0, |action| action.queue_us), format::micros),
+            &or_dash(action.map_or(0, |action| action.exec_us), format::micros),
+            &share(step.duration_us, build.summary.duration_ms.saturating_mul(1000)),
+        ]);
+    }
+    table
+}
+
+fn phase_table(build: &Invocation, phases: &[&Step]) -> Table {
+    let mut table = Table::new("Phases", [Column::main("Phase"), Column::number("Duration")]);
+    for phase in phases {
+        table.row(&[
+            &phase.name,
+            &share(phase.duration_us, build.summary.duration_ms.saturating_mul(1000)),
+        ]);
+    }
+    table
+}
+
+fn mnemonic_table(build: &Invocation, mnemonics: &[&Usage]) -> Table {
+    let columns = [Column::main("Kind"), Column::number("Actions"), Column::number("Run time")];
+    let mut table = Table::new("Kinds of action", columns);
+    for usage in mnemonics {
+        let url = build.url("actions").with("mnemonic", &usage.name).with("outcome", "miss");
+        let [count, time] = usage_cells(build, usage, &url);
+        table.row(&[&html! { a href=(url) { (usage.name) } }, &count, &time]);
+    }
+    table
+}
+
+fn worker_table(build: &Invocation, workers: &[&WorkerUsage]) -> Table {
+    let slots = Column::number("Slots used").wide_only();
+    let mut table = Table::new(
+        "Workers",
+        [Column::main("Worker"), slots, Column::number("Actions"), Column::number("Run time")],
+    );
+    for WorkerUsage { usage, slots } in workers {
+        let url = build.url("actions").with("worker", &usage.name).with("outcome", "executed");
+        let [count, time] = usage_cells(build, usage, &url);
+        table.row(&[&html! { a href=(url) { (usage.name) } }, slots, &count, &time]);
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_build_events::Span;
+
+    use super::*;
+
+    #[test]
+    fn a_password_in_a_profile_is_not_shown() {
+        let span = Span {
+            name: "local: git clone https://ci:hunter2@git.example/a".into(),
+            ..Span::default()
+        };
+        let mut profile = Profile { spans: vec![span; 2], ..Profile::default() };
+        redact(&mut profile, &Arc::default());
+        assert!(
+            profile.spans.iter().all(|span| span.name == "local: git clone https://git.example/a")
+        );
+    }
+}

@@ -1,0 +1,144 @@
+//! Why the actions of a build ran, grouped by root cause.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bbb_action_diff::parse_digest;
+use bbb_html::{Column, Table, Tone, Url, format};
+use bbb_misses::{Finding, Group, Misses, Piece, Wording};
+use bbb_timeline::ActionSet;
+use maud::html;
+
+use super::action_list::reason_key;
+use super::invocation::Invocation;
+use super::labels::or_dash;
+use crate::conclusion::{Conclusion, Sentence};
+use crate::error::Result;
+use crate::memo::{Version, blocking};
+use crate::site::Site;
+use crate::visit::Visit;
+use crate::{diff, urls};
+
+/// How long a program waits for the analysis of misses, and a page that cannot do without it.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a browser waits. Its page then refreshes until the answer is there.
+const BROWSER_PATIENCE: Duration = Duration::from_millis(250);
+/// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
+const MAX_AWAITED_ROWS: u64 = 5000;
+const READY_PATIENCE: Duration = Duration::from_millis(10);
+const PENDING: &str = "why_pending";
+/// How many causes of a group its row names.
+const LISTED_CAUSES: usize = 5;
+
+/// The actions of a build with the reasons that all nodes agree on.
+pub(super) struct Explained {
+    pub(super) actions: Arc<ActionSet>,
+    /// `None` while the analysis runs. The reasons are then those that the recording nodes gave.
+    pub(super) misses: Option<Arc<Misses>>,
+}
+
+impl Explained {
+    pub(super) async fn load(site: &Site, build: &Invocation, patience: Duration) -> Result<Self> {
+        let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, patience));
+        let mut actions = actions?;
+        if let Some(misses) = misses.clone().filter(|misses| misses.corrections() > 0) {
+            let number = build.version(actions.rows).number ^ misses.corrections().rotate_left(24);
+            let version = Version { number, growing: false };
+            let corrected = blocking(move || {
+                actions.with_reasons(|ts, hash| misses.get(ts, hash).map(|row| row.reason))
+            });
+            let key = format!("{} explained", build.id());
+            actions = site.build_memos.actions.get(&key, version, corrected).await?;
+        }
+        Ok(Self { actions, misses })
+    }
+}
+
+pub(super) fn patience(visit: &Visit, build: &Invocation) -> Duration {
+    if !visit.wants_html() {
+        PATIENCE
+    } else if build.summary.action_rows() > MAX_AWAITED_ROWS {
+        READY_PATIENCE
+    } else {
+        BROWSER_PATIENCE
+    }
+}
+
+/// Whether a page with these conclusions should refresh.
+pub(super) fn is_pending(conclusions: &[Conclusion]) -> bool {
+    conclusions.iter().any(|conclusion| conclusion.kind == PENDING)
+}
+
+/// The conclusions for the overview.
+pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
+    let misses = build.misses(&visit.site, patience(visit, build)).await;
+    conclude(visit, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
+}
+
+/// One sentence for each of the largest groups. Causes tell of other builds, which a guest must not see.
+pub(super) fn conclude(
+    visit: &Visit,
+    misses: Option<&Misses>,
+    wording: Wording,
+    evidence: impl Fn(Option<&Group>) -> Option<Url>,
+) -> Vec<Conclusion> {
+    if visit.is_guest() {
+        return Vec::new();
+    }
+    let Some(misses) = misses else {
+        let text = Sentence::new("Why actions ran is not known yet.");
+        return vec![Conclusion { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
+    };
+    let conclude = |finding: Finding<'_>| Conclusion {
+        kind: match finding.group {
+            Some(group) if group.causes.is_empty() => "why_reason",
+            Some(_) => "why_cause",
+            None => "why_other",
+        },
+        tone: Tone::Info,
+        url: evidence(finding.group),
+        text: finding.pieces.into_iter().fold(Sentence::default(), |text, piece| match piece {
+            Piece::Words(words) => text.words(words),
+            Piece::Name(name) => text.name(name),
+        }),
+    };
+    misses.findings(wording).into_iter().map(conclude).collect()
+}
+
+/// The list of the actions of a group.
+pub(super) fn actions_url(build: &Invocation, group: &Group) -> Url {
+    match group.causes.first() {
+        Some(cause) => build.url("actions").with("cause", cause),
+        None => build.url("actions").with("reason", reason_key(group.reason)),
+    }
+}
+
+/// The page with the differences of the first action of a group.
+pub(super) fn proof_url(build: &Invocation, actions: &ActionSet, group: &Group) -> Option<Url> {
+    let (ts, digest) = &group.first;
+    let action =
+        actions.ended_at(*ts).find(|action| digest.starts_with(action.digest.hex().as_str()))?;
+    let digest = parse_digest(action.digest_function, digest)?;
+    Some(urls::why(&action.instance, &digest).with("build", build.id()))
+}
+
+pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&Group]) -> Table {
+    let columns =
+        [Column::main("Change"), Column::number("Actions"), Column::number("Run time").wide_only()];
+    let mut table = Table::new("Root causes", columns);
+    for group in groups {
+        let left_out = group.causes.len().saturating_sub(LISTED_CAUSES) as u64;
+        table.row(&[
+            &html! {
+                @for cause in group.causes.iter().take(LISTED_CAUSES) { div { (diff::cause(cause)) } }
+                @if left_out > 0 { div { "and " (format::plural(left_out, "other change")) } }
+                @if let Some(url) = proof_url(build, actions, group) {
+                    span.sub { a href=(url) { "Differences of the first action" } }
+                }
+            },
+            &html! { a href=(actions_url(build, group)) { (format::count(group.actions)) } },
+            &or_dash(group.exec_us, format::micros),
+        ]);
+    }
+    table
+}

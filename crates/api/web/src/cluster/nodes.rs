@@ -1,0 +1,143 @@
+//! The list of nodes, and the page of one.
+
+use bbb_html::{
+    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,
+    status_icon,
+};
+use bbb_scheduler::{OperationState, Stage};
+use bbb_tracker::LiveAction;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::answers;
+use super::attention::{self, MIN_BUCKET_FAULTS};
+use super::state::State;
+use crate::conclusion::{self, Conclusion};
+use crate::error::Error;
+use crate::parts::quiet_link;
+use crate::site::{Finding, Node};
+use crate::visit::{Answer, Visit};
+use crate::{live, urls};
+
+#[derive(Serialize)]
+struct ListView {
+    #[serde(flatten)]
+    state: State,
+    conclusions: Vec<Conclusion>,
+}
+
+#[derive(Serialize)]
+struct NodeView {
+    node: Node,
+    #[serde(skip)]
+    findings: Vec<Finding>,
+    actions: Vec<LiveAction>,
+}
+
+pub(super) async fn list(visit: Visit) -> Answer {
+    let state = State::read(&visit.site).await;
+    let view = ListView { conclusions: vec![answers::of_nodes(&state)], state };
+    visit.answer(&view, |ListView { state, conclusions }| {
+        let notices = attention::of_nodes(&state.nodes, &state.findings);
+        state
+            .page("/nodes")
+            .findings(conclusion::draw(&visit, conclusions))
+            .findings(html! { @for notice in notices { (notice) } })
+            .body(table(&state.nodes, &state.findings))
+    })
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let name = visit.param("name");
+    let State { nodes, findings, .. } = State::read(&visit.site).await;
+    let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
+        let detail =
+            format!("{name} has left the cluster or was never in it. /nodes lists the members.");
+        Error::not_found("No such node", detail)
+    })?;
+    let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
+    let actions = live::search(&visit.site, is_here, live::MAX_SEARCHED).await.actions;
+    visit.answer(&NodeView { node, findings, actions }, draw)
+}
+
+pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
+    let columns = [
+        Column::main("Node"),
+        Column::text("Address").wide_only(),
+        Column::text("Version").wide_only(),
+        Column::number("Busy slots"),
+        Column::number("Disk cache"),
+    ];
+    let mut table = Table::new("Nodes", columns);
+    for node in nodes {
+        let (tone, label) = health(node, findings);
+        let name = html! {
+            (status_icon(tone, &label)) a href=(urls::node(&node.name)) { (node.name) }
+            @if node.schedules && nodes.len() > 1 { " " span.muted { "scheduler" } }
+            @if tone != Tone::Good { span.sub { (label) } }
+        };
+        let slots = html! {
+            @if node.slots == 0 {
+                span.muted { "no slots" }
+            } @else {
+                (quiet_link(&urls::node(&node.name), format!("{} of {}", node.busy_slots, node.slots)))
+                (meter(node.busy_slots.into(), node.slots.into()))
+            }
+        };
+        table.row(&[
+            &name,
+            &node.address,
+            &node.version,
+            &slots,
+            &html! { (cache_size(node)) (meter(node.cache_bytes, node.cache_limit_bytes)) },
+        ]);
+    }
+    table
+}
+
+/// The size of a node's disk cache, linked to the page that says whether it is enough.
+fn cache_size(node: &Node) -> Markup {
+    quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
+}
+
+fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
+    let (tone, label) = health(node, findings);
+    let limit =
+        html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
+    let figures = Figures::new()
+        .figure("Busy slots", node.busy_slots, format!("of {}", node.slots))
+        .figure("Load", format!("{:.2}", node.load), "per processor")
+        .figure("Disk cache", cache_size(node), limit);
+    let details = KeyValues::new()
+        .row("Address", &node.address)
+        .row("Version", &node.version)
+        .row("Started", format::time(node.started_ms))
+        .row(
+            "Platform",
+            html! { @for (name, value) in &node.platform { div.mono { (name) "=" (value) } } },
+        );
+    let idle =
+        if node.slots == 0 { "This node has no worker slots." } else { "The worker is idle." };
+    Page::new(Nav::Cluster, &node.name)
+        .crumb("Nodes", &Url::new("/nodes"))
+        .meta(status(tone, &label))
+        .meta(if node.schedules { "Runs the scheduler" } else { "" })
+        .body(html! { div.stack { @for notice in attention::of_nodes(std::slice::from_ref(node), findings) { (notice) } } })
+        .body(figures)
+        .body(section("Details", details))
+        .body(section("In progress", live::table(actions).or(html! { p.muted { (idle) } })))
+        .live(true)
+}
+
+pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
+    if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
+        let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
+        return (attention::tone(finding), initial.to_uppercase() + rest);
+    }
+    let (tone, label) = match node {
+        Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
+        Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
+        _ => (Tone::Good, "Healthy"),
+    };
+    (tone, label.to_owned())
+}

@@ -1,0 +1,188 @@
+//! The front page: what needs attention, what runs, the builds of the last hour, and the nodes.
+
+use std::sync::Arc;
+
+use bbb_html::{Figures, Page, Url, command, empty, format, section, section_with};
+use bbb_row_index::BuildFilter;
+use bbb_rows::{BuildStatus, Timestamp};
+use bbb_tracker::LiveAction;
+use maud::{Markup, html};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::refusals::Refusals;
+use super::state::{MAX_WAIT, State};
+use super::{answers, attention, nodes};
+use crate::conclusion::{self, Conclusion};
+use crate::parts::{BuildSummary, builds_table, quiet_link};
+use crate::site::{Notice, Site};
+use crate::visit::{Answer, Visit};
+use crate::{connect, live, urls};
+
+/// The rows of each table. Each links to the whole list.
+const MAX_ROWS: usize = 8;
+/// The most builds that the figures of the last hour count.
+const MAX_COUNTED: usize = 1000;
+const HOUR_US: i64 = 3_600_000_000;
+
+#[derive(Serialize)]
+struct Overview {
+    attention: Vec<Notice>,
+    notices: Vec<Notice>,
+    #[serde(flatten)]
+    state: State,
+    actions: Vec<LiveAction>,
+    /// Null while the index does not answer.
+    history: Option<History>,
+    has_bucket: bool,
+    bazelrc: String,
+    conclusions: Vec<Conclusion>,
+}
+
+#[derive(Serialize)]
+struct History {
+    last_hour: Totals,
+    latest: Vec<BuildSummary>,
+}
+
+#[derive(Default, Serialize)]
+struct Totals {
+    builds: u64,
+    failed: u64,
+    cache_hits: u64,
+    cache_misses: u64,
+    truncated: bool,
+}
+
+pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
+    let site = &visit.site;
+    let (state, actions, history, refused) = tokio::join!(
+        State::read(site),
+        live::list(site, MAX_ROWS),
+        timeout(MAX_WAIT, history(site)),
+        timeout(MAX_WAIT, refusals.notice(&site.index))
+    );
+    let overview = Overview {
+        attention: attention::of_cluster(&state, refused.unwrap_or_default()),
+        notices: site.notices(),
+        conclusions: vec![answers::of_cluster(&state)],
+        state,
+        actions,
+        history: history.ok().and_then(Result::ok),
+        has_bucket: site.cluster.has_bucket(),
+        bazelrc: connect::bazelrc(&visit),
+    };
+    visit.answer(&overview, |view| draw(view).findings(conclusion::draw(&visit, &view.conclusions)))
+}
+
+async fn history(site: &Site) -> Result<History, bbb_row_index::Error> {
+    let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
+    let filter = BuildFilter { since, ..BuildFilter::default() };
+    let recent = site.index.builds(&filter, None, MAX_COUNTED).await?;
+    let mut last_hour = Totals { truncated: recent.next.is_some(), ..Totals::default() };
+    for build in &recent.builds {
+        last_hour.builds += 1;
+        last_hour.failed += u64::from(build.row.status == BuildStatus::Failed);
+        last_hour.cache_hits += build.totals.hits;
+        last_hour.cache_misses += build.totals.misses();
+    }
+    let latest = site.index.builds(&BuildFilter::default(), None, MAX_ROWS).await?.builds;
+    Ok(History { last_hour, latest: latest.into_iter().map(Into::into).collect() })
+}
+
+fn draw(view: &Overview) -> Page {
+    let state = &view.state;
+    let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
+    let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
+    state.page("/").findings(html! { @for notice in &view.attention { (notice) } }).body(html! {
+        @if is_new {
+            (section("Run your first build", first_build(view)))
+        } @else {
+            (figures(view))
+            (section_with("Latest builds", html! { a href="/i" { "All builds" } }, latest(view)))
+        }
+        @if !view.actions.is_empty() {
+            (section_with("In progress", html! { a href="/queue" { "Whole queue" } }, live::table(&view.actions)))
+        }
+        (section_with("Nodes", html! { a href="/nodes" { "All nodes" } }, nodes))
+        div.stack #setup {
+            @if !is_new { details { summary { "Connect a build" } div.stack { (first_build(view)) } } }
+            @if state.nodes.len() == 1 {
+                details open[is_new] { summary { "Add more nodes" } div.stack { (more_nodes(view)) } }
+            }
+        }
+    })
+}
+
+fn figures(view: &Overview) -> Figures {
+    let state = &view.state;
+    let busy = state.total(|node| node.busy_slots.into());
+    let slots = format::plural(state.total(|node| node.slots.into()), "slot");
+    let ahead = state.running.saturating_sub(busy);
+    let slots = html! { "on " (quiet_link(&Url::new("/nodes"), slots)) @if ahead > 0 { ", " (format::count(ahead)) " more preparing" } };
+    let wait = match state.pools.iter().map(|pool| pool.oldest_wait_ms).max() {
+        Some(ms) if state.queued > 0 => format!("for up to {}", format::millis(ms)),
+        _ if state.scheduler_answers => "no wait".to_owned(),
+        _ => "not known".to_owned(),
+    };
+    let count = |stage, count| {
+        let text = if state.scheduler_answers { format::count(count) } else { format::NONE.into() };
+        quiet_link(&urls::queue(stage), text)
+    };
+    let figures = Figures::new().figure("Running actions", count("running", busy), slots).figure(
+        "Queued actions",
+        count("queued", state.queued),
+        wait,
+    );
+    let Some(History { last_hour: hour, .. }) = &view.history else { return figures };
+    let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
+    let failed = format!("{} failed", format::count(hour.failed));
+    let lookups = hour.cache_hits + hour.cache_misses;
+    figures
+        .figure(
+            "Builds, last hour",
+            quiet_link(&urls::history(), builds),
+            quiet_link(&urls::history().with("status", "failed"), failed),
+        )
+        .figure(
+            "Cache hits, last hour",
+            quiet_link(
+                &Url::new("/cache").with("days", 1),
+                format::percent(hour.cache_hits, lookups),
+            ),
+            format!("of {}", format::plural(lookups, "action")),
+        )
+}
+
+fn latest(view: &Overview) -> Markup {
+    match &view.history {
+        Some(history) => html! { (builds_table(&history.latest)) },
+        None => empty("The list of builds is not ready", "It appears here when the index answers."),
+    }
+}
+
+fn first_build(view: &Overview) -> Markup {
+    html! {
+        p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
+        (command(&view.bazelrc))
+        p.muted { "Buck2, BuildStream, Pants, moon and reclient need only the first address." }
+        @if view.state.total(|node| node.slots.into()) == 0 {
+            p.muted { "So far this is only a cache. To run actions too, start a node with " code { "--worker_slots=8" } "." }
+        }
+    }
+}
+
+fn more_nodes(view: &Overview) -> Markup {
+    html! {
+        @if view.has_bucket {
+            p.muted { "Nodes that share a bucket form a cluster. Start each of them like this:" }
+        } @else {
+            p.muted {
+                "This node has its cache on its own disk. Nodes that share a bucket form a cluster, "
+                "so start each of them like this:"
+            }
+        }
+        (command("buildbuildbuild --worker_slots=8 --bucket=s3://BUCKET/main --secret_key_file=cluster.key"))
+        p.muted { "Make the key once with " code { "openssl rand -base64 32 > cluster.key" } " and copy it to each machine." }
+    }
+}

@@ -1,0 +1,107 @@
+//! What runs, what waits, and why.
+
+use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
+use bbb_scheduler::{OperationState, Stage};
+use bbb_tracker::LiveAction;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::state::{Pool, State};
+use super::{answers, attention};
+use crate::conclusion::{self, Conclusion};
+use crate::error::Error;
+use crate::parts::{first_of, quiet_link};
+use crate::visit::{Answer, Visit};
+use crate::{live, urls};
+
+const MAX_ROWS: usize = 200;
+/// The values of the parameter `stage`, and their labels.
+const STAGES: [(&str, &str); 3] = [("", "All"), ("running", "On workers"), ("queued", "Queued")];
+/// The value of the parameter `pool` for actions that name none.
+const DEFAULT_POOL: &str = "default";
+
+#[derive(Serialize)]
+struct Queue {
+    #[serde(flatten)]
+    state: State,
+    actions: Vec<LiveAction>,
+    conclusions: Vec<Conclusion>,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let stage = visit.url.get("stage").unwrap_or_default().to_ascii_lowercase();
+    if STAGES.iter().all(|known| known.0 != stage) {
+        return Err(Error::bad_request("stage must be one of: running, queued."));
+    }
+    let pool = visit.url.get("pool");
+    let wanted = |operation: &OperationState| {
+        let has_pool = first_of([&operation.description.pool, DEFAULT_POOL]);
+        (stage.is_empty() || (stage == "queued") == matches!(operation.stage, Stage::Queued(_)))
+            && pool.is_none_or(|pool| pool.eq_ignore_ascii_case(has_pool))
+    };
+    let (state, found) =
+        tokio::join!(State::read(&visit.site), live::search(&visit.site, wanted, MAX_ROWS));
+    let conclusions = answers::of_queue(&state).into_iter().collect();
+    visit.answer(&Queue { state, actions: found.actions, conclusions }, |view| {
+        draw(&visit, view, &stage)
+    })
+}
+
+fn draw(visit: &Visit, Queue { state, actions, conclusions }: &Queue, stage: &str) -> Page {
+    let title = visit
+        .url
+        .get("pool")
+        .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
+    let page = state.page("/queue").findings(conclusion::draw(visit, conclusions));
+    page.findings(html! { @for notice in attention::of_queue(state) { (notice) } }).body(html! {
+        @if state.running + state.queued > 0 {
+            (section("Pools", pools_table(&state.pools)))
+            (section_with(&title, stage_switch(stage), html! {
+                (live::table(actions).or(html! { p.muted { "There are none now." } }))
+                @if actions.len() == MAX_ROWS { p.muted { "These are the first " (MAX_ROWS) "." } }
+            }))
+        } @else if state.scheduler_answers {
+            (empty("Nothing to list", html! {
+                "Actions appear here as builds send them. Past queue times are under "
+                a href="/capacity" { "Capacity" } "."
+            }))
+        }
+    })
+}
+
+fn stage_switch(current: &str) -> Markup {
+    let add = |tabs: Tabs, (stage, label)| tabs.tab(label, &urls::queue(stage), stage == current);
+    STAGES.into_iter().fold(Tabs::new(), add).segmented("Stage")
+}
+
+/// The actions in a stage that name the same pool. They may differ in other properties.
+fn actions_of(pool: &Pool, stage: &str) -> Url {
+    let properties = pool.asks_for.iter().filter_map(|property| property.split_once('='));
+    urls::queue(stage).with("pool", bbb_tracker::pools(properties).next().unwrap_or(DEFAULT_POOL))
+}
+
+fn pools_table(pools: &[Pool]) -> Table {
+    let columns = [
+        Column::main("Asks for"),
+        Column::number("Slots").wide_only(),
+        Column::number("On workers").wide_only(),
+        Column::number("Queued"),
+        Column::number("Longest wait"),
+    ];
+    let mut table = Table::new("Pools", columns);
+    for pool in pools {
+        let cause = match (pool.slots, pool.running) {
+            (0, _) => "No worker offers this",
+            (_, 0) => "The matching workers are busy with other pools",
+            _ => "The matching workers are busy",
+        };
+        table.row(&[
+            &html! { a href=(actions_of(pool, "")) { (pool.name()) } @if pool.queued > 0 { span.sub { (cause) } } },
+            &quiet_link(&Url::new("/nodes"), format::count(pool.slots)),
+            &quiet_link(&actions_of(pool, "running"), format::count(pool.running)),
+            &quiet_link(&actions_of(pool, "queued"), format::count(pool.queued)),
+            &html! { @if pool.queued > 0 { (format::millis(pool.oldest_wait_ms)) } @else { (format::NONE) } },
+        ]);
+    }
+    table
+}

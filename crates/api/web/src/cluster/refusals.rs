@@ -1,0 +1,67 @@
+//! Finds recent builds that asked for a worker which the cluster does not have.
+//!
+//! The scheduler refuses such actions within seconds, so the queue rarely shows them.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use bbb_html::{Tone, format};
+use bbb_row_index::{Build, BuildFilter, Index};
+use bbb_rows::Timestamp;
+use bbb_sync::lock;
+
+use crate::parts::{first_of, found_no_worker};
+use crate::site::Notice;
+
+const WINDOW_US: i64 = 30 * 60 * 1_000_000;
+const MAX_LISTED_BUILDS: usize = 100;
+/// How many of them have their rows read, and how many actions each of those may have.
+const MAX_READ_BUILDS: usize = 5;
+const MAX_ACTIONS: u64 = 20_000;
+
+/// The pool of a refused action, by build id and number of failed actions. It saves reading the
+/// same rows on every refresh.
+#[derive(Default)]
+pub(super) struct Refusals(Mutex<HashMap<(String, u64), Option<String>>>);
+
+impl Refusals {
+    /// A notice for the newest such build.
+    pub(super) async fn notice(&self, index: &Index) -> Option<Notice> {
+        let since = Some(Timestamp(Timestamp::now().0 - WINDOW_US));
+        let filter = BuildFilter { since, ..BuildFilter::default() };
+        let builds = index.builds(&filter, None, MAX_LISTED_BUILDS).await.ok()?.builds;
+        let keys: Vec<_> = builds.into_iter().filter_map(key).take(MAX_READ_BUILDS).collect();
+        lock(&self.0).retain(|key, _| keys.contains(key));
+        for key in keys {
+            let known = lock(&self.0).get(&key).cloned();
+            let pool = match known {
+                Some(pool) => pool,
+                None => {
+                    let pools = index
+                        .map_actions_of(&key.0, |row| found_no_worker(&row).then_some(row.pool));
+                    pools.await.ok()?.pop()
+                }
+            };
+            lock(&self.0).insert(key.clone(), pool.clone());
+            if let Some(pool) = pool {
+                return Some(refused(&key.0, &pool));
+            }
+        }
+        None
+    }
+}
+
+fn key(Build { row, totals, .. }: Build) -> Option<(String, u64)> {
+    (totals.failed > 0 && totals.hits + totals.misses() <= MAX_ACTIONS)
+        .then_some((row.invocation, totals.failed))
+}
+
+fn refused(build: &str, pool: &str) -> Notice {
+    let pool = first_of([pool, "default"]);
+    Notice {
+        kind: "refused_actions",
+        tone: Tone::Warn,
+        title: format!("Build {} found no matching worker in the pool “{pool}”", format::short(build)),
+        detail: "Start a node whose --platform has the properties of its failed actions, or change its exec_properties.".to_owned(),
+    }
+}

@@ -1,0 +1,95 @@
+//! Draws the differences between two actions, trees or texts.
+
+use bbb_action_diff::{
+    ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange,
+    trailing_whitespace,
+};
+use bbb_html::section;
+use bbb_rows::Cause;
+use maud::{Markup, html};
+
+use crate::urls;
+
+/// One section for each part of the action that changed.
+pub(crate) fn action(instance: &str, diff: &ActionDiff) -> Markup {
+    let settings = [
+        ("Environment", &diff.environment),
+        ("Platform", &diff.platform),
+        ("Settings", &diff.settings),
+    ];
+    html! {
+        @if !diff.inputs.changes.is_empty() { (section("Inputs", files(instance, &diff.inputs))) }
+        @for (title, changes) in settings {
+            @if !changes.is_empty() { (section(title, values(changes))) }
+        }
+        @if !diff.arguments.is_empty() { (section("Arguments", lines(&diff.arguments))) }
+        @if !diff.outputs.is_empty() { (section("Declared outputs", lines(&diff.outputs))) }
+    }
+}
+
+/// A root cause as a clause.
+pub(crate) fn cause(cause: &Cause) -> Markup {
+    let (before, after) = cause.words();
+    html! { (before) @if !cause.name.is_empty() { code { (cause.name) } } (after) }
+}
+
+pub(crate) fn files(instance: &str, diff: &TreeDiff) -> Markup {
+    html! {
+        @for change in &diff.changes { (file(instance, change)) }
+        @if diff.truncated { p.muted { "More files may differ; the comparison stopped here." } }
+    }
+}
+
+pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
+    html! {
+        pre.diff {
+            @for line in lines {
+                @match line.kind {
+                    LineKind::Header => span.muted { (line.text) },
+                    LineKind::Same => span { "  " (line.text) },
+                    LineKind::Removed => del { "- " (line.text) (note(&line.note)) },
+                    LineKind::Added => ins { "+ " (line.text) (note(&line.note)) },
+                }
+            }
+        }
+    }
+}
+
+fn file(instance: &str, change: &FileChange) -> Markup {
+    html! {
+        div.row {
+            code { (change.path) }
+            span.muted.grow {
+                (change.verb())
+                @match change.text {
+                    Some(TextDiff::Binary) => " (binary)",
+                    Some(TextDiff::TooLarge) => " (too large to compare)",
+                    Some(TextDiff::Missing) => " (no longer in the cache)",
+                    _ => {}
+                }
+            }
+            @for (label, node) in [("Before", &change.before), ("After", &change.after)] {
+                @if let Some(url) = node.as_ref().and_then(|node| urls::entry(instance, node, &change.path)) {
+                    a href=(url) { (label) }
+                }
+            }
+        }
+        @if let Some(TextDiff::Lines(changed)) = &change.text { (lines(changed)) }
+    }
+}
+
+fn values(changes: &[ValueChange]) -> Markup {
+    html! {
+        pre.diff {
+            @for change in changes {
+                @if let Some(value) = &change.before { del { "- " (change.name) "=" (value) (note(&trailing_whitespace(value).unwrap_or_default())) } }
+                @if let Some(value) = &change.after { ins { "+ " (change.name) "=" (value) (note(&trailing_whitespace(value).unwrap_or_default())) } }
+            }
+        }
+    }
+}
+
+/// Says what a reader cannot see in a line.
+fn note(text: &str) -> Markup {
+    html! { @if !text.is_empty() { "  " em { "[" (text) "]" } } }
+}

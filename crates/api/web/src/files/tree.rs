@@ -1,0 +1,192 @@
+//! A directory with as many of its descendants as fit on a page. Deeper directories are links.
+
+use std::ops::Range;
+
+use bbb_action_diff::{TreeEntry, TreeNode};
+use bbb_digest::Digest;
+use bbb_html::{Nav, Page, Url, copy_button, empty, format, paging};
+use bbb_reapi::Tree;
+use bbb_store::{CasExt, MAX_MESSAGE_BYTES};
+use futures::future::join_all;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use crate::error::{Error, Result};
+use crate::memo::blocking;
+use crate::parts::{file_name, first_of};
+use crate::stored::{Stored, digest_text};
+use crate::urls;
+use crate::visit::{Answer, Visit};
+
+const MAX_ENTRIES: usize = 500;
+/// Subdirectories are read in rounds, breadth first.
+const MAX_ROUNDS: usize = 12;
+const READS_PER_ROUND: usize = 16;
+/// A larger `Directory` message is unlikely to fit, and is read only when the reader opens it.
+const MAX_SUBDIRECTORY_BYTES: u64 = 32 << 10;
+/// A listing with more entries starts with its directories closed.
+const MAX_OPEN_ENTRIES: usize = 40;
+
+#[derive(Serialize)]
+pub(crate) struct Listing {
+    /// Breadth first.
+    entries: Vec<Entry>,
+    /// The number of entries directly in the directory.
+    total: usize,
+    offset: usize,
+    /// The parameter `offset` of the next page.
+    next: Option<usize>,
+}
+
+#[derive(Serialize)]
+struct Entry {
+    path: String,
+    #[serde(flatten)]
+    node: TreeNode,
+    url: Option<Url>,
+    /// The indices of a directory's entries, if they are listed.
+    #[serde(skip)]
+    children: Option<Range<usize>>,
+}
+
+/// Where directories are read: in the CAS, or in one `Tree` message, which `packed` names.
+struct Source<'a> {
+    stored: &'a Stored,
+    packed: Option<(Digest, Tree)>,
+}
+
+pub(super) async fn page(visit: Visit) -> Answer {
+    let stored = Stored::of(&visit)?;
+    let listing = Listing::read(&visit, &stored, stored.digest).await?;
+    visit.answer(&listing, |listing| {
+        let path = visit.url.get("name").unwrap_or_default();
+        Page::new(Nav::Builds, first_of([file_name(path), "Directory"]))
+            .meta(html! { @if path.contains('/') { code { (path) } } })
+            .action(copy_button("Copy digest", &digest_text(&stored.digest)))
+            .body(listing.draw(&visit.url))
+    })
+}
+
+impl Listing {
+    pub(crate) async fn read(visit: &Visit, stored: &Stored, root: Digest) -> Result<Self> {
+        let source = Source::open(stored, visit.url.get("packed")).await?;
+        let offset: usize = visit.parsed("offset")?.unwrap_or(0);
+        let parent = visit.url.get("name").unwrap_or_default();
+        let top = source.list(root).await?;
+        let total = top.len();
+        let shown = top.into_iter().skip(offset).take(MAX_ENTRIES);
+        let entries = shown.map(|entry| source.entry(parent, entry)).collect();
+        let next = offset.checked_add(MAX_ENTRIES).filter(|&next| next < total);
+        let mut listing = Self { entries, total, offset, next };
+        listing.expand(&source).await;
+        Ok(listing)
+    }
+
+    /// Adds descendants. A directory that cannot be read stays a link, whose page gives the cause.
+    async fn expand(&mut self, source: &Source<'_>) {
+        let mut visited = 0;
+        for _ in 0..MAX_ROUNDS {
+            let unvisited = self.entries.iter().enumerate().skip(visited);
+            let round: Vec<_> = unvisited
+                .filter_map(|(index, entry)| Some((index, entry.small_directory()?)))
+                .take(READS_PER_ROUND.min(MAX_ENTRIES - self.entries.len()))
+                .collect();
+            let lists = join_all(round.iter().map(|&(_, digest)| source.list(digest))).await;
+            for ((index, _), list) in round.into_iter().zip(lists) {
+                visited = index + 1;
+                let start = self.entries.len();
+                if let Some(list) = list.ok().filter(|list| start + list.len() <= MAX_ENTRIES) {
+                    let parent = self.entries[index].path.clone();
+                    self.entries[index].children = Some(start..start + list.len());
+                    self.entries.extend(list.into_iter().map(|entry| source.entry(&parent, entry)));
+                }
+            }
+        }
+    }
+
+    pub(crate) fn draw(&self, url: &Url) -> Markup {
+        if self.entries.is_empty() {
+            return empty("No files", "");
+        }
+        let end = self.next.unwrap_or(self.total);
+        let [first, last, total] =
+            [self.offset + 1, end, self.total].map(|number| format::count(number as u64));
+        let previous =
+            (self.offset > 0).then(|| url.with("offset", self.offset.saturating_sub(MAX_ENTRIES)));
+        let next = self.next.map(|next| url.with("offset", next));
+        html! {
+            div.tree { (self.draw_entries(0..end - self.offset)) }
+            (paging(&format!("{first}–{last} of {total}"), previous, next))
+        }
+    }
+
+    /// Follows directories that hold only one directory, so that they share a line.
+    fn end_of_chain<'a>(&'a self, entry: &'a Entry) -> &'a Entry {
+        match entry.children.clone().map(|children| &self.entries[children]) {
+            Some([only]) if only.children.is_some() => self.end_of_chain(only),
+            _ => entry,
+        }
+    }
+
+    fn draw_entries(&self, range: Range<usize>) -> Markup {
+        let open = self.entries.len() <= MAX_OPEN_ENTRIES || range.len() == 1;
+        html! {
+            @for entry in &self.entries[range] {
+                @let parent_bytes = entry.path.len() - file_name(&entry.path).len();
+                @let entry = self.end_of_chain(entry);
+                @let name = &entry.path[parent_bytes..];
+                @match (&entry.children, &entry.node) {
+                    (Some(children), _) => {
+                        details open[open] { summary { (name) "/" } div { (self.draw_entries(children.clone())) } }
+                    }
+                    (_, TreeNode::File { digest, executable }) => {
+                        a href=[&entry.url] {
+                            span { (name) }
+                            small { @if *executable { "executable · " } (format::bytes(digest.size_bytes())) }
+                        }
+                    }
+                    (_, TreeNode::Symlink { target }) => { p { (name) " → " (target) } }
+                    _ => { a href=[&entry.url] { span { (name) "/" } small { "open" } } }
+                }
+            }
+        }
+    }
+}
+
+impl Entry {
+    fn small_directory(&self) -> Option<Digest> {
+        let TreeNode::Directory { digest } = self.node else { return None };
+        (digest.size_bytes() <= MAX_SUBDIRECTORY_BYTES).then_some(digest)
+    }
+}
+
+impl<'a> Source<'a> {
+    async fn open(stored: &'a Stored, packed: Option<&str>) -> Result<Self> {
+        let Some(packed) = packed else { return Ok(Self { stored, packed: None }) };
+        let function = stored.digest.function();
+        let digest = bbb_action_diff::parse_digest(function.name(), packed)
+            .ok_or_else(|| Error::bad_request(format!("packed={packed} is not a hash/size.")))?;
+        let bytes = stored.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
+        let decoded = blocking(move || Tree::decode(function, &bytes)).await?;
+        let tree = decoded.map_err(bbb_action_diff::Error::from)?;
+        Ok(Self { stored, packed: Some((digest, tree)) })
+    }
+
+    async fn list(&self, digest: Digest) -> Result<Vec<TreeEntry>, bbb_action_diff::Error> {
+        let Some((packed, tree)) = &self.packed else {
+            return bbb_action_diff::list_directory(&*self.stored.stores.cas, digest).await;
+        };
+        let directory =
+            if *packed == digest { Some(&tree.root) } else { tree.children.get(&digest) };
+        directory.map(bbb_action_diff::entries).ok_or(bbb_action_diff::Error::Missing(digest))
+    }
+
+    fn entry(&self, parent: &str, TreeEntry { name, node }: TreeEntry) -> Entry {
+        let path = if parent.is_empty() { name } else { format!("{parent}/{name}") };
+        let mut url = urls::entry(&self.stored.instance, &node, &path);
+        if let (Some((packed, _)), TreeNode::Directory { .. }) = (&self.packed, &node) {
+            url = url.map(|url| url.with("packed", digest_text(packed)));
+        }
+        Entry { path, node, url, children: None }
+    }
+}

@@ -1,0 +1,154 @@
+//! The list of builds, with its filters.
+
+use std::sync::Arc;
+
+use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
+use bbb_row_index::{BuildFilter, FilterValues};
+use bbb_rows::{BuildStatus, Timestamp};
+use chrono::{NaiveDate, NaiveTime};
+use maud::html;
+use serde::Serialize;
+
+use crate::connect;
+use crate::error::{Error, Result};
+use crate::memo::Version;
+use crate::parts::{BuildSummary, build_status, builds_table};
+use crate::routes::Routes;
+use crate::target::full_label;
+use crate::visit::{Answer, Visit};
+
+const PAGE_ROWS: usize = 50;
+/// The values that the filters suggest are reused for up to this long.
+const SUGGESTION_SECONDS: u64 = 10;
+const DAY_US: i64 = 86_400_000_000;
+
+const FIELDS: [(&str, &str); 5] = [
+    ("user", "User"),
+    ("branch", "Branch"),
+    ("commit", "Commit"),
+    ("target", "Target"),
+    ("command", "Command"),
+];
+/// Filters that links set. They have a field only while they are in use.
+const LINKED_FIELDS: [(&str, &str); 9] = [
+    ("q", "Contains"),
+    ("pattern", "Pattern"),
+    ("repo", "Repository"),
+    ("tool", "Tool"),
+    ("group", "CI job"),
+    ("id", "Id"),
+    ("day", "Day (UTC)"),
+    ("from", "From (UTC)"),
+    ("to", "To (UTC)"),
+];
+const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")];
+
+#[derive(Serialize)]
+struct History {
+    builds: Vec<BuildSummary>,
+    /// The parameter `cursor` of the next page.
+    next: Option<String>,
+}
+
+pub(crate) fn routes(routes: &mut Routes) {
+    routes.get("/i", page);
+}
+
+/// The filter that the parameters of a history address describe.
+pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
+    let text = |name| url.get(name).map(str::to_owned);
+    let day = |name| url.get(name).map(|text| start_of_day(name, text)).transpose();
+    let last_day = [day("day")?, day("to")?].into_iter().flatten().min();
+    Ok(BuildFilter {
+        user: text("user"),
+        branch: text("branch"),
+        commit: text("commit"),
+        repo: text("repo"),
+        target: url.get("target").map(full_label),
+        command: text("command"),
+        pattern: text("pattern"),
+        in_ci: url.get("role").map(is_ci).transpose()?,
+        group: text("group"),
+        tool: text("tool"),
+        text: text("q"),
+        id_prefix: text("id"),
+        status: url.get("status").map(status).transpose()?,
+        since: day("day")?.max(day("from")?),
+        until: last_day.map(|start| Timestamp(start.0 + DAY_US)),
+    })
+}
+
+async fn page(visit: Visit) -> Answer {
+    let index = &visit.site.index;
+    let mut filter = filter(&visit.url)?;
+    if let Some(name) = filter.target.as_ref().filter(|target| !target.contains([':', '/'])) {
+        let mut labels = index.labels_matching(name).await?.named;
+        filter.target = labels.pop_first().filter(|_| labels.is_empty()).or(filter.target);
+    }
+    let found = index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
+    let values = if visit.wants_json { Arc::default() } else { filter_values(&visit).await? };
+    let builds = found.builds.into_iter().map(Into::into).collect();
+    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history, &values))
+}
+
+async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
+    let version = Version { number: visit.now / SUGGESTION_SECONDS, growing: false };
+    let read = async { Ok(visit.site.index.filter_values().await?) };
+    visit.site.build_memos.filter_values.get("", version, read).await
+}
+
+fn draw(visit: &Visit, history: &History, values: &FilterValues) -> Page {
+    let url = &visit.url;
+    let is_unfiltered = !url.to_string().contains('?');
+    let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
+    if history.builds.is_empty() && is_unfiltered {
+        return page.body(empty(
+            "No builds yet",
+            html! {
+                p { "Add these lines to your " code { ".bazelrc" } " and run a build." }
+                (command(&connect::bazelrc(visit)))
+            },
+        ));
+    }
+    let mut outcomes = vec![("", "Any")];
+    outcomes
+        .extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
+    let mut filters =
+        Filters::new(url).select("status", "Outcome", &outcomes).select("role", "Role", &ROLES);
+    let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
+    for (name, label) in FIELDS.into_iter().chain(linked) {
+        filters = filters.suggest(name, label, values.of(name));
+    }
+    let nothing = empty(
+        "No builds match",
+        "Users and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
+    );
+    let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
+    page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(
+        &format::plural(history.builds.len() as u64, "build"),
+        None,
+        next,
+    ))
+}
+
+fn status(word: &str) -> Result<BuildStatus> {
+    let known = BuildStatus::ALL.iter().find(|status| status.as_str().eq_ignore_ascii_case(word));
+    known.copied().ok_or_else(|| {
+        let words: Vec<_> = BuildStatus::ALL.iter().map(|status| status.as_str()).collect();
+        Error::bad_request(format!("status={word} is not one of {}.", words.join(", ")))
+    })
+}
+
+fn is_ci(role: &str) -> Result<bool> {
+    match role.to_ascii_lowercase().as_str() {
+        "ci" => Ok(true),
+        "local" => Ok(false),
+        _ => Err(Error::bad_request(format!("role={role} is neither ci nor local."))),
+    }
+}
+
+fn start_of_day(name: &str, text: &str) -> Result<Timestamp> {
+    let refuse = |_| Error::bad_request(format!("{name}={text} is not a date like 2026-03-31."));
+    let day: NaiveDate = text.parse().map_err(refuse)?;
+    Ok(Timestamp(day.and_time(NaiveTime::MIN).and_utc().timestamp_micros()))
+}

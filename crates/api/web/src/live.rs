@@ -1,0 +1,93 @@
+//! Actions that are queued or running.
+
+use std::time::Duration;
+
+use bbb_html::{Column, Table, Tone, Url, format, status_icon};
+use bbb_rows::Timestamp;
+use bbb_scheduler::OperationState;
+use bbb_timeline::action_name;
+use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_live};
+use maud::{Markup, html};
+
+use crate::parts::{build_link, first_of};
+use crate::site::Site;
+use crate::stored::{Stored, digest_text};
+use crate::urls;
+
+/// How many unfinished actions are searched for one. Running actions come first.
+pub(crate) const MAX_SEARCHED: usize = 5000;
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// Running actions, then queued ones; nothing if the scheduler does not answer.
+pub(crate) async fn list(site: &Site, limit: usize) -> Vec<LiveAction> {
+    tokio::time::timeout(MAX_WAIT, site.tracker.live(None, None, limit)).await.unwrap_or_default()
+}
+
+/// Like [`list`], for the actions that `wanted` accepts.
+pub(crate) async fn search(
+    site: &Site,
+    wanted: impl Fn(&OperationState) -> bool,
+    limit: usize,
+) -> LiveActions {
+    let found = search_live(&*site.dispatch, wanted, limit);
+    tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
+}
+
+pub(crate) async fn find(site: &Site, stored: &Stored) -> Option<LiveAction> {
+    let digest = digest_text(&stored.digest);
+    let mut actions = list(site, MAX_SEARCHED).await.into_iter();
+    actions.find(|action| action.action == digest && action.instance == stored.instance)
+}
+
+pub(crate) fn url(action: &LiveAction) -> Option<Url> {
+    let digest = bbb_action_diff::parse_digest(&action.digest_function, &action.action)?;
+    Some(urls::action(&action.instance, &digest).with("build", &action.invocation))
+}
+
+pub(crate) fn stage(action: &LiveAction) -> (Tone, &'static str) {
+    match action.stage {
+        LiveStage::Queued => (Tone::Waiting, "Queued"),
+        LiveStage::Fetching => (Tone::Running, "Preparing"),
+        LiveStage::Running => (Tone::Running, "Running"),
+        LiveStage::Uploading => (Tone::Running, "Storing outputs"),
+    }
+}
+
+/// The time since the action was queued.
+pub(crate) fn age(action: &LiveAction) -> String {
+    format::micros(Timestamp::now().micros_since(action.queued))
+}
+
+/// An action's stage and its name, which `link` gets, then its kind and file.
+pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Markup) -> Markup {
+    let (tone, label) = stage(action);
+    let file = action_name(&action.source, &action.output);
+    html! {
+        (status_icon(tone, label)) (link(first_of([&action.target, &file, format::short(&action.action)])))
+        " " span.muted { (action.mnemonic) @if !action.target.is_empty() { " " (file) } }
+    }
+}
+
+pub(crate) fn table(actions: &[LiveAction]) -> Table {
+    let columns = [
+        Column::main("Action"),
+        Column::prose("State"),
+        Column::text("Build").wide_only(),
+        Column::number("Age").wide_only(),
+    ];
+    let mut table = Table::new("Actions in progress", columns);
+    for action in actions {
+        let (_, label) = stage(action);
+        let title = title(action, |name| html! { a href=[url(action)] { (name) } });
+        let state = html! {
+            @if action.worker.is_empty() {
+                span.muted { (first_of([&action.waiting, label])) }
+            } @else {
+                (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
+                @if action.attempt > 1 { ", attempt " (action.attempt) }
+            }
+        };
+        table.row(&[&title, &state, &build_link(&action.invocation), &age(action)]);
+    }
+    table
+}

@@ -1,0 +1,218 @@
+//! The one search box. A single match opens at once.
+
+pub(crate) mod query;
+
+use std::collections::BTreeSet;
+
+use bbb_digest::{Digest, Function};
+use bbb_html::{Column, KeyValues, Nav, Page, Table, Url, empty, format, section};
+use bbb_row_index::{BuildFilter, LabelMatches};
+use maud::html;
+use serde::Serialize;
+
+use self::query::{Query, is_hex};
+use crate::error::{Error, Result};
+use crate::routes::Routes;
+use crate::site::Site;
+use crate::target::full_label;
+use crate::visit::{Answer, Visit};
+use crate::{history, live, urls};
+
+const MAX_QUERY_BYTES: usize = 2048;
+/// A digest without an instance name is looked up in the instances of this many recent builds.
+const RECENT_BUILDS: usize = 200;
+const MAX_INSTANCES: usize = 8;
+/// Shorter text would match the beginning of many ids and commits by chance.
+pub(crate) const MIN_PREFIX_BYTES: usize = 4;
+
+/// The filters of the history that a text is tried with.
+const BUILD_FILTERS: [(&str, &str); 9] = [
+    ("id", "Builds with this id"),
+    ("commit", "Builds of this commit"),
+    ("user", "Builds by this user"),
+    ("branch", "Builds of this branch"),
+    ("repo", "Builds of this repository"),
+    ("group", "Builds of this CI job"),
+    ("command", "Builds with this command"),
+    ("tool", "Builds with this tool"),
+    ("status", "Builds with this outcome"),
+];
+
+#[derive(Serialize)]
+struct Results<'a> {
+    query: &'a str,
+    matches: Vec<Match>,
+}
+
+#[derive(Serialize)]
+struct Match {
+    kind: &'static str,
+    title: String,
+    url: Url,
+}
+
+impl Match {
+    fn new(kind: &'static str, title: impl Into<String>, url: Url) -> Self {
+        Self { kind, title: title.into(), url }
+    }
+}
+
+pub(crate) fn routes(routes: &mut Routes) {
+    routes.get("/search", page);
+}
+
+async fn page(visit: Visit) -> Answer {
+    let query = visit.url.get("q").unwrap_or_default();
+    if query.len() > MAX_QUERY_BYTES {
+        return Err(Error::bad_request(format!("A search may have {MAX_QUERY_BYTES} bytes.")));
+    }
+    let site = &visit.site;
+    let matches = match Query::parse(query) {
+        Query::Page(url) => vec![Match::new("page", url.to_string(), url)],
+        Query::Digest(digest, instance) => stored(&visit, digest, instance).await?,
+        Query::Operation(id) => in_progress(site, &id).await.into_iter().collect(),
+        Query::Text(text) if text.trim().is_empty() => Vec::new(),
+        Query::Text(text) => named(site, &text).await?,
+    };
+    match matches.as_slice() {
+        [only] if !visit.wants_json => visit.redirect(&only.url),
+        _ => visit.answer(&Results { query, matches }, draw),
+    }
+}
+
+async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
+    let mut matches = builds(site, text).await?;
+    if is_hex(text) && Function::inferred_from_hex_len(text.len()).is_some() {
+        let hash = text.to_ascii_lowercase();
+        matches.extend(recorded_action(site, &hash).await?.or(in_progress(site, &hash).await));
+        return Ok(matches);
+    }
+    for node in site.cluster.nodes() {
+        if node.name.eq_ignore_ascii_case(text) || node.address == text {
+            matches.push(Match::new("node", &node.name, urls::node(&node.name)));
+        }
+    }
+    for label in
+        BTreeSet::from([text.to_owned(), full_label(text), full_label(&format!("//{text}"))])
+    {
+        if !site.index.target_history(&label, None, 1).await?.is_empty()
+            || !site.index.target_actions(&label, None, 1).await?.is_empty()
+        {
+            matches.push(Match::new("target", &label, urls::target(&label)));
+        }
+    }
+    if matches.is_empty() {
+        matches = resembling(site, text).await?;
+    }
+    Ok(matches)
+}
+
+/// The targets with this name; or else those with a label, and the builds with a description, that contains it.
+async fn resembling(site: &Site, text: &str) -> Result<Vec<Match>> {
+    let LabelMatches { named, partial } = site.index.labels_matching(text).await?;
+    let target = |label: &String| Match::new("target", label, urls::target(label));
+    if !named.is_empty() {
+        return Ok(named.iter().map(target).collect());
+    }
+    let mut matches: Vec<_> = partial.iter().map(target).collect();
+    let containing = urls::history().with("q", text);
+    if !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
+        matches.push(Match::new("builds", "Builds that mention this", containing));
+    }
+    Ok(matches)
+}
+
+async fn builds(site: &Site, text: &str) -> Result<Vec<Match>> {
+    let one = |id: &str| Match::new("build", id, urls::build(id));
+    if site.index.build(text).await?.is_some() {
+        return Ok(vec![one(text)]);
+    }
+    let mut matches = Vec::new();
+    for (name, title) in BUILD_FILTERS {
+        if ["id", "commit"].contains(&name) && text.len() < MIN_PREFIX_BYTES {
+            continue;
+        }
+        let url = urls::history().with(name, text);
+        let Ok(filter) = history::filter(&url) else { continue };
+        match site.index.builds(&filter, None, 2).await?.builds.as_slice() {
+            [] => {}
+            [only] if name == "id" => matches.push(one(&only.row.invocation)),
+            _ => matches.push(Match::new("builds", title, url)),
+        }
+    }
+    Ok(matches)
+}
+
+async fn recorded_action(site: &Site, hash: &str) -> Result<Option<Match>> {
+    let Some(row) = site.index.runs(hash, None, 1).await?.pop() else { return Ok(None) };
+    let url =
+        bbb_action_diff::action_digest(&row).map(|digest| urls::action(&row.instance, &digest));
+    Ok(url.map(|url| Match::new("action", row.action, url)))
+}
+
+/// The unfinished action with this hash or operation id.
+async fn in_progress(site: &Site, id: &str) -> Option<Match> {
+    let actions = live::list(site, live::MAX_SEARCHED).await;
+    let found =
+        actions.iter().find(|it| it.operation.ends_with(id) || it.action.starts_with(id))?;
+    Some(Match::new("action", &found.action, live::url(found)?))
+}
+
+async fn stored(visit: &Visit, digest: Digest, instance: Option<String>) -> Result<Vec<Match>> {
+    let instances: BTreeSet<_> = if let Some(instance) = instance {
+        [instance].into()
+    } else if let Some(action) = recorded_action(&visit.site, digest.hex().as_str()).await? {
+        return Ok(vec![action]);
+    } else {
+        let recent = visit.site.index.builds(&BuildFilter::default(), None, RECENT_BUILDS).await?;
+        recent.builds.into_iter().map(|build| build.row.instance).chain([String::new()]).collect()
+    };
+    // Tools print BLAKE3 digests without the function, and they look like SHA-256.
+    let as_blake3 = Digest::from_raw(Function::Blake3, digest.hash(), digest.size_bytes());
+    let digests: BTreeSet<_> = as_blake3.into_iter().chain([digest]).collect();
+    let mut matches = Vec::new();
+    for instance in instances.iter().take(MAX_INSTANCES) {
+        let Ok(stores) = visit.stores(instance) else { continue };
+        for &digest in &digests {
+            if stores.cas.find_missing(&[digest]).await?.is_empty() {
+                matches.push(classify(&*stores.cas, instance, digest).await);
+            }
+        }
+    }
+    Ok(matches)
+}
+
+/// Blobs have no type, so this tries to read one as each message.
+async fn classify(cas: &dyn bbb_store::Cas, instance: &str, digest: Digest) -> Match {
+    let title = format!("{digest} in the instance {instance:?}");
+    if bbb_action_diff::read_action(cas, digest).await.is_ok() {
+        Match::new("action", title, urls::action(instance, &digest))
+    } else if bbb_action_diff::list_directory(cas, digest).await.is_ok_and(|all| !all.is_empty()) {
+        Match::new("directory", title, urls::tree(instance, &digest))
+    } else {
+        Match::new("file", title, urls::blob(instance, &digest, ""))
+    }
+}
+
+fn draw(results: &Results<'_>) -> Page {
+    let mut table = Table::new("Matches", [Column::main("Match"), Column::text("Kind")]);
+    for found in &results.matches {
+        table.row(&[&html! { a href=(found.url) { (found.title) } }, &found.kind]);
+    }
+    let help = KeyValues::new()
+        .row("A build", "Its id, the first characters of it, or a link to it")
+        .row("Builds", "A user, branch, commit, repository, command, or the URL of a CI job")
+        .row("A target", html! { "Its label, such as " code { "//app:main" } ", or a part of it" })
+        .row("An action", "Its hash or digest, or the name of its operation while it runs")
+        .row("A file", html! { "Its digest as " code { "hash/size" } ", or a " code { "bytestream://" } " URI" })
+        .row("A node", "Its name or address");
+    Page::new(Nav::None, "Search").body(table.or(html! {
+        @if !results.query.is_empty() {
+            (empty(
+                &format!("Nothing matches “{}”", format::clip(results.query, 100)),
+                "It may have expired, or belong to another cluster.",
+            ))
+        }
+        (section("What you can search for", help))
+    }))
+}

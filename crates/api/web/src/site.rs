@@ -1,0 +1,196 @@
+//! The parts of a node that the pages read.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bbb_build_events::Builds;
+use bbb_html::{Tone, banner, format};
+use bbb_logs::Logs;
+use bbb_row_index::Index;
+use bbb_scheduler::Dispatch;
+use bbb_store::Instances;
+use bbb_tracker::Tracker;
+use maud::{Markup, Render};
+use serde::Serialize;
+
+use crate::access::Access;
+use crate::memo::BuildMemos;
+
+/// The state that all pages share.
+pub struct Site {
+    /// The name of this node.
+    pub node_name: String,
+    /// Who may read.
+    pub access: Access,
+    /// The rules that mask secrets in all text that a page shows.
+    pub redaction: Arc<bbb_build_events::Redaction>,
+    /// How build tools connect.
+    pub endpoint: Endpoint,
+    /// The cluster as this node sees it.
+    pub cluster: Box<dyn Cluster>,
+    /// Blobs and action results.
+    pub instances: Arc<Instances>,
+    /// The scheduler.
+    pub dispatch: Arc<dyn Dispatch>,
+    /// Queued and running actions.
+    pub tracker: Tracker,
+    /// The output of running actions.
+    pub logs: Arc<dyn Logs>,
+    /// The recorded rows.
+    pub index: Index,
+    /// The build events.
+    pub builds: Builds,
+    /// Why actions ran.
+    pub explainer: bbb_misses::Explainer,
+    /// What the pages have derived from recent builds.
+    pub build_memos: BuildMemos,
+    /// What slots, bytes and requests cost.
+    pub prices: Option<bbb_trends::Prices>,
+    /// The root of the recorded data, as other tools name it.
+    pub data_location: String,
+    /// Where that is, if it is in an S3 bucket.
+    pub data_server: Option<crate::S3Server>,
+}
+
+/// What the pages need to print flags and commands for clients.
+#[derive(Debug)]
+pub struct Endpoint {
+    /// The address of the gRPC services.
+    pub address: SocketAddr,
+    /// Whether the pages are on that port too, so that the reader's own address also works.
+    pub shares_port: bool,
+    /// The name of the header that clients must send.
+    pub header_name: Option<String>,
+}
+
+/// The state of the cluster, answered from memory.
+pub trait Cluster: Send + Sync {
+    /// All nodes, this one included.
+    fn nodes(&self) -> Vec<Node>;
+
+    /// What is wrong with any node or with the cluster, the most important first.
+    fn findings(&self) -> Vec<Finding>;
+
+    /// Whether the cache is in a bucket.
+    fn has_bucket(&self) -> bool;
+
+    /// Why this node's rows do not reach the journal, if they do not.
+    fn journal_problem(&self) -> Option<String>;
+}
+
+/// A problem of one or more nodes.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// A stable name for programs.
+    pub kind: &'static str,
+    /// Whether builds fail or data is at risk.
+    pub is_critical: bool,
+    /// A few words for lists, such as `disk full`.
+    pub label: &'static str,
+    /// What is wrong, and where.
+    pub title: String,
+    /// The cause and the remedy.
+    pub detail: String,
+    /// The names of the nodes that report it.
+    pub nodes: Vec<String>,
+}
+
+/// What a node last reported about itself.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// Its host and port.
+    pub address: String,
+    /// Its release.
+    pub version: String,
+    /// When it started or rejoined, in Unix milliseconds.
+    pub started_ms: i64,
+    /// Whether it runs the scheduler.
+    pub schedules: bool,
+    /// Whether it is stopping.
+    pub leaving: bool,
+    /// Its worker's platform properties, without secrets.
+    pub platform: BTreeMap<String, String>,
+    /// How many actions it runs at a time.
+    pub slots: u32,
+    /// How many it runs now.
+    pub busy_slots: u32,
+    /// The load average of a minute, for each processor.
+    pub load: f32,
+    /// The size of its disk cache.
+    pub cache_bytes: u64,
+    /// The limit of its disk cache; 0 if it reports none.
+    pub cache_limit_bytes: u64,
+    /// Whether its disk has no space left.
+    pub disk_full: bool,
+    /// Whether its disk returns errors.
+    pub disk_failing: bool,
+    /// Its bucket requests that failed or were throttled in the last minute.
+    pub bucket_faults: u64,
+    /// The rows that it could not record in the last hour.
+    pub dropped_rows: u64,
+}
+
+/// Something that needs the reader's attention.
+#[derive(Debug, Serialize)]
+pub(crate) struct Notice {
+    /// A stable name for programs.
+    pub(crate) kind: &'static str,
+    #[serde(skip)]
+    pub(crate) tone: Tone,
+    pub(crate) title: String,
+    pub(crate) detail: String,
+}
+
+impl Render for Notice {
+    fn render(&self) -> Markup {
+        banner(self.tone, &self.title, &self.detail)
+    }
+}
+
+impl Site {
+    /// Why the data on any page may be incomplete.
+    pub(crate) fn notices(&self) -> Vec<Notice> {
+        let mut notices = Vec::new();
+        let mut warn = |kind, title: &str, detail| {
+            notices.push(Notice { kind, tone: Tone::Warn, title: title.to_owned(), detail });
+        };
+        let dropped_rows = self.cluster.nodes().iter().map(|node| node.dropped_rows).sum();
+        if dropped_rows > 0 {
+            let rows = format::plural(dropped_rows, "row");
+            let detail = format!(
+                "{rows} could not be stored in the last hour, so counts are too low. Builds are not affected."
+            );
+            warn("dropped_rows", "Some activity was not recorded", detail);
+        }
+        let backlog = self.builds.backlog();
+        if backlog.dropped_events > 0 {
+            let events = format::plural(backlog.dropped_events, "event");
+            let detail = format!(
+                "This node could not store {events} since it started. Its log has the cause."
+            );
+            warn("dropped_events", "Some builds are incomplete", detail);
+        }
+        if backlog.spooled_bytes > 0 {
+            let size = format::bytes(backlog.spooled_bytes);
+            let detail = format!(
+                "{size} are on this node's disk. Other nodes show them when the bucket answers again."
+            );
+            warn("spooled_events", "Build events are waiting for the bucket", detail);
+        }
+        let index = self.index.status();
+        if let Some(cause) = index.error.or_else(|| self.cluster.journal_problem()) {
+            let detail = format!("The node keeps trying. Cause: {}.", format::clip(&cause, 300));
+            warn("history_behind", "Recent activity may be missing", detail);
+        } else if index.days_to_load > 0 {
+            let days = format::plural(index.days_to_load as u64, "day");
+            let detail = format!(
+                "This node has not yet read the records of {days}, so lists and charts lack older builds for a moment."
+            );
+            warn("history_loading", "History is still loading", detail);
+        }
+        notices
+    }
+}

@@ -1,0 +1,47 @@
+//! The blob that an address names.
+
+use bbb_digest::{Digest, Function};
+use bbb_store::{Stores, Wanted};
+use futures::TryStreamExt;
+
+use crate::error::{Error, Result};
+use crate::visit::Visit;
+
+/// The `{function}/{hash}/{size}` of a route, and the parameter `instance`.
+pub(crate) struct Stored {
+    pub(crate) instance: String,
+    pub(crate) digest: Digest,
+    pub(crate) stores: Stores,
+}
+
+impl Stored {
+    pub(crate) fn of(visit: &Visit) -> Result<Self> {
+        let refuse =
+            |cause| Error::bad_request(format!("The address has no valid digest: {cause}."));
+        let [function, hash, size] =
+            ["function", "hash", "size"].map(|name| visit.param(name).to_ascii_lowercase());
+        let function = Function::from_name(&function)
+            .ok_or_else(|| refuse(format!("{function} is not a digest function such as sha256")))?;
+        let size = size.parse().map_err(|_| refuse(format!("{size} is not a size in bytes")))?;
+        let digest =
+            Digest::parse(function, &hash, size).map_err(|error| refuse(error.to_string()))?;
+        let instance = visit.url.get("instance").unwrap_or_default();
+        Ok(Self { instance: instance.to_owned(), digest, stores: visit.stores(instance)? })
+    }
+
+    /// At most `limit` bytes of a blob of the same instance.
+    pub(crate) async fn read(
+        &self,
+        digest: Digest,
+        offset: u64,
+        limit: u64,
+    ) -> bbb_store::Result<Vec<u8>> {
+        let blob = self.stores.cas.get(digest, Wanted::part(offset, Some(limit))).await?;
+        blob.into_stream().map_ok(Vec::from).try_concat().await
+    }
+}
+
+/// `hash/size`, as in rows and in Bazel's messages.
+pub(crate) fn digest_text(digest: &Digest) -> String {
+    format!("{}/{}", digest.hex(), digest.size_bytes())
+}

@@ -1,0 +1,86 @@
+//! The addresses of pages that other pages link to.
+
+use bbb_action_diff::TreeNode;
+use bbb_digest::Digest;
+use bbb_html::Url;
+
+/// The list of builds. Filters: `user`, `repo`, `branch`, `commit`, `target`, `command`, `status`.
+pub(crate) fn history() -> Url {
+    Url::new("/i")
+}
+
+pub(crate) fn build(id: &str) -> Url {
+    history().join(id)
+}
+
+/// The id in an id, or in the link to any page of a build.
+pub fn build_id_in(text: &str) -> &str {
+    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
+    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text).trim()
+}
+
+pub(crate) fn compare(before: &str, after: &str) -> Url {
+    build(before).join("vs").join(after)
+}
+
+pub(crate) fn target(label: &str) -> Url {
+    Url::new("/t").with("label", label)
+}
+
+/// A test in one build.
+pub(crate) fn test(build_id: &str, label: &str, config: &str) -> Url {
+    build(build_id)
+        .join("test")
+        .with("label", label)
+        .with("config", bbb_html::format::short(config))
+}
+
+pub(crate) fn node(name: &str) -> Url {
+    Url::new("/nodes").join(name)
+}
+
+/// The actions in a stage, `running` or `queued`.
+pub(crate) fn queue(stage: &str) -> Url {
+    Url::new("/queue").with("stage", stage)
+}
+
+/// An action. The parameter `build` selects its run in that build.
+pub(crate) fn action(instance: &str, digest: &Digest) -> Url {
+    stored("/a", instance, digest)
+}
+
+pub(crate) fn why(instance: &str, digest: &Digest) -> Url {
+    action(instance, digest).join("why")
+}
+
+/// A `Directory` message.
+pub(crate) fn tree(instance: &str, digest: &Digest) -> Url {
+    stored("/tree", instance, digest)
+}
+
+/// A page that shows a file. `name` may be empty.
+pub(crate) fn blob(instance: &str, digest: &Digest, name: &str) -> Url {
+    stored("/blob", instance, digest).with("name", name)
+}
+
+/// The bytes of a file. `name` may be empty.
+pub(crate) fn raw(instance: &str, digest: &Digest, name: &str) -> Url {
+    stored("/raw", instance, digest).with("name", name)
+}
+
+/// The page of a file or directory at `path`. A symbolic link has none.
+pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> {
+    let url = match node {
+        TreeNode::File { digest, .. } => blob(instance, digest, ""),
+        TreeNode::Directory { digest } => tree(instance, digest),
+        TreeNode::Tree { digest } => tree(instance, digest)
+            .with("packed", format!("{}/{}", digest.hex(), digest.size_bytes())),
+        TreeNode::Symlink { .. } => return None,
+    };
+    Some(url.with("name", path))
+}
+
+fn stored(root: &str, instance: &str, digest: &Digest) -> Url {
+    let url = Url::new(root).join(digest.function()).join(digest.hex());
+    url.join(digest.size_bytes()).with("instance", instance)
+}

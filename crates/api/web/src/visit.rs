@@ -1,0 +1,121 @@
+//! One request for a page, and the one way to answer it.
+
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use bbb_html::{Frame, Page, Reader, Theme, Url};
+use bbb_store::Stores;
+use bytes::Bytes;
+use http::HeaderMap;
+use http::header::ACCEPT;
+use http::uri::Authority;
+use maud::{Markup, html};
+use serde::Serialize;
+
+use crate::access::cookies;
+use crate::error::{Error, Result};
+use crate::site::Site;
+
+pub(crate) const THEME_COOKIE: &str = "bbb_theme";
+
+/// What a handler returns.
+pub(crate) type Answer = Result<Response>;
+
+/// A request that has passed the access rules.
+#[derive(Clone)]
+pub(crate) struct Visit {
+    pub(crate) site: Arc<Site>,
+    /// The host and port that the reader asked for.
+    pub(crate) host: Authority,
+    /// When the request arrived, in Unix seconds.
+    pub(crate) now: u64,
+    /// The address without `.json`.
+    pub(crate) url: Url,
+    pub(crate) wants_json: bool,
+    pub(crate) headers: HeaderMap,
+    /// The body of a POST request.
+    pub(crate) body: Bytes,
+    pub(crate) reader: Reader,
+    /// The decoded values of the route's placeholders.
+    pub(crate) params: Vec<(&'static str, String)>,
+}
+
+impl Visit {
+    /// The path segment at `{name}` in the route, or nothing if the route has none.
+    pub(crate) fn param(&self, name: &str) -> &str {
+        self.params.iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value)
+    }
+
+    /// A query parameter, parsed. The error names the parameter.
+    pub(crate) fn parsed<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
+        let Some(text) = self.url.get(name) else { return Ok(None) };
+        let refuse = |error| Error::bad_request(format!("Cannot read {name}={text}: {error}."));
+        text.parse().map(Some).map_err(refuse)
+    }
+
+    /// A field of the posted form; empty if there is none.
+    pub(crate) fn field(&self, name: &str) -> String {
+        let form = Url::new(&format!("?{}", String::from_utf8_lossy(&self.body)));
+        form.get(name).unwrap_or_default().to_owned()
+    }
+
+    /// Whether a browser asks for a page.
+    pub(crate) fn wants_html(&self) -> bool {
+        let accept = self.headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+        !self.wants_json && accept.is_some_and(|types| types.contains("text/html"))
+    }
+
+    /// The stores of an instance.
+    pub(crate) fn stores(&self, instance: &str) -> Result<Stores> {
+        let name = instance.parse().map_err(|error| Error::bad_request(format!("{error}")))?;
+        Ok(self.site.instances.get(&name))
+    }
+
+    /// Whether the reader came by a share link, and can open nothing outside of that build.
+    pub(crate) fn is_guest(&self) -> bool {
+        self.reader == Reader::Guest
+    }
+
+    /// A link out of a build's pages; plain text for a guest.
+    pub(crate) fn link(&self, url: &Url, label: impl maud::Render) -> Markup {
+        html! { @if self.is_guest() { (label) } @else { a href=(url) { (label) } } }
+    }
+
+    /// The button that leads to a link that shares a build.
+    pub(crate) fn share_button(&self, build: &str) -> Markup {
+        html! { @if !self.is_guest() { a.button href=(Url::new("/share").join(build)) { "Share" } } }
+    }
+
+    /// Answers with `view` as JSON, or with the page that `draw` makes of it.
+    pub(crate) fn answer<V: Serialize>(&self, view: &V, draw: impl FnOnce(&V) -> Page) -> Answer {
+        if self.wants_json {
+            return Ok(axum::Json(view).into_response());
+        }
+        Ok(self.html(&draw(view), true))
+    }
+
+    /// Sends the reader to another page, in the form that was asked for.
+    pub(crate) fn redirect(&self, url: &Url) -> Answer {
+        let url = if self.wants_json { &url.json() } else { url };
+        Ok(Redirect::to(&url.to_string()).into_response())
+    }
+
+    pub(crate) fn html(&self, page: &Page, has_json: bool) -> Response {
+        let served_by =
+            format!("Served by {} · version {}", self.site.node_name, env!("CARGO_PKG_VERSION"));
+        let frame = Frame {
+            url: &self.url,
+            theme: cookies(&self.headers, THEME_COOKIE)
+                .next()
+                .map(Theme::named)
+                .unwrap_or_default(),
+            reader: self.reader,
+            banners: html! { @if !self.is_guest() { @for notice in self.site.notices() { (notice) } } },
+            served_by: if self.is_guest() { "" } else { &served_by },
+            has_json,
+        };
+        Html(page.document(&frame)).into_response()
+    }
+}

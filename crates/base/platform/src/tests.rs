@@ -1,0 +1,212 @@
+use std::{collections::BTreeMap, time::Duration};
+
+use proptest::{prelude::*, test_runner::RngSeed};
+
+use crate::{
+    options::MAX_TOTAL_BYTES,
+    redact::SECRET_WORDS,
+    table::{Rule, rules},
+    *,
+};
+
+const MANUAL: &str = include_str!("../../../../docs/properties.md");
+
+fn pair(text: &str) -> (&str, &str) {
+    text.split_once('=').unwrap()
+}
+
+/// Parses `name=value;name=value`.
+fn parse(text: &str) -> Result<Options, InvalidProperty> {
+    let pairs = text.split(';').map(pair).map(|(name, value)| (name.into(), value.into()));
+    Options::parse(&pairs.collect::<Vec<_>>())
+}
+
+#[test]
+fn manual_documents_exactly_the_table() {
+    let mut documented = BTreeMap::new();
+    for row in MANUAL.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        for name in cells[1].split(", ") {
+            assert!(documented.insert(name.trim_matches('`'), (cells[2], cells[3])).is_none());
+        }
+    }
+    for (name, rule) in rules() {
+        let (handling, values) = match rule {
+            Rule::Obey(_) => ("obey", vec![]),
+            Rule::Reserve(_) => ("reserve", vec![]),
+            Rule::Match { unset, .. } => ("match", vec![unset]),
+            Rule::MatchHost => ("match", vec![]),
+            Rule::Ignore | Rule::Credential => ("ignore", vec![]),
+            Rule::Refuse { except, .. } => ("refuse", except.to_vec()),
+            Rule::RefuseValue { value, .. } => ("refuse", vec![value]),
+            Rule::RefuseCommandEdit => ("refuse", vec![]),
+        };
+        let row = documented.remove(name).unwrap_or_else(|| panic!("{name} is not documented"));
+        assert_eq!(row.0, handling, "{name}");
+        assert!(values.iter().all(|value| row.1.contains(&format!("`{value}`"))), "{name}");
+    }
+    assert!(documented.is_empty(), "not in the table: {documented:?}");
+    assert!(SECRET_WORDS.iter().all(|word| MANUAL.contains(&format!("`{word}`"))));
+}
+
+#[test]
+fn limits_cap_and_estimates_only_reserve() {
+    let amounts = |resources: Resources| (resources.millicpus, resources.memory_bytes);
+    for (text, limit, reservation) in [
+        ("OSFamily=linux", (0, 0), (0, 0)),
+        ("cpus= 64 ;memory=1.5g", (64_000, 3 << 29), (64_000, 3 << 29)),
+        ("cpus=1.0001;memory=0.5b", (1001, 1), (1001, 1)),
+        ("EstimatedCPU=4000m;estimatedmemory=4.5GB", (0, 0), (4000, 4_500_000_000)),
+        ("min-cores=2;min-mem=1024", (0, 0), (2000, 1024)),
+        ("EstimatedCPU=0.5;EstimatedComputeUnits=2", (0, 0), (500, 5_000_000_000)),
+        ("EstimatedComputeUnits=2;memory=1Gi", (0, 1 << 30), (2000, 1 << 30)),
+        ("EstimatedCPU=;min-cores=0;Memory=large", (0, 0), (0, 0)),
+        ("dockerShmSize=128mb", (0, 0), (0, 128 << 20)),
+        ("shm-size=1G;memory=1G", (0, 1 << 30), (0, 1 << 30)),
+    ] {
+        let options = parse(text).unwrap();
+        assert_eq!(amounts(options.limit), limit, "{text}");
+        assert_eq!(amounts(options.reservation()), reservation, "{text}");
+    }
+}
+
+#[test]
+fn reads_settings_in_any_case() {
+    for (text, network) in [
+        ("network=", None),
+        ("network=ON", Some(true)),
+        ("dockerNetwork=standard", Some(true)),
+        ("dockernetwork=Off", Some(false)),
+        ("network=off;dockerNetwork=bridge", Some(false)),
+        ("Block-Network=True", Some(false)),
+        ("block-network=false", None),
+    ] {
+        assert_eq!(parse(text).unwrap().network, network, "{text}");
+    }
+    let options = parse("staging=Plain;default-timeout=1m30s;shm-size=2Mi").unwrap();
+    assert!(options.plain_staging);
+    assert_eq!(options.default_timeout, Some(Duration::from_secs(90)));
+    assert_eq!(options.shared_memory_bytes, Some(2 << 20));
+}
+
+#[test]
+fn refuses_bad_values_by_name() {
+    let bad = "network=yes dockerNetwork=wifi network=on;network=yes staging= staging=copy cpus=1G \
+               memory=M EstimatedCPU=many default-timeout=5 shm-size=0 shm-size=2G;memory=1G";
+    for text in bad.split_whitespace() {
+        assert_eq!(parse(text).unwrap_err().name, pair(text).0, "{text}");
+    }
+    for name in ["cpus", "memory"] {
+        for value in ["", "0", "-1", "1.", "1e3", "1,5", "99999999999999999999", &"é".repeat(999)]
+        {
+            let error = parse(&format!("{name}={value}")).unwrap_err();
+            assert!(error.name == name && error.what.len() < 300, "{error}");
+        }
+    }
+}
+
+#[test]
+fn bounds_the_total_size() {
+    let of_size = |bytes: usize| parse(&format!("a={}", "x".repeat(bytes - 1)));
+    assert!(of_size(MAX_TOTAL_BYTES).is_ok());
+    assert_eq!(of_size(MAX_TOTAL_BYTES + 1).unwrap_err().name, "properties");
+}
+
+#[test]
+fn tells_hints_from_requirements() {
+    let never = "cpus=1 priority=3 container-image= Container-Registry-Password=x";
+    let hints = "persistentWorkerKey=ab dockerNetwork=off unixUID=1000 Pool=Default \
+                 container-image=none dockerPrivileged=False workload-isolation-type=oci";
+    let labels = "OSFamily=Linux Pool=gpu label:size=big choose-queue=q gpu=1 Network=fast";
+    let unsupported = "unixUID=0 dockerRunAsRoot=True dockerPrivileged=True dockerRuntime=runsc \
+                       workload-isolation-type=firecracker env-vars={} container-image=docker://a";
+    for (texts, expected, has_advice) in [
+        (never, Routing::Never, false),
+        (hints, Routing::IfOffered, false),
+        (labels, Routing::Required, false),
+        (unsupported, Routing::Required, true),
+    ] {
+        for (name, value) in texts.split_whitespace().map(pair) {
+            assert_eq!(routing(name, value), expected, "{name}");
+            assert_eq!(advice(name, value).is_some(), has_advice, "{name}");
+        }
+    }
+}
+
+#[test]
+fn matches_hosts_in_any_spelling_and_labels_exactly() {
+    for (offered, required, expected) in [
+        ("OSFamily=linux", "OSFamily=Linux", true),
+        ("OSFamily=Linux", "osfamily=LINUX", true),
+        ("Arch=x86_64", "Arch=AMD64", true),
+        ("Arch=aarch64", "Arch=arm64", true),
+        ("Arch=x86_64", "Arch=arm64", false),
+        ("Arch=x86_64", "ISA=x86_64", false),
+        ("gpu=a100", "gpu=a100", true),
+        ("gpu=a100", "gpu=A100", false),
+    ] {
+        assert_eq!(satisfies(pair(offered), pair(required)), expected, "{offered} {required}");
+    }
+}
+
+#[test]
+fn actions_with_network_avoid_workers_that_forbid_it() {
+    let may_run = |action: &str, worker: &str| {
+        let options = parse(action).unwrap();
+        let required = requirement(action.split(';').map(pair), &options);
+        required
+            .filter(|(name, value)| routing(name, value) == Routing::Required)
+            .all(|required| is_satisfied([pair(worker)].into_iter(), required))
+    };
+    for action in ["network=on", "network= ON", "DOCKERNETWORK=bridge"] {
+        for worker in ["network=off", "Network=None", "dockernetwork=off", "block-network=true"] {
+            assert!(!may_run(action, worker), "{action} on {worker}");
+        }
+        for worker in ["gpu=1", "network=on", "Network=fast", "block-network=false"] {
+            assert!(may_run(action, worker), "{action} on {worker}");
+        }
+    }
+    for action in ["network=", "network=off", "network=off;dockerNetwork=bridge"] {
+        assert!(may_run(action, "network=off"), "{action}");
+    }
+    assert_eq!(forbids_network("network", "false"), Err("on or off"));
+}
+
+#[test]
+fn redacts_secrets_and_nothing_else() {
+    let secret = "container-registry-password=x env-overrides=A=x MY_API_KEY=x env-var:A=x \
+                  container-image=docker://me:x/y@host/a@sha256:00 mirror=https://host/?sig=x";
+    for (name, value) in secret.split_whitespace().map(pair) {
+        assert_eq!(redacted(name, value), "<redacted>", "{name}");
+    }
+    let public = "Pool=gpu tool=node@20 container-image=docker://host:5000/a:1@sha256:00";
+    for (name, value) in public.split_whitespace().map(pair) {
+        assert_eq!(redacted(name, value), value);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn accepted_properties_reserve_what_they_may_use(
+        properties in prop::collection::vec(
+            (
+                prop::sample::select(rules().take(15).collect::<Vec<_>>())
+                    .prop_map(|(name, _)| name.to_owned()),
+                "[0-9]{1,6}m?|[0-9.]{1,22}(GB|Ti|s)?|\\PC{0,4}",
+            ),
+            0..4,
+        )
+    ) {
+        match Options::parse(&properties) {
+            Ok(options) => {
+                let reserved = options.reservation();
+                prop_assert!(reserved.millicpus >= options.limit.millicpus);
+                prop_assert!(reserved.memory_bytes >= options.limit.memory_bytes);
+                prop_assert!(Some(reserved.memory_bytes) >= options.shared_memory_bytes);
+            }
+            Err(error) => prop_assert!(properties.iter().any(|(name, _)| name == error.name)),
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The connection pool that all clients in this crate share: one lazily opened connection per peer.
+
+use std::{
+    collections::HashMap,
+    fmt,
+    future::Future,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, MemberId};
+use bbb_sync::Breaker;
+use rustls::pki_types::ServerName;
+use tokio::sync::watch;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::{Bounds, connector::Connector};
+
+/// HTTP/2 receive windows, per stream and per connection.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+/// The largest accepted HTTP/2 frame.
+const MAX_FRAME_BYTES: u32 = 256 << 10;
+
+/// Maximum number of pooled connections. At the limit the pool is cleared.
+const MAX_PEERS: usize = 4096;
+
+/// The connections of this node to others.
+pub struct Connections {
+    tls: Arc<rustls::ClientConfig>,
+    server_name: ServerName<'static>,
+    bounds: Bounds,
+    peers: Mutex<HashMap<MemberId, Arc<Peer>>>,
+    executor: Executor,
+}
+
+/// Another node, and the connection to it.
+pub struct Peer {
+    pub(crate) id: MemberId,
+    pub(crate) channel: Channel,
+    /// The breaker for all calls to the node.
+    pub(crate) node: Arc<Breaker>,
+    /// An additional breaker for calls that may make the node access the bucket.
+    pub(crate) bucket: Arc<Breaker>,
+}
+
+impl Connections {
+    /// Creates an empty pool. `tls` provides mutual authentication and the ALPN protocol; peers
+    /// must have certificates for `server_name`. Connection tasks run in `group`.
+    pub fn new(
+        tls: Arc<rustls::ClientConfig>,
+        server_name: ServerName<'static>,
+        group: &TaskGroup,
+    ) -> Arc<Self> {
+        Self::with_bounds(tls, server_name, Bounds::default(), group)
+    }
+
+    /// Like [`Connections::new`], with custom timeouts.
+    pub fn with_bounds(
+        tls: Arc<rustls::ClientConfig>,
+        server_name: ServerName<'static>,
+        bounds: Bounds,
+        group: &TaskGroup,
+    ) -> Arc<Self> {
+        let executor = Executor { group: group.clone() };
+        Arc::new(Self { tls, server_name, bounds, peers: Mutex::default(), executor })
+    }
+
+    pub(crate) const fn bounds(&self) -> Bounds {
+        self.bounds
+    }
+
+    /// Spawns a task in `group` that drops the connections to members that leave the view.
+    pub fn follow(
+        self: &Arc<Self>,
+        mut view: watch::Receiver<Arc<ClusterView>>,
+        group: &TaskGroup,
+    ) {
+        let connections = Arc::clone(self);
+        let stop = group.stop();
+        let follow = async move {
+            let mut before = Arc::clone(&view.borrow_and_update());
+            while view.changed().await.is_ok() {
+                let now = Arc::clone(&view.borrow_and_update());
+                let is_there = |id: &MemberId| now.others().any(|member| member.id == *id);
+                for gone in before.others().filter(|member| !is_there(&member.id)) {
+                    connections.forget(&gone.id);
+                }
+                before = now;
+            }
+        };
+        group.spawn("connections", async move {
+            stop.until_requested(follow).await;
+        });
+    }
+
+    /// Returns the handle for a node. It connects on first use.
+    pub fn to(&self, id: &MemberId) -> Arc<Peer> {
+        let mut peers = self.peers();
+        if let Some(peer) = peers.get(id) {
+            return Arc::clone(peer);
+        }
+        if peers.len() >= MAX_PEERS {
+            peers.clear();
+        }
+        let peer = Arc::new(self.connect(id));
+        peers.insert(id.clone(), Arc::clone(&peer));
+        peer
+    }
+
+    /// Removes a node's connection from the pool. Calls in flight can still finish.
+    pub fn forget(&self, id: &MemberId) {
+        self.peers().remove(id);
+    }
+
+    /// Returns a handle with a connection of its own, outside the pool.
+    pub(crate) fn connect(&self, id: &MemberId) -> Peer {
+        let tls = Arc::clone(&self.tls);
+        let server_name = self.server_name.clone();
+        // The URI is a placeholder; the connector supplies the address and TLS.
+        let channel = Endpoint::from_static("http://node")
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(MAX_FRAME_BYTES)
+            .http2_keep_alive_interval(self.bounds.ping_after)
+            .keep_alive_timeout(self.bounds.ping)
+            .executor(self.executor.clone())
+            .connect_with_connector_lazy(Connector::new(id.port, tls, server_name, self.bounds));
+        Peer { id: id.clone(), channel, node: Arc::default(), bucket: Arc::default() }
+    }
+
+    fn peers(&self) -> MutexGuard<'_, HashMap<MemberId, Arc<Peer>>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs hyper's connection tasks in a task group.
+#[derive(Clone)]
+struct Executor {
+    group: TaskGroup,
+}
+
+impl<F> hyper::rt::Executor<F> for Executor
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, task: F) {
+        let stop = self.group.stop();
+        self.group.spawn("peer connection", async move {
+            stop.until_requested(task).await;
+        });
+    }
+}
+
+impl fmt::Debug for Connections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connections").field("peers", &self.peers().len()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Peer").field(&self.id).finish()
+    }
+}

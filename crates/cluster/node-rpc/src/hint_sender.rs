@@ -1,0 +1,197 @@
+//! Sends blob-location hints to owners after the peer tier has written a blob.
+//!
+//! Each owner has at most one batch in flight while the next accumulates. Delivery is best effort.
+
+use std::{
+    collections::HashMap,
+    fmt, mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::MemberId;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
+
+use crate::{
+    CallError, Connections,
+    call::WaitsFor,
+    proto,
+    stats::{Counters, add},
+    wire,
+};
+
+/// Maximum number of hints per message, which makes a few hundred kilobytes.
+const MAX_BATCH: usize = 4096;
+
+/// Maximum number of queued hints per owner. Further ones are dropped.
+const MAX_WAITING: usize = 4 * MAX_BATCH;
+
+pub(crate) struct HintSender {
+    name: Arc<str>,
+    connections: Arc<Connections>,
+    counters: Arc<Counters>,
+    group: TaskGroup,
+    /// Queued hints by owner. An entry exists while a task is sending to that owner.
+    waiting: Mutex<HashMap<MemberId, Vec<PendingHint>>>,
+}
+
+/// States that a blob is on this node's disk and in the bucket.
+#[derive(Clone)]
+pub(crate) struct Hint {
+    pub(crate) instance: InstanceName,
+    pub(crate) digest: Digest,
+    /// Whether the blob was just written to the bucket or seen there, rather than found in the
+    /// existence cache.
+    pub(crate) is_written: bool,
+}
+
+/// A queued hint, and the channel that wakes its writer after the delivery attempt.
+struct PendingHint {
+    hint: Hint,
+    told: oneshot::Sender<()>,
+}
+
+impl HintSender {
+    pub(crate) fn new(
+        name: Arc<str>,
+        connections: Arc<Connections>,
+        counters: Arc<Counters>,
+        group: &TaskGroup,
+    ) -> Arc<Self> {
+        let group = group.clone();
+        Arc::new(Self { name, connections, counters, group, waiting: Mutex::default() })
+    }
+
+    /// Sends a hint to `owners` and waits for delivery for at most `Bounds::tell`.
+    pub(crate) async fn tell(
+        self: &Arc<Self>,
+        owners: impl IntoIterator<Item = &MemberId>,
+        hint: Hint,
+    ) {
+        let by = Instant::now() + self.connections.bounds().tell;
+        let told: Vec<_> =
+            owners.into_iter().filter_map(|owner| self.queue(owner, hint.clone())).collect();
+        for told in told {
+            // Hints are best effort, so failures and timeouts are ignored.
+            let _known = timeout_at(by, told).await;
+        }
+    }
+
+    /// Queues a hint and starts the owner's sending task if needed. Returns `None` if the queue is
+    /// full.
+    fn queue(self: &Arc<Self>, owner: &MemberId, hint: Hint) -> Option<oneshot::Receiver<()>> {
+        let (told, known) = oneshot::channel();
+        let hint = PendingHint { hint, told };
+        let mut waiting = self.waiting();
+        match waiting.get_mut(owner) {
+            Some(batch) if batch.len() >= MAX_WAITING => {
+                add(&self.counters.hints_dropped, 1);
+                return None;
+            }
+            Some(batch) => batch.push(hint),
+            None => {
+                waiting.insert(owner.clone(), vec![hint]);
+                drop(waiting);
+                let hint_sender = Arc::clone(self);
+                let owner = owner.clone();
+                let stop = self.group.stop();
+                let tell = async move {
+                    stop.until_requested(hint_sender.send_all(owner)).await;
+                };
+                self.group.spawn("hints", tell);
+            }
+        }
+        Some(known)
+    }
+
+    /// Sends batches to an owner until its queue is empty.
+    async fn send_all(self: Arc<Self>, owner: MemberId) {
+        // Removes the queue on cancellation too, so that the next hint starts a new task.
+        let mut guard = QueueGuard { hint_sender: &self, owner: &owner, is_removed: false };
+        while let Some(batch) = self.next_batch(&owner) {
+            let count = batch.len() as u64;
+            let request = self.message(&batch);
+            match self.send(&owner, request).await {
+                Ok(proto::HoldResponse {}) => add(&self.counters.hints_told, count),
+                Err(error) => {
+                    tracing::debug!(%owner, count, %error, "Failed to send blob-location hints to the owner");
+                    add(&self.counters.hints_dropped, count);
+                }
+            }
+            for hint in batch {
+                // The writer may have stopped waiting.
+                let _left = hint.told.send(());
+            }
+        }
+        guard.is_removed = true;
+    }
+
+    async fn send(
+        &self,
+        owner: &MemberId,
+        request: proto::HoldRequest,
+    ) -> Result<proto::HoldResponse, CallError> {
+        let peer = self.connections.to(owner);
+        let permits = peer.enter(WaitsFor::Node)?;
+        add(&self.counters.hint_calls, 1);
+        peer.call(permits, "/bbb.peer.v1.Node/Hold", request, self.connections.bounds().hold).await
+    }
+
+    /// Takes the next batch. If the queue is empty, removes it and returns `None`.
+    fn next_batch(&self, owner: &MemberId) -> Option<Vec<PendingHint>> {
+        let mut waiting = self.waiting();
+        let batch = waiting.get_mut(owner)?;
+        if batch.is_empty() {
+            waiting.remove(owner);
+            return None;
+        }
+        let rest = batch.split_off(batch.len().min(MAX_BATCH));
+        Some(mem::replace(batch, rest))
+    }
+
+    fn message(&self, batch: &[PendingHint]) -> proto::HoldRequest {
+        let mut holdings: HashMap<(&InstanceName, bool), Vec<proto::Digest>> = HashMap::new();
+        for PendingHint { hint, .. } in batch {
+            let of_its_kind = holdings.entry((&hint.instance, hint.is_written)).or_default();
+            of_its_kind.push(wire::digest(hint.digest));
+        }
+        let holding = |((instance, is_written), digests): ((&InstanceName, bool), _)| {
+            proto::Holding { instance_name: instance.to_string(), digests, is_written }
+        };
+        proto::HoldRequest {
+            holder: self.name.to_string(),
+            holdings: holdings.into_iter().map(holding).collect(),
+        }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, HashMap<MemberId, Vec<PendingHint>>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Removes an owner's queue if its sending task is cancelled.
+struct QueueGuard<'a> {
+    hint_sender: &'a HintSender,
+    owner: &'a MemberId,
+    /// Whether the queue is already removed. A queue that exists after that belongs to another
+    /// task.
+    is_removed: bool,
+}
+
+impl Drop for QueueGuard<'_> {
+    fn drop(&mut self) {
+        if !self.is_removed {
+            self.hint_sender.waiting().remove(self.owner);
+        }
+    }
+}
+
+impl fmt::Debug for HintSender {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HintSender").field("busy", &self.waiting().len()).finish_non_exhaustive()
+    }
+}

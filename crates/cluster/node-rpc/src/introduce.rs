@@ -1,0 +1,175 @@
+//! The introduction handshake: two nodes exchange identities and check that they have the same
+//! protocol version and bucket.
+//!
+//! `bbb-membership` starts introductions through the `Introduce` trait; `service.rs` passes on
+//! incoming ones.
+
+use std::{
+    collections::HashSet,
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+};
+
+use async_trait::async_trait;
+use bbb_membership::{
+    INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties, Properties,
+};
+use bbb_tiers::{Bucket, Mark};
+use tonic::Code;
+
+use crate::{CallError, Connections, Writers, proto, wire};
+
+/// The version of the node protocol. Nodes with different versions reject each other.
+pub const PROTOCOL: u32 = 2;
+
+/// Maximum number of cached bucket marks. At the limit the cache is cleared.
+const MAX_SEEN: usize = 4096;
+
+/// Receives the identity and properties of each accepted caller.
+type OnIntroduced = Box<dyn Fn(&MemberId, Properties) + Send + Sync>;
+
+/// Introduces this node to others and validates their introductions.
+pub struct Introductions {
+    mark: Mark,
+    bucket: Arc<Bucket>,
+    own: OwnProperties,
+    connections: Arc<Connections>,
+    writers: Arc<Writers>,
+    heard: OnceLock<OnIntroduced>,
+    /// Marks of other nodes that were found in the bucket.
+    seen: Mutex<HashSet<Mark>>,
+}
+
+impl Introductions {
+    /// Creates the handler for a node that has written `mark` to its bucket and advertises `own`.
+    /// It adds the nodes with `--write_back` to `writers`.
+    pub fn new(
+        bucket: Arc<Bucket>,
+        mark: Mark,
+        own: OwnProperties,
+        connections: Arc<Connections>,
+        writers: Arc<Writers>,
+    ) -> Arc<Self> {
+        let heard = OnceLock::new();
+        let seen = Mutex::default();
+        Arc::new(Self { mark, bucket, own, connections, writers, heard, seen })
+    }
+
+    /// Registers a callback for each accepted incoming introduction. Only the first registration
+    /// has an effect.
+    pub fn tell(&self, heard: impl Fn(&MemberId, Properties) + Send + Sync + 'static) {
+        let _already_told = self.heard.set(Box::new(heard));
+    }
+
+    /// Answers a node that introduces itself to `me`.
+    pub(crate) async fn answer(
+        &self,
+        me: MemberId,
+        request: proto::IntroduceRequest,
+    ) -> Result<proto::IntroduceResponse, IntroduceError> {
+        let introduction = request.introduction.unwrap_or_default();
+        self.validate(&me, &introduction).await?;
+        self.note_writer(&introduction);
+        if let (Some(from), Some(heard)) = (wire::read_member(&introduction), self.heard.get()) {
+            heard(&from, request.properties.unwrap_or_default().into());
+        }
+        Ok(proto::IntroduceResponse {
+            introduction: Some(self.introduction(&me)),
+            properties: Some((self.own)().into()),
+        })
+    }
+
+    fn introduction(&self, me: &MemberId) -> proto::Introduction {
+        proto::Introduction {
+            protocol: PROTOCOL,
+            name: me.name.to_string(),
+            generation: me.generation,
+            gossip_address: me.gossip.to_string(),
+            port_address: me.port.to_string(),
+            bucket_mark: self.mark.to_string(),
+            is_writer: self.writers.is_writer(),
+        }
+    }
+
+    fn note_writer(&self, introduction: &proto::Introduction) {
+        if let Some(writer) = wire::read_member(introduction).filter(|_| introduction.is_writer) {
+            self.writers.add(&writer);
+        }
+    }
+
+    /// Checks a node's protocol version and that its mark is in this node's bucket.
+    async fn validate(
+        &self,
+        me: &MemberId,
+        introduction: &proto::Introduction,
+    ) -> Result<(), IntroduceError> {
+        let proto::Introduction { protocol, name, bucket_mark, .. } = introduction;
+        if *protocol != PROTOCOL {
+            return Err(IntroduceError::Refused(format!(
+                "{name} speaks version {protocol} of the nodes' protocol, {} speaks {PROTOCOL}: \
+                 run one version of the program on all nodes",
+                me.name
+            )));
+        }
+        let mark: Mark = bucket_mark
+            .parse()
+            .map_err(|error| IntroduceError::Refused(format!("{name} has no bucket: {error}")))?;
+        if self.seen().contains(&mark) {
+            return Ok(());
+        }
+        match self.bucket.has_mark(mark).await {
+            Ok(true) => {
+                let mut seen = self.seen();
+                if seen.len() >= MAX_SEEN {
+                    seen.clear();
+                }
+                seen.insert(mark);
+                Ok(())
+            }
+            Ok(false) => Err(IntroduceError::Refused(format!(
+                "{name} has another bucket than {}, or another prefix in it: a cluster shares one \
+                 (--bucket, --endpoint)",
+                me.name
+            ))),
+            Err(error) => Err(IntroduceError::Unreachable(Box::new(error))),
+        }
+    }
+
+    fn seen(&self) -> MutexGuard<'_, HashSet<Mark>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[async_trait]
+impl Introduce for Introductions {
+    async fn introduce(&self, me: &Member, to: &MemberId) -> Result<Properties, IntroduceError> {
+        let request = proto::IntroduceRequest {
+            introduction: Some(self.introduction(&me.id)),
+            properties: Some(me.properties.clone().into()),
+        };
+        let path = "/bbb.peer.v1.Node/Introduce";
+        let peer = self.connections.to(to);
+        let answer = peer.call(peer.enter_anyway(), path, request, INTRODUCTION_TIMEOUT).await;
+        let answer: proto::IntroduceResponse = answer.map_err(|error| match error {
+            CallError::Refused(status) if status.code() == Code::FailedPrecondition => {
+                IntroduceError::Refused(status.message().to_owned())
+            }
+            error => IntroduceError::Unreachable(Box::new(error)),
+        })?;
+        let introduction = answer.introduction.unwrap_or_default();
+        if *introduction.name != *to.name || introduction.generation < to.generation {
+            // Another node has taken over the address; gossip will report that.
+            let what = format!("expected the node {to}, but {:?} answered", introduction.name);
+            return Err(IntroduceError::Unreachable(what.into()));
+        }
+        self.validate(&me.id, &introduction).await?;
+        self.note_writer(&introduction);
+        Ok(answer.properties.unwrap_or_default().into())
+    }
+}
+
+impl fmt::Debug for Introductions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Introductions").field("mark", &self.mark).finish_non_exhaustive()
+    }
+}

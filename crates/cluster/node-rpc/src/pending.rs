@@ -1,0 +1,239 @@
+//! Finds the entries that nodes with `--write_back` have acknowledged and not uploaded yet.
+//!
+//! Such a node is a *writer*, and says so in its introductions. Before a node looks for a blob or a result in the
+//! bucket, it asks every writer. An entry stays pending until it is in the bucket, so in this order nothing that was
+//! acknowledged is missed. The answer depends on no owner, and no node keeps a copy of it that could become outdated.
+//!
+//! Without writers, no call is made. `writer` batches the questions to one node.
+
+mod writer;
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Mutex, OnceLock},
+    time::Duration,
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, MemberId};
+use bbb_sync::lock;
+use bbb_tiers::{ActionResult, PendingEntries, PendingSince};
+use futures::future::join_all;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use self::writer::{MAX_KEYS_PER_QUESTION, Writer};
+use crate::{Connections, proto, wire};
+
+/// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
+/// before gossip has made it known everywhere. Introductions are repeated every 5 s.
+const NEWCOMER_ASKED_FOR: Duration = Duration::from_secs(12);
+
+/// The most writers; as many as gossip tracks members.
+const MAX_WRITERS: usize = 4096;
+
+/// The nodes that may have pending entries, including this one.
+pub struct Writers {
+    connections: Arc<Connections>,
+    group: TaskGroup,
+    own: OnceLock<PendingEntries>,
+    others: Mutex<HashMap<MemberId, KnownWriter>>,
+}
+
+struct KnownWriter {
+    writer: Arc<Writer>,
+    introduced: Instant,
+    was_member: bool,
+}
+
+/// Whether a digest names a blob, or the action of a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    Blob,
+    Result,
+}
+
+/// The writers' answers about some digests.
+#[derive(Debug, Default)]
+pub(crate) struct Pending {
+    /// One item for each digest and each node where it is pending.
+    pub(crate) entries: Vec<PendingEntry>,
+    /// A member that did not answer, and may have any of the digests.
+    pub(crate) silent: Option<MemberId>,
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingEntry {
+    pub(crate) digest: Digest,
+    /// `None` for this node.
+    pub(crate) node: Option<MemberId>,
+    pub(crate) since: PendingSince,
+}
+
+impl Writers {
+    /// Creates an empty set. Tasks in `group` make the calls; stop it after all readers.
+    pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
+        let group = group.clone();
+        Arc::new(Self { connections, group, own: OnceLock::new(), others: Mutex::default() })
+    }
+
+    /// Makes this node a writer. Call it before the node serves. Only the first call has an effect.
+    pub fn share(&self, entries: PendingEntries) {
+        let _already_shared = self.own.set(entries);
+    }
+
+    /// Whether other nodes have to ask this one.
+    pub(crate) fn is_writer(&self) -> bool {
+        self.own.get().is_some_and(PendingEntries::is_in_use)
+    }
+
+    /// Whether any other node is asked.
+    pub(crate) fn has_others(&self) -> bool {
+        !lock(&self.others).is_empty()
+    }
+
+    /// Notes that a node has introduced itself as a writer.
+    pub(crate) fn add(&self, id: &MemberId) {
+        let mut others = lock(&self.others);
+        let introduced = Instant::now();
+        // A node that has restarted has taken its entries along.
+        others.retain(|known, _| known.name != id.name || known.generation >= id.generation);
+        if let Some(known) = others.get_mut(id) {
+            known.introduced = introduced;
+        } else if others.len() < MAX_WRITERS {
+            let writer = Arc::new(Writer::start(&self.connections, id, &self.group));
+            others.insert(id.clone(), KnownWriter { writer, introduced, was_member: false });
+        }
+    }
+
+    /// Asks all writers which of `digests` are pending.
+    pub(crate) async fn find(
+        &self,
+        view: &ClusterView,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digests: &[Digest],
+    ) -> Pending {
+        let own = digests.iter().filter_map(|&digest| {
+            let since = self.own_since(instance, kind, digest)?;
+            Some(PendingEntry { digest, node: None, since })
+        });
+        let mut pending = Pending { entries: own.collect(), silent: None };
+        let mut writers = self.to_ask(view);
+        for digests in digests.chunks(MAX_KEYS_PER_QUESTION) {
+            if writers.is_empty() {
+                break;
+            }
+            let keys: Arc<[_]> =
+                digests.iter().map(|digest| key(instance, kind, *digest)).collect();
+            let answers = join_all(writers.iter().map(|writer| writer.ask(&keys))).await;
+            for (writer, answer) in std::mem::take(&mut writers).into_iter().zip(answers) {
+                let id = writer.id();
+                let Some(found) = answer else {
+                    pending.silent =
+                        pending.silent.or_else(|| is_member(view, id).then(|| id.clone()));
+                    continue;
+                };
+                pending.entries.extend(found.into_iter().map(|(at, since)| PendingEntry {
+                    digest: digests[at],
+                    node: Some(id.clone()),
+                    since,
+                }));
+                writers.push(writer);
+            }
+        }
+        pending
+    }
+
+    /// Reads a pending result from another node. Returns `None` if it is no longer pending, or the call fails.
+    pub(crate) async fn read_result(
+        &self,
+        node: &MemberId,
+        instance: &InstanceName,
+        action: Digest,
+    ) -> Option<ActionResult> {
+        let peer = self.connections.to(node);
+        let request = proto::ReadPendingResultRequest {
+            instance_name: instance.to_string(),
+            action: Some(wire::digest(action)),
+        };
+        let path = "/bbb.peer.v1.Node/ReadPendingResult";
+        let within = self.connections.bounds().pending;
+        match peer.call(peer.enter_anyway(), path, request, within).await {
+            Ok(proto::ReadPendingResultResponse { result }) => ActionResult::decode(result?).ok(),
+            Err(error) => {
+                tracing::debug!(%node, %action, %error, "Failed to read a pending result");
+                None
+            }
+        }
+    }
+
+    /// Answers another node's question. Keys that this version cannot parse are not pending here.
+    pub(crate) fn answer(&self, keys: &[proto::PendingKey]) -> proto::FindPendingResponse {
+        let found = (0..).zip(keys).filter_map(|(index, key)| {
+            let kind = if key.is_result { EntryKind::Result } else { EntryKind::Blob };
+            let digest = wire::read_digest(key.digest.as_ref()?)?;
+            let age_us = match self.own_since(&key.instance_name.parse().ok()?, kind, digest)? {
+                PendingSince::Recently(age) => Some(age.as_micros() as u64),
+                PendingSince::Long => None,
+            };
+            Some(proto::FoundPending { index, age_us })
+        });
+        proto::FindPendingResponse { found: found.collect(), is_writer: self.is_writer() }
+    }
+
+    /// This node's pending result of an action.
+    pub(crate) async fn own_result(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+    ) -> Option<ActionResult> {
+        self.own.get()?.read_result(instance, action).await
+    }
+
+    fn own_since(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+    ) -> Option<PendingSince> {
+        let own = self.own.get()?;
+        match kind {
+            EntryKind::Blob => own.blob(instance, digest),
+            EntryKind::Result => own.result(instance, digest),
+        }
+    }
+
+    /// Forgets the writers that have left, and returns the others.
+    fn to_ask(&self, view: &ClusterView) -> Vec<Arc<Writer>> {
+        let mut others = lock(&self.others);
+        others.retain(|id, known| {
+            let is_member = is_member(view, id);
+            known.was_member |= is_member;
+            let is_newcomer = !known.was_member && known.introduced.elapsed() < NEWCOMER_ASKED_FOR;
+            (is_member || is_newcomer) && !known.writer.has_finished()
+        });
+        others.values().map(|known| Arc::clone(&known.writer)).collect()
+    }
+}
+
+fn is_member(view: &ClusterView, id: &MemberId) -> bool {
+    let order = (&id.name, id.generation);
+    view.members().binary_search_by(|it| (&it.id.name, it.id.generation).cmp(&order)).is_ok()
+}
+
+fn key(instance: &InstanceName, kind: EntryKind, digest: Digest) -> proto::PendingKey {
+    proto::PendingKey {
+        instance_name: instance.to_string(),
+        digest: Some(wire::digest(digest)),
+        is_result: kind == EntryKind::Result,
+    }
+}
+
+impl fmt::Debug for Writers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Writers").field("others", &lock(&self.others).len()).finish_non_exhaustive()
+    }
+}

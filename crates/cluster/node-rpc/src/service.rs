@@ -1,0 +1,124 @@
+//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, blob-location hints and pending
+//! write-backs.
+
+use std::{fmt, sync::Arc};
+
+use bbb_digest::InstanceName;
+use bbb_membership::IntroduceError;
+use bbb_tiers::Disk;
+use prost::Message as _;
+use tonic::{Request, Response, Status};
+
+use crate::{
+    Introductions, PeerTier,
+    proto::{
+        FindPendingRequest, FindPendingResponse, HoldRequest, HoldResponse, IntroduceRequest,
+        IntroduceResponse, LocateRequest, LocateResponse, ReadPendingResultRequest,
+        ReadPendingResultResponse,
+        node_server::{Node, NodeServer},
+    },
+    wire,
+};
+
+/// The largest accepted request. A full batch of hints takes a few hundred kilobytes.
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+/// The longest accepted holder name. No member has a longer one.
+const MAX_HOLDER_BYTES: usize = 128;
+
+/// Implements `bbb.peer.v1.Node`.
+pub struct NodeService {
+    disk: Arc<Disk>,
+    tier: Arc<PeerTier>,
+    introductions: Arc<Introductions>,
+}
+
+impl NodeService {
+    /// Creates the server. `disk` is this node's local cache.
+    pub fn new(
+        disk: Arc<Disk>,
+        tier: Arc<PeerTier>,
+        introductions: Arc<Introductions>,
+    ) -> NodeServer<Self> {
+        NodeServer::new(Self { disk, tier, introductions })
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    async fn introduce(
+        &self,
+        request: Request<IntroduceRequest>,
+    ) -> Result<Response<IntroduceResponse>, Status> {
+        match self.introductions.answer(self.tier.me(), request.into_inner()).await {
+            Ok(answer) => Ok(Response::new(answer)),
+            Err(IntroduceError::Refused(why)) => Err(Status::failed_precondition(why)),
+            Err(IntroduceError::Unreachable(error)) => {
+                Err(Status::unavailable(format!("cannot look for the bucket's mark: {error}")))
+            }
+        }
+    }
+
+    async fn locate(
+        &self,
+        request: Request<LocateRequest>,
+    ) -> Result<Response<LocateResponse>, Status> {
+        let LocateRequest { instance_name, digest } = request.into_inner();
+        let instance = instance(&instance_name)?;
+        let digest = digest.as_ref().and_then(wire::read_digest);
+        let digest =
+            digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
+        let mut holders = Vec::new();
+        let absent = self.disk.cas(&instance).find_missing(&[digest]).await;
+        if absent.is_ok_and(|absent| absent.is_empty()) {
+            holders.push(self.tier.me().name.to_string());
+        }
+        holders.extend(self.tier.hinted(&instance, digest).map(|holder| holder.name.to_string()));
+        Ok(Response::new(LocateResponse { holders }))
+    }
+
+    async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {
+        let HoldRequest { holder, holdings } = request.into_inner();
+        if holder.len() > MAX_HOLDER_BYTES {
+            return Err(Status::invalid_argument("holder: too long for a node's name"));
+        }
+        for holding in holdings {
+            let instance = instance(&holding.instance_name)?;
+            // Skip unparsable digests, which may come from a newer version.
+            let digests: Vec<_> = holding.digests.iter().filter_map(wire::read_digest).collect();
+            self.tier.record_hints(&instance, &digests, &holder, holding.is_written);
+        }
+        Ok(Response::new(HoldResponse {}))
+    }
+
+    async fn find_pending(
+        &self,
+        request: Request<FindPendingRequest>,
+    ) -> Result<Response<FindPendingResponse>, Status> {
+        Ok(Response::new(self.tier.writers().answer(&request.get_ref().keys)))
+    }
+
+    async fn read_pending_result(
+        &self,
+        request: Request<ReadPendingResultRequest>,
+    ) -> Result<Response<ReadPendingResultResponse>, Status> {
+        let ReadPendingResultRequest { instance_name, action } = request.into_inner();
+        let action = action.as_ref().and_then(wire::read_digest);
+        let action =
+            action.ok_or_else(|| Status::invalid_argument("action is missing or invalid"))?;
+        let result = self.tier.writers().own_result(&instance(&instance_name)?, action).await;
+        let result = result.map(|result| result.encode_to_vec().into());
+        Ok(Response::new(ReadPendingResultResponse { result }))
+    }
+}
+
+fn instance(name: &str) -> Result<InstanceName, Status> {
+    name.parse().map_err(|error| Status::invalid_argument(format!("instance_name: {error}")))
+}
+
+impl fmt::Debug for NodeService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeService").field("tier", &self.tier).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,257 @@
+//! The peer tier: other nodes' caches, between this node's disk and the bucket.
+//!
+//! Each digest has an owner, and a second owner as a fallback. A node that misses locally asks the
+//! owner. The owner fetches the blob once for all callers: from a holder named by a hint, from a
+//! holder that the second owner knows, or from the bucket. Popular blobs thus collect at their
+//! owners, and nothing is copied in advance.
+//!
+//! The tier provides a backing store for each route of [`Tiered`](bbb_tiers::Tiered):
+//! [`PeerTier::own`] for digests that this node owns and for requests from peers, and
+//! [`PeerTier::others`] for the rest. The first reads only peers' disks, so requests cannot loop
+//! even while nodes disagree about ownership.
+//!
+//! Before the bucket, both routes ask the nodes with `--write_back` ([`Writers`]), which wait for
+//! no other node either.
+//!
+//! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded time before
+//! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
+//! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
+
+mod existence;
+mod fetch;
+pub(crate) use fetch::{Piece, READ};
+mod own;
+mod pending;
+mod remote_owned;
+mod results;
+
+use std::{fmt, sync::Arc};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::{ClusterView, MemberId};
+use bbb_tiers::{ActionCache, BackingStore, Bucket, Cas, PendingEntries, Result};
+use tokio::sync::watch;
+
+use crate::{
+    Bounds, Connections, Peer, PeerStats, Writers,
+    hint_sender::{Hint, HintSender},
+    hints::Hints,
+    stats::{Counters, add},
+    wire,
+};
+
+/// Settings of the peer tier.
+#[derive(Clone, Debug)]
+pub struct PeerTierSettings {
+    /// Approximate memory limit for received hints.
+    pub hints_bytes: u64,
+}
+
+impl Default for PeerTierSettings {
+    fn default() -> Self {
+        Self { hints_bytes: 16 << 20 }
+    }
+}
+
+/// This node's access to the caches of its peers.
+pub struct PeerTier {
+    bucket: Arc<Bucket>,
+    view: watch::Receiver<Arc<ClusterView>>,
+    connections: Arc<Connections>,
+    writers: Arc<Writers>,
+    hints: Hints,
+    hint_sender: Arc<HintSender>,
+    counters: Arc<Counters>,
+}
+
+impl PeerTier {
+    /// Creates the tier. Hints are sent by tasks in `group`, which must be stopped after all
+    /// readers and writers.
+    pub fn new(
+        settings: &PeerTierSettings,
+        bucket: Arc<Bucket>,
+        view: watch::Receiver<Arc<ClusterView>>,
+        connections: Arc<Connections>,
+        writers: Arc<Writers>,
+        group: &TaskGroup,
+    ) -> Arc<Self> {
+        let name = Arc::clone(&view.borrow().me().name);
+        let counters = Arc::new(Counters::default());
+        let hint_sender =
+            HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
+        let hints = Hints::new(settings.hints_bytes);
+        Arc::new(Self { bucket, view, connections, writers, hints, hint_sender, counters })
+    }
+
+    /// Whether this node owns a digest, as it sees the cluster.
+    pub fn is_own(&self, digest: &Digest) -> bool {
+        let view = self.view.borrow();
+        view.owners(digest.hash())[0] == Some(view.me())
+    }
+
+    /// The backing store for digests that this node owns and for requests from peers.
+    pub fn own(self: &Arc<Self>, instance: &InstanceName) -> BackingStore {
+        let shared = self.shared(instance);
+        BackingStore {
+            cas: Arc::new(own::Blobs { shared }),
+            results: self.bucket.action_cache(instance),
+        }
+    }
+
+    /// The backing store for digests that other nodes own. `own` is the store that this node serves
+    /// to peers.
+    pub fn others(self: &Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
+        let shared = self.shared(instance);
+        let results = self.bucket.action_cache(instance);
+        BackingStore {
+            results: Arc::new(results::Results {
+                shared: shared.clone(),
+                own: own.results,
+                bucket: results,
+            }),
+            cas: Arc::new(remote_owned::Blobs { shared, own: own.cas }),
+        }
+    }
+
+    /// Lets peers find this node's pending write-backs. Call it before the node serves. A task in
+    /// `group` ends write-back when the node begins to leave other members behind.
+    pub fn share_pending(&self, entries: PendingEntries, group: &TaskGroup) {
+        self.writers.share(entries.clone());
+        let mut view = self.view.clone();
+        let end_write_back = async move {
+            let leaves =
+                |view: &Arc<ClusterView>| view.own().properties.is_leaving && !view.is_alone();
+            if view.wait_for(leaves).await.is_ok() {
+                entries.stop_adding();
+            }
+        };
+        let stop = group.stop();
+        group.spawn(
+            "end of write-back",
+            async move { _ = stop.until_requested(end_write_back).await },
+        );
+    }
+
+    /// Adds the results that are pending on other nodes to `results`, the action cache of this
+    /// node's clients. They take precedence over the copy that an owner has cached.
+    pub fn with_pending_results(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        results: Arc<dyn ActionCache>,
+    ) -> Arc<dyn ActionCache> {
+        Arc::new(pending::WithPendingResults { shared: self.shared(instance), results })
+    }
+
+    /// Peer traffic since this node started.
+    pub fn stats(&self) -> PeerStats {
+        PeerStats { hints: self.hints.len() as u64, ..self.counters.stats() }
+    }
+
+    pub(crate) fn writers(&self) -> &Writers {
+        &self.writers
+    }
+
+    /// This node's current member id.
+    pub(crate) fn me(&self) -> MemberId {
+        self.view.borrow().me().clone()
+    }
+
+    /// The blob's holder according to the hints, if it is another current member.
+    pub(crate) fn hinted(&self, instance: &InstanceName, digest: Digest) -> Option<MemberId> {
+        let holder = self.hints.get(instance, digest)?;
+        wire::other_member(&self.view.borrow(), &holder).cloned()
+    }
+
+    /// Records hints from a peer. The existence cache is updated only if `is_written`, because the
+    /// peer's older knowledge says nothing about the blobs' remaining lifetime in the bucket.
+    pub(crate) fn record_hints(
+        &self,
+        instance: &InstanceName,
+        digests: &[Digest],
+        holder: &str,
+        is_written: bool,
+    ) {
+        add(&self.counters.hints_heard, digests.len() as u64);
+        for digest in digests {
+            self.hints.insert(instance, *digest, holder);
+        }
+        if is_written {
+            self.bucket.note_written(instance, digests);
+        }
+    }
+
+    /// The owners of a digest, best first.
+    fn owners(&self, digest: Digest) -> impl Iterator<Item = Owner> + use<> {
+        let view = self.view.borrow();
+        let owner =
+            |id: &MemberId| if id == view.me() { Owner::Me } else { Owner::Other(id.clone()) };
+        view.owners(digest.hash()).map(|id| id.map(owner)).into_iter().flatten()
+    }
+
+    fn peer(&self, id: &MemberId) -> Arc<Peer> {
+        self.connections.to(id)
+    }
+
+    fn shared(self: &Arc<Self>, instance: &InstanceName) -> InstanceTier {
+        let bucket = self.bucket.cas(instance);
+        InstanceTier { tier: Arc::clone(self), instance: instance.clone(), bucket }
+    }
+}
+
+/// An owner of a digest in this node's view.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Owner {
+    Me,
+    Other(MemberId),
+}
+
+impl Owner {
+    fn other(self) -> Option<MemberId> {
+        match self {
+            Self::Me => None,
+            Self::Other(id) => Some(id),
+        }
+    }
+}
+
+/// The per-instance state that both routes share.
+#[derive(Clone, Debug)]
+struct InstanceTier {
+    tier: Arc<PeerTier>,
+    instance: InstanceName,
+    bucket: Arc<dyn Cas>,
+}
+
+impl InstanceTier {
+    fn bounds(&self) -> Bounds {
+        self.tier.connections.bounds()
+    }
+
+    /// Runs the write of a blob to the bucket, and notifies its owners that this node has a copy.
+    async fn announce(
+        &self,
+        digest: Digest,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        // The bucket tier skips the upload of a blob that it knows to exist.
+        let is_written = !self.tier.bucket.unknown(&self.instance, &[digest]).is_empty();
+        write.await?;
+        let mut owners = self.tier.owners(digest).peekable();
+        // The first owner needs no hint for its own disk, and a node that takes over ownership asks
+        // it.
+        if digest.is_empty() || owners.peek() == Some(&Owner::Me) {
+            return Ok(());
+        }
+        let others: Vec<MemberId> = owners.filter_map(Owner::other).collect();
+        let hint = Hint { instance: self.instance.clone(), digest, is_written };
+        self.tier.hint_sender.tell(&others, hint).await;
+        Ok(())
+    }
+}
+
+impl fmt::Debug for PeerTier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerTier").field("me", &self.me()).finish_non_exhaustive()
+    }
+}

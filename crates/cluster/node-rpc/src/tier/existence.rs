@@ -1,0 +1,103 @@
+//! `find_missing` for the peer tier: groups digests by owner and asks each owner in batches.
+
+use std::collections::{HashMap, HashSet};
+
+use bbb_digest::{Digest, Function};
+use bbb_membership::MemberId;
+use bbb_reapi::{
+    ToProto as _, digest, function_code,
+    proto::reapi::{FindMissingBlobsRequest, FindMissingBlobsResponse},
+};
+use bbb_tiers::Result;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::{CallError, call::WaitsFor, stats::add};
+
+use super::InstanceTier;
+
+/// Keeps a request below 4 MiB for every digest function.
+const MAX_DIGESTS_PER_CALL: usize = 24_000;
+
+/// Maximum number of concurrent calls per `find_missing`.
+const MAX_CALLS: usize = 16;
+
+const FIND_MISSING: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+
+/// The owner (`None` for this node) and the digest function, of which a request can have only one.
+type BatchKey = (Option<MemberId>, Function);
+
+impl InstanceTier {
+    /// Asks the owners which blobs are missing, and returns those without
+    /// duplicates. Falls back to the bucket for an owner that fails.
+    pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        let mut seen = HashSet::with_capacity(digests.len());
+        let unknown = self.tier.bucket.unknown(&self.instance, digests);
+        let unknown = unknown.into_iter().filter(|digest| seen.insert(*digest));
+        let mut batches: HashMap<BatchKey, Vec<Digest>> = HashMap::new();
+        {
+            let view = self.tier.view.borrow();
+            for digest in unknown {
+                let owner = view.owners(digest.hash())[0].filter(|owner| *owner != view.me());
+                let key = (owner.cloned(), digest.function());
+                batches.entry(key).or_default().push(digest);
+            }
+        }
+        let mut calls = Vec::new();
+        for ((owner, function), digests) in batches {
+            for part in digests.chunks(MAX_DIGESTS_PER_CALL) {
+                calls.push((owner.clone(), function, part.to_vec()));
+            }
+        }
+        let answers = stream::iter(calls)
+            .map(|(owner, function, digests)| self.missing_of(owner, function, digests))
+            .buffer_unordered(MAX_CALLS);
+        answers.try_concat().await
+    }
+
+    async fn missing_of(
+        &self,
+        owner: Option<MemberId>,
+        function: Function,
+        digests: Vec<Digest>,
+    ) -> Result<Vec<Digest>> {
+        let Some(owner) = owner else { return self.missing_everywhere(&digests).await };
+        match self.ask_missing(&owner, function, &digests).await {
+            Ok(missing) => Ok(missing),
+            Err(error) => {
+                if matches!(error, CallError::Skipped) {
+                    add(&self.tier.counters.stepped_over, 1);
+                }
+                add(&self.tier.counters.fallbacks, 1);
+                tracing::debug!(%owner, %error, "Existence check at the owner failed; using the bucket");
+                self.missing_everywhere(&digests).await
+            }
+        }
+    }
+
+    async fn ask_missing(
+        &self,
+        owner: &MemberId,
+        function: Function,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>, CallError> {
+        let request = FindMissingBlobsRequest {
+            instance_name: self.instance.to_string(),
+            blob_digests: digests.iter().map(|digest| digest.to_proto()).collect(),
+            digest_function: function_code(function) as i32,
+        };
+        add(&self.tier.counters.existence_calls, 1);
+        let peer = self.tier.peer(owner);
+        let permits = peer.enter(WaitsFor::Bucket)?;
+        let answer = peer.call(permits, FIND_MISSING, request, self.bounds().existence).await;
+        let answer: FindMissingBlobsResponse = answer?;
+        if answer.missing_blob_digests.is_empty() {
+            return Ok(Vec::new());
+        }
+        // Ignore duplicates and digests that were not requested.
+        let mut asked: HashSet<Digest> = digests.iter().copied().collect();
+        let named = answer.missing_blob_digests.iter();
+        let named = named.filter_map(|named| digest(function, named).ok());
+        Ok(named.filter(|digest| asked.remove(digest)).collect())
+    }
+}

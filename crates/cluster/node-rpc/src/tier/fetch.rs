@@ -1,0 +1,277 @@
+//! Reads blobs from peers for both routes of the peer tier. An interrupted read resumes from the
+//! bucket.
+
+use std::{io, ops::Range, time::Duration};
+
+use bbb_digest::Digest;
+use bbb_membership::MemberId;
+use bbb_reapi::{BlobResource, Compressor, proto::bytestream::ReadRequest};
+use bbb_store::checked::verify_read;
+use bbb_tiers::{Blob, Content, Encoding, Error, Result, Wanted};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use prost::Message;
+use tonic::Code;
+
+use crate::{
+    CallError, Peer,
+    call::{Incoming, Permits, Side, WaitsFor},
+    stats::add,
+};
+
+use super::InstanceTier;
+
+pub(crate) const READ: &str = "/google.bytestream.ByteStream/Read";
+
+/// A `google.bytestream.ReadResponse` whose bytes are not copied.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Piece {
+    /// The next bytes.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub(crate) data: Bytes,
+}
+
+/// The result of reading a blob from a peer.
+#[derive(Debug)]
+pub(super) enum PeerRead {
+    Given(Blob),
+    /// The node does not have the blob. From an owner, this means that the bucket does not either.
+    Missing,
+    /// The node was unreachable or too slow. Try another node.
+    Lost,
+    /// The node could not serve the blob. Fall back to the bucket.
+    Failed,
+}
+
+impl InstanceTier {
+    /// Reads a blob or a range of it from an owner.
+    pub(super) async fn ask_owner(
+        &self,
+        owner: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> PeerRead {
+        let peer = self.tier.peer(owner);
+        match peer.enter(WaitsFor::Bucket) {
+            Ok(permits) => {
+                self.ask(
+                    &peer,
+                    permits,
+                    Side::AllTiers,
+                    digest,
+                    wanted,
+                    self.bounds().owner_first_byte,
+                )
+                .await
+            }
+            // A breaker is open. If it is only the bucket breaker, the owner's disk is still
+            // readable, but a miss there is not authoritative.
+            Err(_) => match self.ask_disk(owner, digest, wanted).await {
+                PeerRead::Missing => PeerRead::Failed,
+                asked => asked,
+            },
+        }
+    }
+
+    /// Reads a blob or a range of it from a peer's disk only.
+    pub(super) async fn ask_disk(
+        &self,
+        holder: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> PeerRead {
+        let peer = self.tier.peer(holder);
+        match peer.enter(WaitsFor::Node) {
+            Ok(permits) => {
+                self.ask(
+                    &peer,
+                    permits,
+                    Side::DiskOnly,
+                    digest,
+                    wanted,
+                    self.bounds().holder_first_byte,
+                )
+                .await
+            }
+            Err(_) => {
+                add(&self.tier.counters.stepped_over, 1);
+                PeerRead::Lost
+            }
+        }
+    }
+
+    /// Reads a pending blob from the disk of its writer. No other source has it, so this ignores
+    /// open breakers and waits as long as for an owner.
+    pub(super) async fn ask_writer(
+        &self,
+        writer: &MemberId,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> PeerRead {
+        let peer = self.tier.peer(writer);
+        let within = self.bounds().pending;
+        self.ask(&peer, peer.enter_anyway(), Side::DiskOnly, digest, wanted, within).await
+    }
+
+    async fn ask(
+        &self,
+        peer: &Peer,
+        permits: Permits,
+        side: Side,
+        digest: Digest,
+        wanted: Wanted,
+        within: Duration,
+    ) -> PeerRead {
+        let counters = &self.tier.counters;
+        add(&counters.reads, 1);
+        let asked = peer.open(permits, side, READ, self.request(digest, wanted), within).await;
+        match asked {
+            Ok((first, incoming)) => {
+                add(&counters.hits, 1);
+                let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
+                match verify_read(self.blob(first, incoming, side, digest, wanted), digest, wanted)
+                    .await
+                {
+                    Ok(blob) => PeerRead::Given(blob),
+                    Err(error) => {
+                        tracing::warn!(?peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
+                        PeerRead::Failed
+                    }
+                }
+            }
+            Err(CallError::Refused(status)) if status.code() == Code::NotFound => {
+                add(&counters.misses, 1);
+                PeerRead::Missing
+            }
+            Err(error @ CallError::Refused(_)) => {
+                tracing::debug!(?peer, %digest, %error, "Peer answered a blob read with an error");
+                PeerRead::Failed
+            }
+            // The connection is alive, so the owner is waiting for the bucket. Another node would
+            // be no faster.
+            Err(error @ CallError::Late(_)) if side == Side::AllTiers => {
+                tracing::debug!(?peer, %digest, %error, "Owner timed out waiting for the bucket");
+                PeerRead::Failed
+            }
+            Err(error) => {
+                tracing::debug!(?peer, %digest, %error, "Peer did not respond to a blob read");
+                PeerRead::Lost
+            }
+        }
+    }
+
+    fn request(&self, digest: Digest, wanted: Wanted) -> ReadRequest {
+        let instance = self.instance.clone();
+        let compressor = Compressor::Identity;
+        let resource = BlobResource { instance, compressor, digest };
+        let range = wanted.within(digest.size_bytes());
+        let size_bytes = digest.size_bytes();
+        // A limit of 0 means unlimited, so an empty range is requested at the end of the blob.
+        let (offset, limit) = match (range.is_empty(), range.end == size_bytes) {
+            (true, _) => (size_bytes, 0),
+            (false, true) => (range.start, 0),
+            (false, false) => (range.start, range.end - range.start),
+        };
+        // Sizes are at most 1 TiB, so they fit.
+        let read_offset = offset as i64;
+        let read_limit = limit as i64;
+        ReadRequest { resource_name: resource.to_string(), read_offset, read_limit }
+    }
+
+    /// Wraps the response as a blob: in memory if the first chunk is complete, otherwise as a
+    /// stream.
+    fn blob(
+        &self,
+        first: Bytes,
+        incoming: Incoming<Piece>,
+        side: Side,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Blob {
+        add(&self.tier.counters.bytes, first.len() as u64);
+        let size_bytes = digest.size_bytes();
+        let range = wanted.within(digest.size_bytes());
+        let content = if first.len() as u64 == range.end - range.start {
+            Content::Bytes(first)
+        } else {
+            let shared = self.clone();
+            Content::Stream(
+                PeerStream { shared, side, digest, incoming, range, rest: None }.stream(first),
+            )
+        };
+        Blob { size_bytes, encoding: Encoding::Identity, content }
+    }
+}
+
+/// A blob that is being streamed from a peer.
+struct PeerStream {
+    shared: InstanceTier,
+    side: Side,
+    digest: Digest,
+    incoming: Incoming<Piece>,
+    /// The remaining byte range.
+    range: Range<u64>,
+    /// The stream from the bucket, once the peer has failed.
+    rest: Option<BoxStream<'static, Result<Bytes>>>,
+}
+
+impl PeerStream {
+    fn stream(mut self, first: Bytes) -> BoxStream<'static, Result<Bytes>> {
+        let first = self.taken(first);
+        let rest = stream::try_unfold(self, |mut reader| async move {
+            Ok(reader.next().await?.map(|piece| (piece, reader)))
+        });
+        stream::once(async { Ok(first) }).chain(rest).boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            if let Some(rest) = &mut self.rest {
+                return rest.try_next().await;
+            }
+            if self.range.is_empty() {
+                return Ok(None);
+            }
+            match self.incoming.next(self.shared.bounds().idle).await {
+                Ok(Some(piece)) if piece.data.is_empty() => {}
+                Ok(Some(piece)) => {
+                    add(&self.shared.tier.counters.bytes, piece.data.len() as u64);
+                    return Ok(Some(self.taken(piece.data)));
+                }
+                Ok(None) => {
+                    self.resume_from_bucket("the peer's stream ended early".to_owned()).await?;
+                }
+                Err(error) => self.resume_from_bucket(error.to_string()).await?,
+            }
+        }
+    }
+
+    /// Reads the remaining range from the bucket.
+    async fn resume_from_bucket(&mut self, why: String) -> Result<()> {
+        let digest = self.digest;
+        let offset = self.range.start;
+        tracing::debug!(%digest, offset, why, "Peer read was interrupted; resuming from the bucket");
+        add(&self.shared.tier.counters.resumed, 1);
+        let part = Wanted::part(offset, Some(self.range.end - offset));
+        let rest = match self.side {
+            Side::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
+            // The peer may be the blob's writer. The client resumes, so that this read cannot loop.
+            Side::DiskOnly => match self.shared.bucket.get(digest, part).await {
+                Err(Error::Missing(_)) if self.shared.tier.writers.has_others() => {
+                    Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
+                }
+                rest => rest,
+            },
+        };
+        self.rest = Some(rest?.into_stream());
+        Ok(())
+    }
+
+    /// Truncates a chunk to the remaining range and advances the range.
+    fn taken(&mut self, mut piece: Bytes) -> Bytes {
+        let left = self.range.end - self.range.start;
+        piece.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+        self.range.start += piece.len() as u64;
+        piece
+    }
+}

@@ -1,0 +1,130 @@
+//! The backing store for blobs that this node owns: reads from holders' disks, then from the
+//! bucket.
+//!
+//! A *holder* is a node that has the blob in its local cache. Holders report that to the digest's
+//! owners in *hints*. A digest has several owners, in order of preference.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_membership::MemberId;
+use bbb_store::SourceStream;
+use bbb_tiers::{Blob, Cas, Result, Source, Wanted};
+
+use crate::{CallError, call::WaitsFor, proto, stats::add, wire};
+
+use super::{InstanceTier, Owner, fetch::PeerRead};
+
+/// How many holders are tried before the bucket.
+const MAX_HOLDERS_ASKED: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Blobs {
+    pub(super) shared: InstanceTier,
+}
+
+impl Blobs {
+    /// Reads a blob from the holder in this node's hints, or else from holders that the digest's
+    /// other owners name.
+    async fn get_from_holders(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
+        let InstanceTier { tier, instance, .. } = &self.shared;
+        let mut asked: Vec<MemberId> = Vec::new();
+        if let Some(holder) = tier.hinted(instance, digest) {
+            if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
+                return Some(blob);
+            }
+            asked.push(holder);
+        }
+        for owner in tier.owners(digest).filter_map(Owner::other) {
+            for holder in self.located(&owner, digest).await {
+                if asked.len() >= MAX_HOLDERS_ASKED {
+                    return None;
+                }
+                if !asked.contains(&holder) {
+                    if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
+                        return Some(blob);
+                    }
+                    asked.push(holder);
+                }
+            }
+        }
+        None
+    }
+
+    async fn try_holder(&self, holder: &MemberId, digest: Digest, wanted: Wanted) -> Option<Blob> {
+        match self.shared.ask_disk(holder, digest, wanted).await {
+            PeerRead::Given(blob) => Some(blob),
+            PeerRead::Missing => {
+                self.shared.tier.hints.remove(&self.shared.instance, digest, &holder.name);
+                None
+            }
+            PeerRead::Lost | PeerRead::Failed => None,
+        }
+    }
+
+    /// Asks another owner which nodes hold a blob.
+    async fn located(&self, owner: &MemberId, digest: Digest) -> Vec<MemberId> {
+        let InstanceTier { tier, instance, .. } = &self.shared;
+        add(&tier.counters.locates, 1);
+        let request = proto::LocateRequest {
+            instance_name: instance.to_string(),
+            digest: Some(wire::digest(digest)),
+        };
+        let answer: proto::LocateResponse = match self.send(owner, request).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                tracing::debug!(%owner, %digest, %error, "Failed to get a blob's locations from its owner");
+                return Vec::new();
+            }
+        };
+        let view = tier.view.borrow();
+        let names = answer.holders.iter().take(MAX_HOLDERS_ASKED);
+        names.filter_map(|name| wire::other_member(&view, name).cloned()).collect()
+    }
+
+    async fn send(
+        &self,
+        owner: &MemberId,
+        request: proto::LocateRequest,
+    ) -> Result<proto::LocateResponse, CallError> {
+        let peer = self.shared.tier.peer(owner);
+        let permits = peer.enter(WaitsFor::Node)?;
+        peer.call(permits, "/bbb.peer.v1.Node/Locate", request, self.shared.bounds().locate).await
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Cas for Blobs {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        if !digest.is_empty()
+            && let Some(blob) = self.get_from_holders(digest, wanted).await
+        {
+            return Ok(blob);
+        }
+        self.shared.get_pending_or_stored(digest, wanted).await
+    }
+
+    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        self.shared.missing_everywhere(digests).await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.shared.bucket.verifies_reads()
+    }
+}
+
+impl fmt::Display for Blobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "holders({})", self.shared.bucket)
+    }
+}

@@ -1,0 +1,106 @@
+//! The last step of both routes: the entries that are pending on any node, and then the bucket.
+//!
+//! If a writer does not answer, a read that finds nothing fails as unavailable, which clients retry. Existence checks
+//! and results go on without the writer: a client then uploads or builds again, whereas an error would fail every build
+//! until the node is declared dead.
+
+use std::{collections::HashSet, fmt, io, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_tiers::{ActionCache, ActionResult, Blob, Error, PendingSince, Result, Wanted};
+
+use super::{InstanceTier, fetch::PeerRead};
+use crate::pending::{EntryKind, Pending, PendingEntry};
+
+/// How many nodes with the same pending blob are tried before the bucket.
+const MAX_WRITERS_READ: usize = 3;
+
+impl InstanceTier {
+    /// Reads a blob that is not on this node's disk from a node where it is pending, or else from the bucket.
+    pub(super) async fn get_pending_or_stored(
+        &self,
+        digest: Digest,
+        wanted: Wanted,
+    ) -> Result<Blob> {
+        if digest.is_empty() || !self.tier.writers.has_others() {
+            return self.bucket.get(digest, wanted).await;
+        }
+        let Pending { entries, mut silent } = self.pending(EntryKind::Blob, &[digest]).await;
+        for writer in entries.into_iter().filter_map(|entry| entry.node).take(MAX_WRITERS_READ) {
+            match self.ask_writer(&writer, digest, wanted).await {
+                PeerRead::Given(blob) => return Ok(blob),
+                PeerRead::Missing => {}
+                PeerRead::Lost | PeerRead::Failed => silent = Some(writer),
+            }
+        }
+        match (self.bucket.get(digest, wanted).await, silent) {
+            (Err(Error::Missing(_)), Some(writer)) => {
+                let why = format!("it may be pending on {}, which does not answer", writer.name);
+                Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
+            }
+            (read, _) => read,
+        }
+    }
+
+    /// Returns the blobs that are neither pending on a node nor in the bucket.
+    pub(super) async fn missing_everywhere(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
+            return self.bucket.find_missing(digests).await;
+        }
+        let mut unknown = self.tier.bucket.unknown(&self.instance, digests);
+        let pending = self.pending(EntryKind::Blob, &unknown).await;
+        let pending: HashSet<Digest> = pending.entries.iter().map(|entry| entry.digest).collect();
+        unknown.retain(|digest| !pending.contains(digest));
+        self.bucket.find_missing(&unknown).await
+    }
+
+    async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> Pending {
+        let view = Arc::clone(&self.tier.view.borrow());
+        self.tier.writers.find(&view, &self.instance, kind, digests).await
+    }
+}
+
+/// An action cache layer that serves the newest result that is pending on any node.
+#[derive(Debug)]
+pub(super) struct WithPendingResults {
+    pub(super) shared: InstanceTier,
+    /// Includes this node's pending results.
+    pub(super) results: Arc<dyn ActionCache>,
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for WithPendingResults {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        let InstanceTier { tier, instance, .. } = &self.shared;
+        if !tier.writers.has_others() {
+            return self.results.get(action).await;
+        }
+        let pending = self.shared.pending(EntryKind::Result, &[action]).await;
+        let newest = pending.entries.into_iter().min_by_key(|entry| entry.since);
+        let Some(PendingEntry { node: Some(writer), since, .. }) = newest else {
+            return self.results.get(action).await;
+        };
+        if since == PendingSince::Long
+            && let Ok(Some(stored)) = self.results.get(action).await
+        {
+            return Ok(Some(stored));
+        }
+        match tier.writers.read_result(&writer, instance, action).await {
+            Some(result) => Ok(Some(Arc::new(result))),
+            // The writer has uploaded the result meanwhile.
+            None => self.results.get(action).await,
+        }
+    }
+
+    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
+        self.results.put(action, result).await
+    }
+}
+
+impl fmt::Display for WithPendingResults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "writers({})", self.results)
+    }
+}

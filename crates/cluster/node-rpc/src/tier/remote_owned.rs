@@ -1,0 +1,74 @@
+//! The backing store for blobs that other nodes own: reads from their owners, then from the bucket.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_store::{SourceStream, checked::verify_read};
+use bbb_tiers::{Blob, Cas, Encoding, Error, Result, Source, Wanted};
+
+use crate::stats::add;
+
+use super::{InstanceTier, Owner, fetch::PeerRead};
+
+#[derive(Debug)]
+pub(super) struct Blobs {
+    pub(super) shared: InstanceTier,
+    /// The store that this node serves to peers.
+    pub(super) own: Arc<dyn Cas>,
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Cas for Blobs {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        if digest.is_empty() {
+            return self.shared.bucket.get(digest, wanted).await;
+        }
+        for owner in self.shared.tier.owners(digest) {
+            let Owner::Other(owner) = owner else {
+                let blob =
+                    self.own.get(digest, Wanted { prefer: Encoding::Identity, ..wanted }).await?;
+                // This store promises verified reads, which a file on the disk is not.
+                return verify_read(blob, digest, wanted).await;
+            };
+            match self.shared.ask_owner(&owner, digest, wanted).await {
+                PeerRead::Given(blob) => return Ok(blob),
+                PeerRead::Missing => {
+                    // Otherwise the existence cache would make this node skip the next upload of
+                    // the blob.
+                    self.shared.tier.bucket.note_missing(&self.shared.instance, digest);
+                    return Err(Error::Missing(digest));
+                }
+                // Try the second owner, which received the same hints and never forwards the read
+                // to another owner.
+                PeerRead::Lost => {}
+                PeerRead::Failed => break,
+            }
+        }
+        add(&self.shared.tier.counters.fallbacks, 1);
+        self.shared.get_pending_or_stored(digest, wanted).await
+    }
+
+    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put(digest, source)).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.shared.announce(digest, self.shared.bucket.put_verified(digest, stream)).await
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        self.shared.find_missing(digests).await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.shared.bucket.verifies_reads()
+    }
+}
+
+impl fmt::Display for Blobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "owners({})", self.shared.bucket)
+    }
+}

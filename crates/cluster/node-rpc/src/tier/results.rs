@@ -1,0 +1,122 @@
+//! The peer tier's action cache: forwards each read and write to the action's owner.
+//!
+//! Only the owner caches a result, so a write through any node is visible on all. While the owner
+//! is unreachable, other nodes use the bucket directly; the owner's copy can then be stale until it
+//! expires.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_membership::MemberId;
+use bbb_reapi::{
+    ToProto as _, function_code,
+    proto::reapi::{GetActionResultRequest, UpdateActionResultRequest},
+};
+use bbb_tiers::{ActionCache, ActionResult, Result};
+use tonic::Code;
+
+use crate::{CallError, call::WaitsFor, stats::add};
+
+use super::{InstanceTier, Owner};
+
+const GET: &str = "/build.bazel.remote.execution.v2.ActionCache/GetActionResult";
+const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult";
+
+#[derive(Debug)]
+pub(super) struct Results {
+    pub(super) shared: InstanceTier,
+    /// The action cache that this node serves to peers.
+    pub(super) own: Arc<dyn ActionCache>,
+    pub(super) bucket: Arc<dyn ActionCache>,
+}
+
+impl Results {
+    async fn ask(
+        &self,
+        owner: &MemberId,
+        action: Digest,
+    ) -> Result<Option<ActionResult>, CallError> {
+        let request = GetActionResultRequest {
+            instance_name: self.shared.instance.to_string(),
+            action_digest: Some(action.to_proto()),
+            digest_function: function_code(action.function()) as i32,
+            ..GetActionResultRequest::default()
+        };
+        let peer = self.shared.tier.peer(owner);
+        match peer
+            .call(peer.enter(WaitsFor::Bucket)?, GET, request, self.shared.bounds().result)
+            .await
+        {
+            Err(CallError::Refused(status)) if status.code() == Code::NotFound => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
+    async fn give(
+        &self,
+        owner: &MemberId,
+        action: Digest,
+        result: ActionResult,
+    ) -> Result<ActionResult, CallError> {
+        let request = UpdateActionResultRequest {
+            instance_name: self.shared.instance.to_string(),
+            action_digest: Some(action.to_proto()),
+            action_result: Some(result),
+            digest_function: function_code(action.function()) as i32,
+            ..UpdateActionResultRequest::default()
+        };
+        let peer = self.shared.tier.peer(owner);
+        peer.call(peer.enter(WaitsFor::Bucket)?, UPDATE, request, self.shared.bounds().result).await
+    }
+
+    fn fall_back(&self, owner: &MemberId, action: Digest, error: &CallError) {
+        let counters = &self.shared.tier.counters;
+        if matches!(error, CallError::Skipped) {
+            add(&counters.stepped_over, 1);
+        }
+        add(&counters.fallbacks, 1);
+        tracing::debug!(%owner, %action, %error, "Action cache call to the owner failed; using the bucket");
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for Results {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        let tier = &self.shared.tier;
+        let Some(owner) = tier.owners(action).next().and_then(Owner::other) else {
+            return self.own.get(action).await;
+        };
+        add(&tier.counters.results, 1);
+        match self.ask(&owner, action).await {
+            Ok(result) => Ok(result.map(Arc::new)),
+            Err(error) => {
+                self.fall_back(&owner, action, &error);
+                self.bucket.get(action).await
+            }
+        }
+    }
+
+    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
+        let tier = &self.shared.tier;
+        let Some(owner) = tier.owners(action).next().and_then(Owner::other) else {
+            return self.own.put(action, result).await;
+        };
+        add(&tier.counters.results, 1);
+        match self.give(&owner, action, result.clone()).await {
+            Ok(_) => Ok(()),
+            // The owner may have stored the result, but writing it again is harmless.
+            Err(error) => {
+                self.fall_back(&owner, action, &error);
+                self.bucket.put(action, result).await
+            }
+        }
+    }
+}
+
+impl fmt::Display for Results {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "owners({})", self.bucket)
+    }
+}

@@ -1,0 +1,86 @@
+//! Converts between the `node.proto` messages of [`crate::proto`] and validated domain types.
+
+use bbb_digest::Digest;
+use bbb_membership::{ClusterView, Load, MemberId, Properties};
+use bbb_reapi::{announced_function, function_code};
+
+use crate::proto;
+
+pub(crate) fn digest(digest: Digest) -> proto::Digest {
+    proto::Digest {
+        function: function_code(digest.function()) as i32,
+        hash: bytes::Bytes::copy_from_slice(digest.hash()),
+        size_bytes: digest.size_bytes(),
+    }
+}
+
+/// Returns `None` for an invalid digest.
+pub(crate) fn read_digest(message: &proto::Digest) -> Option<Digest> {
+    let function = announced_function(message.function)?;
+    Digest::from_raw(function, &message.hash, message.size_bytes).ok()
+}
+
+/// Finds another member by name. If the view briefly has two, returns the one that started last.
+pub(crate) fn other_member<'a>(view: &'a ClusterView, name: &str) -> Option<&'a MemberId> {
+    let named = view.others().filter(|member| *member.id.name == *name);
+    named.map(|member| &member.id).max()
+}
+
+/// Returns the introduced member, or `None` if an address is invalid.
+pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId> {
+    Some(MemberId {
+        name: introduction.name.as_str().into(),
+        generation: introduction.generation,
+        gossip: introduction.gossip_address.parse().ok()?,
+        port: introduction.port_address.parse().ok()?,
+    })
+}
+
+impl From<Properties> for proto::Properties {
+    fn from(properties: Properties) -> Self {
+        let Properties { version, slots, platform, is_leaving, load } = properties;
+        Self {
+            version,
+            slots,
+            platform: platform.into_iter().collect(),
+            is_leaving,
+            load: Some(proto::Load {
+                running: load.running,
+                queued: load.queued,
+                per_processor: load.per_processor,
+                stored_bytes: load.stored_bytes,
+                store_limit_bytes: load.store_limit_bytes,
+                disk_full: load.disk_full,
+                disk_failing: load.disk_failing,
+                bucket_faults: load.bucket_faults,
+                dropped_rows: load.dropped_rows,
+                findings: load.findings,
+            }),
+        }
+    }
+}
+
+impl From<proto::Properties> for Properties {
+    fn from(message: proto::Properties) -> Self {
+        let proto::Properties { version, slots, platform, is_leaving, load } = message;
+        let load = load.unwrap_or_default();
+        Self {
+            version,
+            slots,
+            platform: platform.into_iter().collect(),
+            is_leaving,
+            load: Load {
+                running: load.running,
+                queued: load.queued,
+                per_processor: load.per_processor,
+                stored_bytes: load.stored_bytes,
+                store_limit_bytes: load.store_limit_bytes,
+                disk_full: load.disk_full,
+                disk_failing: load.disk_failing,
+                bucket_faults: load.bucket_faults,
+                dropped_rows: load.dropped_rows,
+                findings: load.findings,
+            },
+        }
+    }
+}

@@ -1,0 +1,463 @@
+//! Drives the [`Table`] of the operations that this node accepted from its clients.
+//!
+//! One task owns the table and the stream to the scheduler, and receives
+//! requests from `dispatch.rs`.
+//!
+//! The task supplies the clock, operation ids, watches and the scheduler's identity. It reopens a
+//! broken stream to the current scheduler; meanwhile clients see the last known states.
+
+use std::{
+    collections::{BTreeSet, HashMap, VecDeque},
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_lifecycle::Stop;
+use bbb_membership::{ClusterView, MemberId};
+use bbb_scheduler::{
+    Absence, DispatchError, HEARTBEAT_EVERY, Ids, OperationId, OperationState, Submission, Watch,
+    Watched,
+};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::{self, Instant},
+};
+
+use super::{
+    Answer, Counts, Ends, Found, FromScheduler, Question, ToScheduler, Transport, WorkError,
+    serving::SILENT_AFTER,
+    table::{Effect, Full, Table, TableLimits},
+    tag::Tag,
+    terms::Terms,
+};
+
+/// Capacity of the request channel. Senders wait while it is full.
+pub(super) const INBOX: usize = 1024;
+
+/// How many requests or stream messages are handled in a row, so that neither kind starves the
+/// other.
+const BURST: usize = 64;
+
+/// How long the scheduler may take to open a stream.
+pub(super) const OPEN_WITHIN: Duration = Duration::from_secs(3);
+
+/// Delay before the stream is reopened. Up to the same amount of jitter is added.
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// Timeout for a [`Question`] to another node.
+pub(super) const ASK_WITHIN: Duration = Duration::from_secs(2);
+
+/// Maximum number of concurrent lookups at other nodes. Further ones are queued.
+const MAX_LOOKUPS: usize = 32;
+
+/// Maximum number of callers that wait for the lookup of one operation.
+const MAX_WAITERS: usize = 1024;
+
+/// A request to the task.
+#[derive(Debug)]
+pub(super) enum Request {
+    Submit(Box<Submission>, Reply<Result<Watch, DispatchError>>),
+    Find(OperationId, Waiter),
+    Cancel(OperationId, Reply<bool>),
+    Forget(OperationId, Reply<bool>),
+    /// A lookup on behalf of another node, answered from the table alone.
+    FindForPeer(OperationId, Reply<Option<Found>>),
+    Count(Reply<Counts>),
+}
+
+pub(super) type Reply<T> = oneshot::Sender<T>;
+
+/// A caller that waits for the lookup of an operation.
+type Waiter = Reply<Result<Option<Watch>, DispatchError>>;
+
+/// The task's ends of the stream.
+type Stream = Ends<ToScheduler, FromScheduler>;
+
+/// The state of the stream to the scheduler.
+enum Connection {
+    /// Closed, and to be reopened at `again_at`.
+    Down {
+        again_at: Instant,
+    },
+    Opening(Pin<Box<dyn Future<Output = Result<Stream, WorkError>> + Send>>),
+    Up {
+        stream: Stream,
+        heard: Instant,
+    },
+}
+
+/// An event of the stream to the scheduler.
+enum Event {
+    Due,
+    Opened(Result<Stream, WorkError>),
+    Writable,
+    Received(Option<FromScheduler>),
+}
+
+/// A lookup at the peer that accepted an operation.
+/// Yields its response, and whether that node may still submit the operation.
+type Lookup = Pin<Box<dyn Future<Output = (OperationId, Option<Found>, bool)> + Send>>;
+
+/// The state of the task.
+pub(super) struct Accepting {
+    table: Table,
+    began: Instant,
+    states: HashMap<OperationId, watch::Sender<Arc<OperationState>>>,
+    watched: Arc<Watched>,
+    /// Callers that wait for operations whose state is not known yet.
+    waiters: HashMap<OperationId, Vec<Waiter>>,
+    to_ask: VecDeque<OperationId>,
+    lookups: FuturesUnordered<Lookup>,
+    connection: Connection,
+    /// Whether the last attempt to open the stream failed. Suppresses repeated log lines.
+    last_open_failed: bool,
+    /// The node that the stream connects to.
+    scheduler: MemberId,
+    /// The names of all current members.
+    names: BTreeSet<Arc<str>>,
+    beat: Instant,
+    tag: Tag,
+    view: watch::Receiver<Arc<ClusterView>>,
+    terms: Arc<Terms>,
+    reach: Arc<dyn Transport>,
+    ids: Arc<dyn Ids>,
+}
+
+impl Accepting {
+    pub(super) fn new(
+        limits: TableLimits,
+        view: watch::Receiver<Arc<ClusterView>>,
+        terms: Arc<Terms>,
+        reach: Arc<dyn Transport>,
+        ids: Arc<dyn Ids>,
+    ) -> Self {
+        let began = Instant::now();
+        let seen = Arc::clone(&view.borrow());
+        Self {
+            table: Table::new(limits),
+            began,
+            states: HashMap::new(),
+            watched: Arc::default(),
+            waiters: HashMap::new(),
+            to_ask: VecDeque::new(),
+            lookups: FuturesUnordered::new(),
+            connection: Connection::Down { again_at: began },
+            last_open_failed: false,
+            scheduler: seen.scheduler().id.clone(),
+            names: names(&seen),
+            beat: began,
+            tag: Tag::of_node(&seen.me().name),
+            view,
+            terms,
+            reach,
+            ids,
+        }
+    }
+
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>, stop: Stop) {
+        loop {
+            let has_pending_messages = self.table.has_pending_messages();
+            let deadline = self.deadline();
+            tokio::select! {
+                biased;
+                () = stop.requested() => return,
+                changed = self.view.changed() => match changed {
+                    Ok(()) => self.view_changed(),
+                    Err(_) => return,
+                },
+                () = self.watched.client_left() => self.note_dropped_watches(),
+                event = self.connection.next(has_pending_messages) => {
+                    self.handle_event(event);
+                    // Serve requests too, since the biased select would let a busy stream starve
+                    // them.
+                    for _ in 0..BURST {
+                        let Ok(request) = requests.try_recv() else { break };
+                        self.serve(request);
+                    }
+                }
+                Some((id, found, may_resubmit)) = self.lookups.next(), if !self.lookups.is_empty() => {
+                    let now = self.now();
+                    self.table.answered(now, id, found, may_resubmit);
+                }
+                request = requests.recv() => match request {
+                    Some(request) => self.serve(request),
+                    None => return,
+                },
+                () = time::sleep_until(deadline) => {}
+            }
+            if Instant::now() >= self.deadline() {
+                self.tick();
+            }
+            self.apply();
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// The time of the next heartbeat or table timer.
+    fn deadline(&self) -> Instant {
+        match self.table.next_deadline() {
+            Some(at) => self.beat.min(self.began + at),
+            None => self.beat,
+        }
+    }
+
+    /// Updates the member names, and reconnects if the scheduler has moved.
+    fn view_changed(&mut self) {
+        let view = Arc::clone(&self.view.borrow_and_update());
+        self.names = names(&view);
+        let scheduler = &view.scheduler().id;
+        if self.scheduler != *scheduler {
+            tracing::debug!(node = %scheduler.name, "Scheduler changed; resubmitting operations");
+            self.scheduler = scheduler.clone();
+            self.disconnect(Instant::now());
+        }
+    }
+
+    /// Drops the stream and schedules the next attempt.
+    fn disconnect(&mut self, again_at: Instant) {
+        self.connection = Connection::Down { again_at };
+        self.table.disconnected();
+    }
+
+    fn reconnect_at(&self) -> Instant {
+        let spread = AGAIN_AFTER.as_millis().max(1);
+        let jitter = Duration::from_millis((self.ids.operation().0 % spread) as u64);
+        Instant::now() + AGAIN_AFTER + jitter
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        match event {
+            Event::Due => self.open(),
+            Event::Opened(Ok(stream)) => {
+                self.connection = Connection::Up { stream, heard: Instant::now() };
+                self.last_open_failed = false;
+                let now = self.now();
+                self.table.connected(now);
+            }
+            Event::Opened(Err(error)) => {
+                if !std::mem::replace(&mut self.last_open_failed, true) {
+                    let node = &self.scheduler.name;
+                    let error = &error as &dyn std::error::Error;
+                    tracing::debug!(%node, error, "Could not connect to the scheduler; retrying");
+                }
+                self.disconnect(self.reconnect_at());
+            }
+            Event::Writable => self.send_pending(),
+            Event::Received(Some(message)) => self.receive(message),
+            Event::Received(None) => self.disconnect(self.reconnect_at()),
+        }
+    }
+
+    fn open(&mut self) {
+        let is_here = *self.view.borrow().me() == self.scheduler;
+        let opening: Pin<Box<dyn Future<Output = _> + Send>> = if is_here {
+            let terms = Arc::clone(&self.terms);
+            Box::pin(async move { terms.operations() })
+        } else {
+            let node = self.reach.to(&self.scheduler);
+            Box::pin(async move {
+                let opened = time::timeout(OPEN_WITHIN, node.operations()).await;
+                opened.unwrap_or_else(|late| Err(WorkError::Unreachable(late.into())))
+            })
+        };
+        self.connection = Connection::Opening(opening);
+    }
+
+    /// Sends pending messages while the stream has capacity.
+    fn send_pending(&mut self) {
+        let Connection::Up { stream, .. } = &self.connection else { return };
+        for _ in 0..BURST {
+            let Ok(permit) = stream.to.try_reserve() else { return };
+            let names = &self.names;
+            let Some(message) = self.table.next_message(|name| names.contains(name)) else {
+                return;
+            };
+            permit.send(message);
+        }
+    }
+
+    /// Passes this message and up to [`BURST`] further buffered ones to the table.
+    fn receive(&mut self, message: FromScheduler) {
+        let now = self.now();
+        self.table.on_message(now, message);
+        let Connection::Up { stream, heard } = &mut self.connection else { return };
+        *heard = Instant::now();
+        for _ in 0..BURST {
+            let Ok(message) = stream.from.try_recv() else { return };
+            self.table.on_message(now, message);
+        }
+    }
+
+    /// Handles a request. If the caller is gone, the reply is dropped along with any watch in it.
+    fn serve(&mut self, request: Request) {
+        match request {
+            Request::Submit(submission, reply) => drop(reply.send(self.submit(*submission))),
+            Request::Find(id, reply) => self.find(id, reply),
+            Request::Cancel(id, reply) => drop(reply.send(self.table.cancel(id))),
+            Request::Forget(id, reply) => drop(reply.send(self.table.forget(id))),
+            Request::FindForPeer(id, reply) => drop(reply.send(self.table.found(id))),
+            Request::Count(reply) => drop(reply.send(self.table.counts())),
+        }
+    }
+
+    fn submit(&mut self, submission: Submission) -> Result<Watch, DispatchError> {
+        let id = self.tag.name(self.ids.operation());
+        let id = self.table.accept(self.ids.wall(), id, submission).map_err(full)?;
+        self.apply();
+        self.watch(id).ok_or(DispatchError::Stopped)
+    }
+
+    fn find(&mut self, id: OperationId, reply: Waiter) {
+        let now = self.now();
+        match self.table.start_lookup(now, id) {
+            Err(error) => drop(reply.send(Err(full(error)))),
+            Ok(()) => match self.watch(id) {
+                Some(watch) => drop(reply.send(Ok(Some(watch)))),
+                None => {
+                    let waiters = self.waiters.entry(id).or_default();
+                    if waiters.len() < MAX_WAITERS {
+                        waiters.push(reply);
+                    } else {
+                        drop(reply.send(Err(full(Full(MAX_WAITERS, "lookups of one operation")))));
+                    }
+                }
+            },
+        }
+    }
+
+    fn watch(&self, id: OperationId) -> Option<Watch> {
+        Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
+    }
+
+    fn note_dropped_watches(&mut self) {
+        let now = self.now();
+        // A draining node ends the streams itself, and their clients move to other nodes.
+        let is_draining = self.view.borrow().own().properties.is_leaving;
+        for (id, absence) in self.watched.take_dropped() {
+            if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
+                self.table.unwatched(
+                    now,
+                    id,
+                    if is_draining { Absence::MayReturn } else { absence },
+                );
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let (now, at) = (self.now(), Instant::now());
+        self.note_dropped_watches();
+        self.table.tick(now);
+        if at < self.beat {
+            return;
+        }
+        self.beat = at + HEARTBEAT_EVERY;
+        let Connection::Up { stream, heard } = &self.connection else { return };
+        if heard.elapsed() > SILENT_AFTER {
+            tracing::debug!(node = %self.scheduler.name, "Scheduler missed its heartbeats; reconnecting");
+            self.disconnect(at);
+        } else {
+            // If the channel is full, its messages serve as heartbeats.
+            let _ = stream.to.try_send(ToScheduler::Alive);
+        }
+    }
+
+    /// Applies the table's effects.
+    fn apply(&mut self) {
+        for effect in self.table.take_effects() {
+            match effect {
+                Effect::Publish(state) => self.publish(state),
+                Effect::Forget(id) => {
+                    self.states.remove(&id);
+                    for waiter in self.waiters.remove(&id).unwrap_or_default() {
+                        let _ = waiter.send(Ok(None));
+                    }
+                }
+                Effect::GiveUp(id) => {
+                    for waiter in self.waiters.remove(&id).unwrap_or_default() {
+                        let _ = waiter.send(Err(DispatchError::Stopped));
+                    }
+                }
+                Effect::Ask(id) => self.to_ask.push_back(id),
+            }
+        }
+        while self.lookups.len() < MAX_LOOKUPS
+            && let Some(id) = self.to_ask.pop_front()
+        {
+            self.ask(id);
+        }
+    }
+
+    fn publish(&mut self, state: Arc<OperationState>) {
+        let id = state.id;
+        match self.states.get(&id) {
+            Some(states) => drop(states.send_replace(state)),
+            None => drop(self.states.insert(id, watch::Sender::new(state))),
+        }
+        for waiter in self.waiters.remove(&id).unwrap_or_default() {
+            let _ = waiter.send(Ok(self.watch(id)));
+        }
+    }
+
+    /// Asks the node that accepted an operation.
+    fn ask(&self, id: OperationId) {
+        let accepting = accepted_by(&self.view.borrow(), id).map(|node| self.reach.to(node));
+        let lookups: Lookup = match accepting {
+            Some(node) => Box::pin(async move {
+                let answer = time::timeout(ASK_WITHIN, node.ask(Question::Find(id))).await;
+                match answer {
+                    // A node that does not know its own operation has restarted and will not submit
+                    // it.
+                    Ok(Ok(Answer::Found(found))) => {
+                        let may_resubmit = found.is_some();
+                        (id, found, may_resubmit)
+                    }
+                    _ => (id, None, true),
+                }
+            }),
+            None => Box::pin(std::future::ready((id, None, false))),
+        };
+        self.lookups.push(lookups);
+    }
+}
+
+impl Connection {
+    /// Waits for the next event. Cancel-safe.
+    async fn next(&mut self, has_pending_messages: bool) -> Event {
+        match self {
+            Self::Down { again_at } => {
+                time::sleep_until(*again_at).await;
+                Event::Due
+            }
+            Self::Opening(opening) => Event::Opened(opening.await),
+            Self::Up { stream: Ends { to, from }, .. } => tokio::select! {
+                biased;
+                permit = to.reserve(), if has_pending_messages => match permit {
+                    Ok(_) => Event::Writable,
+                    Err(_) => Event::Received(None),
+                },
+                message = from.recv() => Event::Received(message),
+            },
+        }
+    }
+}
+
+/// The other member that accepted an operation, if it is in the view.
+pub(super) fn accepted_by(view: &ClusterView, id: OperationId) -> Option<&MemberId> {
+    let tag = Tag::of_operation(id);
+    let mut others = view.others().map(|member| &member.id);
+    others.find(|node| Tag::of_node(&node.name) == tag)
+}
+
+fn names(view: &ClusterView) -> BTreeSet<Arc<str>> {
+    view.members().iter().map(|member| Arc::clone(&member.id.name)).collect()
+}
+
+fn full(Full(limit, what): Full) -> DispatchError {
+    DispatchError::Full(format!("the limit is {limit} {what} per node"))
+}

@@ -1,0 +1,145 @@
+//! Relays messages between this node's worker and the scheduler, and counts the busy slots.
+//! `dispatch.rs` starts a relay for each attachment.
+
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use bbb_lifecycle::Stop;
+use bbb_membership::{ClusterView, MemberId};
+use bbb_scheduler::{FromWorker, Lease, SchedulerEnd, ToWorker};
+use tokio::sync::watch;
+
+use super::Ends;
+
+/// Tracks a worker's leases and publishes the number of busy slots. Dropping it resets that number
+/// to zero.
+pub(super) struct Busy {
+    slots: u32,
+    leases: HashSet<Lease>,
+    shown: Arc<AtomicU32>,
+}
+
+impl Busy {
+    pub(super) fn new(slots: u32, shown: Arc<AtomicU32>) -> Self {
+        Self { slots, leases: HashSet::new(), shown }
+    }
+
+    fn record_order(&mut self, order: &ToWorker) {
+        if let ToWorker::Run(lease, _) | ToWorker::Keep(lease, _) = order {
+            self.leases.insert(*lease);
+            self.show();
+        }
+    }
+
+    fn reported(&mut self, report: &FromWorker) {
+        if let FromWorker::Done(lease, _) | FromWorker::Returned(lease) = report {
+            self.leases.remove(lease);
+            self.show();
+        }
+    }
+
+    /// Leases beyond the slot count are prefetched and do not count.
+    fn show(&self) {
+        let held = u32::try_from(self.leases.len()).unwrap_or(u32::MAX);
+        self.shown.store(held.min(self.slots), Ordering::Relaxed);
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.shown.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Relays messages until either side closes. The worker's channels are sized for all messages of
+/// its leases, so neither direction blocks the other.
+///
+/// When the worker ends its reports, the stream stays open until the scheduler has read them and closed it. Dropping both
+/// ends would reset the stream and discard the reports that are not sent yet.
+pub(super) async fn carry(
+    local_end: SchedulerEnd,
+    remote_end: Ends<FromWorker, ToWorker>,
+    mut busy: Busy,
+) {
+    let SchedulerEnd { orders, mut reports } = local_end;
+    let Ends { to, mut from } = remote_end;
+    loop {
+        tokio::select! {
+            biased;
+            report = reports.recv() => {
+                let Some(report) = report else { break };
+                busy.reported(&report);
+                if to.send(report).await.is_err() {
+                    return;
+                }
+            }
+            order = from.recv() => {
+                let Some(order) = order else { return };
+                busy.record_order(&order);
+                if orders.send(order).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+    drop(to);
+    tokio::select! {
+        biased;
+        () = orders.closed() => {}
+        () = async { while from.recv().await.is_some() {} } => {}
+    }
+}
+
+/// Runs the relay until the node stops or `moved` resolves. Pending messages go first: a leaving
+/// worker's last report completes a task that would otherwise run again.
+pub(super) async fn carry_until(
+    carry: impl Future<Output = ()>,
+    stop: Stop,
+    moved: impl Future<Output = ()>,
+) {
+    tokio::select! {
+        biased;
+        () = carry => {}
+        () = stop.requested() => {}
+        () = moved => {}
+    }
+}
+
+/// Resolves when another node becomes the scheduler.
+pub(super) async fn until_moved(mut view: watch::Receiver<Arc<ClusterView>>, scheduler: MemberId) {
+    // A closed view means that this node is shutting down.
+    let _ = view.wait_for(|view| view.scheduler().id != scheduler).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future, time::Duration};
+
+    use bbb_lifecycle::TaskGroup;
+    use bbb_scheduler::WorkerLink;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn final_reports_are_relayed_during_shutdown() {
+        let group = TaskGroup::new("test");
+        group.shut_down(Duration::ZERO).await;
+        let (link, local_end) = WorkerLink::pair(1);
+        let (remote_end, mut scheduler) = Ends::pair(8, 8);
+        for lease in 1..=2 {
+            assert!(link.report(FromWorker::Returned(Lease(lease))));
+        }
+        drop(link);
+        let carry = carry(local_end, remote_end, Busy::new(1, Arc::default()));
+        carry_until(carry, group.stop(), future::pending()).await;
+        for lease in 1..=2 {
+            assert_eq!(scheduler.from.recv().await, Some(FromWorker::Returned(Lease(lease))));
+        }
+        assert_eq!(scheduler.from.recv().await, None);
+    }
+}

@@ -1,0 +1,195 @@
+//! The gRPC client for [`Work`], which `dispatch.rs` and `accepting.rs` use through [`Transport`].
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::MemberId;
+use bbb_scheduler::{FromWorker, Holding, HoldingState, OperationId, ToWorker, WorkerOffer};
+use futures::{StreamExt as _, stream};
+use prost::Message;
+use tokio::sync::mpsc;
+use tonic::{Code, Streaming};
+
+use super::{
+    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+    accepting::{ASK_WITHIN, OPEN_WITHIN},
+    batches::{MAX_BYTES, MAX_MESSAGE_BYTES, StreamItem, pack, submission_bytes, unpack},
+    serving::STREAM_CAPACITY,
+    wire::{Garbled, Read, id, outcome_bytes, read},
+};
+use crate::{CallError, Connections, Peer, proto};
+
+/// Implements [`Transport`] over the peer connections.
+pub struct PeerTransport {
+    connections: Arc<Connections>,
+    tasks: TaskGroup,
+}
+
+impl PeerTransport {
+    /// Creates the client factory. Tasks in `group` decode the incoming streams.
+    pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
+        Arc::new(Self { connections, tasks: group.clone() })
+    }
+}
+
+impl Transport for PeerTransport {
+    fn to(&self, member: &MemberId) -> Arc<dyn Work> {
+        Arc::new(Remote { peer: self.connections.to(member), tasks: self.tasks.clone() })
+    }
+}
+
+/// The client for one node.
+struct Remote {
+    peer: Arc<Peer>,
+    tasks: TaskGroup,
+}
+
+impl Remote {
+    /// Spawns a task that decodes `messages` into the returned channel.
+    fn items<W: StreamItem>(
+        &self,
+        messages: Streaming<W::Message>,
+        capacity: usize,
+    ) -> mpsc::Receiver<W> {
+        let (to, items) = mpsc::channel(capacity);
+        self.tasks.spawn("node message reader", unpack(messages, to, self.tasks.stop()));
+        items
+    }
+
+    async fn call<T, Q, A>(&self, path: &'static str, message: Q) -> Result<T, WorkError>
+    where
+        T: Read<A>,
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let permits = self.peer.enter_anyway();
+        let answer: A = self.peer.call(permits, path, message, ASK_WITHIN).await.map_err(failed)?;
+        read(answer).map_err(garbled)
+    }
+
+    /// Makes a cancel or forget call. The answer says whether the node knew the operation.
+    async fn call_with_id(
+        &self,
+        path: &'static str,
+        name: OperationId,
+    ) -> Result<Answer, WorkError> {
+        self.call(path, proto::OperationRequest { id: id(name) }).await.map(Answer::Done)
+    }
+}
+
+#[async_trait]
+impl Work for Remote {
+    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+        let (to, said) = mpsc::channel(STREAM_CAPACITY);
+        let permits = self.peer.enter_anyway();
+        let path = "/bbb.peer.v1.Work/Operations";
+        let opened =
+            self.peer.exchange(permits, path, pack(said), MAX_MESSAGE_BYTES, OPEN_WITHIN).await;
+        let from = self.items(opened.map_err(failed)?, STREAM_CAPACITY);
+        Ok(Ends { to, from })
+    }
+
+    async fn worker(
+        &self,
+        offer: WorkerOffer,
+        holdings: Vec<Holding>,
+    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+        let (to, reports) = mpsc::channel(STREAM_CAPACITY);
+        let first = stream::iter(attach(offer, holdings));
+        let permits = self.peer.enter_anyway();
+        let path = "/bbb.peer.v1.Work/Worker";
+        let messages = first.chain(pack(reports));
+        let opened =
+            self.peer.exchange(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_WITHIN).await;
+        let from = self.items(opened.map_err(failed)?, STREAM_CAPACITY);
+        Ok(Ends { to, from })
+    }
+
+    async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
+        match question {
+            Question::Find(name) => {
+                let request = proto::OperationRequest { id: id(name) };
+                let path = "/bbb.peer.v1.Work/Find";
+                self.call::<_, _, proto::FindResponse>(path, request).await.map(Answer::Found)
+            }
+            Question::Cancel(name) => self.call_with_id("/bbb.peer.v1.Work/Cancel", name).await,
+            Question::Forget(name) => self.call_with_id("/bbb.peer.v1.Work/Forget", name).await,
+            Question::List(filter, page) => {
+                let request = proto::ListRequest {
+                    all_instances: filter.instance.is_none(),
+                    instance_name: filter.instance.unwrap_or_default().to_string(),
+                    stage: proto::StageKind::from(filter.stage).into(),
+                    after: page.after.map(id).unwrap_or_default(),
+                    size: u32::try_from(page.size).unwrap_or(u32::MAX),
+                };
+                let path = "/bbb.peer.v1.Work/List";
+                self.call::<_, _, proto::ListResponse>(path, request).await.map(Answer::Listing)
+            }
+            Question::Snapshot => {
+                let path = "/bbb.peer.v1.Work/Snapshot";
+                let request = proto::SnapshotRequest {};
+                let answer = self.call::<_, _, proto::SnapshotResponse>(path, request).await;
+                answer.map(Answer::Snapshot)
+            }
+        }
+    }
+}
+
+impl Read<proto::DoneResponse> for bool {
+    fn read(message: proto::DoneResponse) -> Result<Self, Garbled> {
+        Ok(message.is_known)
+    }
+}
+
+/// Splits a worker's offer and holdings into messages of bounded size.
+fn attach(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> {
+    let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
+    let mut bytes = 0;
+    for holding in holdings {
+        bytes += submission_bytes(&holding.task.submission);
+        if let HoldingState::Ended(outcome) = &holding.state {
+            bytes += outcome_bytes(outcome);
+        }
+        if bytes > MAX_BYTES {
+            bytes = 0;
+            parts.push(proto::Attach::default());
+        }
+        if let Some(part) = parts.last_mut() {
+            part.holdings.push(holding.into());
+        }
+    }
+    if let Some(last) = parts.last_mut() {
+        last.is_whole = true;
+    }
+    let says = |attach| proto::WorkerSays { attach: Some(attach), reports: Vec::new() };
+    parts.into_iter().map(says).collect()
+}
+
+fn failed(error: CallError) -> WorkError {
+    match error {
+        CallError::Refused(status) if status.code() == Code::FailedPrecondition => {
+            WorkError::NotScheduler
+        }
+        CallError::Refused(status) if status.code() == Code::ResourceExhausted => {
+            WorkError::Full(status.message().to_owned())
+        }
+        error => WorkError::Unreachable(error.into()),
+    }
+}
+
+fn garbled(garbled: Garbled) -> WorkError {
+    WorkError::Unreachable(garbled.into())
+}
+
+impl fmt::Debug for PeerTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerTransport").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Remote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Remote").field(&self.peer).finish()
+    }
+}

@@ -1,0 +1,155 @@
+//! The transport-independent execution interface between nodes: plain values over bounded channels.
+//!
+//! There are two streams to the current scheduler, one for a node's operations and one for its
+//! worker, and a few unary requests. A transport must preserve order and close a broken stream on
+//! both sides within seconds. Messages in flight are then lost.
+
+use std::{error::Error, fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_membership::MemberId;
+use bbb_scheduler::{
+    Absence, Filter, FromWorker, Holding, Listing, OperationId, OperationState, Page, Snapshot,
+    Submission, ToWorker, WorkerOffer,
+};
+use tokio::sync::mpsc;
+
+/// Provides [`Work`] clients for other nodes.
+pub trait Transport: Send + Sync + fmt::Debug + 'static {
+    /// Returns the client for a member, without sending anything.
+    fn to(&self, member: &MemberId) -> Arc<dyn Work>;
+}
+
+/// The execution interface that a node offers to its peers.
+///
+/// Methods return the caller's ends of a stream. A stream closes when either side drops both its
+/// ends. Both sides send a heartbeat every [`HEARTBEAT_EVERY`](bbb_scheduler::HEARTBEAT_EVERY) and
+/// may disconnect a silent peer.
+#[async_trait]
+pub trait Work: Send + Sync + fmt::Debug + 'static {
+    /// Opens a stream for submitting and watching operations. Its watches end when it closes.
+    ///
+    /// # Errors
+    /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Unreachable`] if
+    /// it did not respond.
+    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError>;
+
+    /// Attaches a worker with its holdings and opens its stream. If the caller drops only its sender, the scheduler
+    /// reads all reports and then closes the stream.
+    ///
+    /// # Errors
+    /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Full`] if it has
+    /// too many workers, [`WorkError::Unreachable`] if it did not respond. In the last case the
+    /// worker may have been attached briefly.
+    async fn worker(
+        &self,
+        offer: WorkerOffer,
+        holdings: Vec<Holding>,
+    ) -> Result<Ends<FromWorker, ToWorker>, WorkError>;
+
+    /// Sends a request that the node answers without contacting another node.
+    ///
+    /// # Errors
+    /// As [`Self::operations`].
+    async fn ask(&self, question: Question) -> Result<Answer, WorkError>;
+}
+
+/// One side's ends of a stream between two nodes.
+#[derive(Debug)]
+pub struct Ends<Out, In> {
+    /// Outgoing messages.
+    pub to: mpsc::Sender<Out>,
+    /// Incoming messages. Closes when the other side is gone.
+    pub from: mpsc::Receiver<In>,
+}
+
+impl<Out, In> Ends<Out, In> {
+    /// Creates both sides of a stream, with the given capacity in each direction.
+    pub fn pair(out: usize, back: usize) -> (Self, Ends<In, Out>) {
+        let (to, far_from) = mpsc::channel(out);
+        let (far_to, from) = mpsc::channel(back);
+        (Self { to, from }, Ends { to: far_to, from: far_from })
+    }
+}
+
+/// A message from an accepting node to the scheduler.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ToScheduler {
+    /// Heartbeat.
+    Alive,
+    /// Submit and watch the operation whose id is in `known`. Idempotent.
+    Submit(Box<Submission>),
+    /// Watch an operation, which another node may have submitted.
+    Watch(OperationId),
+    /// The operation has no watchers left on this node.
+    Unwatch(OperationId, Absence),
+    /// Cancel the operation.
+    Cancel(OperationId),
+    /// Forget the operation once it has ended.
+    Forget(OperationId),
+}
+
+/// A message from the scheduler to an accepting node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FromScheduler {
+    /// Heartbeat.
+    Alive,
+    /// The latest state of a watched operation; intermediate states may be skipped. The id is the
+    /// node's, and can differ from the one in the state if identical actions were merged.
+    State(OperationId, Arc<OperationState>),
+    /// The scheduler has no operation with this id.
+    Unknown(OperationId),
+    /// The submission was refused for this reason. Retry later.
+    Refused(OperationId, String),
+}
+
+/// A unary request that a node answers from its own state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Question {
+    /// Look up an operation that the node accepted.
+    Find(OperationId),
+    /// Cancel an operation that the node accepted or schedules.
+    Cancel(OperationId),
+    /// Forget an operation that the node accepted or schedules, once it has ended.
+    Forget(OperationId),
+    /// List the operations that the node schedules.
+    List(Filter, Page),
+    /// Summarize the state of the node's scheduler.
+    Snapshot,
+}
+
+/// The response to a [`Question`].
+#[derive(Clone, Debug)]
+pub enum Answer {
+    /// The operation, if it is known.
+    Found(Option<Found>),
+    /// Whether the node knew the operation. If so, the operation will be cancelled or forgotten.
+    Done(bool),
+    /// The operations.
+    Listing(Listing),
+    /// The scheduler's summary.
+    Snapshot(Snapshot),
+}
+
+/// The accepting node's record of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// The last state that the node knows.
+    pub state: Arc<OperationState>,
+    /// The data needed to resubmit the operation; `None` if it has ended.
+    pub submission: Option<Box<Submission>>,
+}
+
+/// Why a [`Work`] call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum WorkError {
+    /// The node does not consider itself the scheduler. Retry shortly or when the view changes.
+    #[error("the node is not the scheduler")]
+    NotScheduler,
+    /// The node has reached a limit. Retry later.
+    #[error("the scheduler is full: {0}")]
+    Full(String),
+    /// The node sent no usable response. The request may have been executed.
+    #[error("the node does not answer")]
+    Unreachable(#[source] Box<dyn Error + Send + Sync>),
+}

@@ -1,0 +1,226 @@
+//! Reads while nodes are dead, silent or cut off from the bucket.
+
+use std::time::Duration;
+
+use bbb_tiers::{Error, Wanted, conformance, conformance::Faults};
+use futures::{StreamExt as _, future::join_all};
+use tokio::time::Instant;
+
+use crate::{
+    link::State,
+    rig::{Rig, blob},
+};
+
+/// The sum of all timeouts on one route, with slack for a busy machine.
+const PATIENCE: Duration = Duration::from_secs(8);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_owner_locates_the_blob_when_the_first_is_gone() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    for is_noticed in [false, true] {
+        let blob = rig.blob_of(&["b", "c"], 5_000);
+        rig.node("a").put(&blob).await;
+        rig.kill("b");
+        if is_noticed {
+            ["a", "c"].iter().for_each(|name| rig.see(name, &["a", "c"]));
+        }
+        let before = rig.gets();
+        rig.node("c").read(&blob).await;
+        assert_eq!(rig.gets(), before);
+        rig.node("b").link.set(State::Whole);
+        rig.meet();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn when_the_writer_is_gone_the_bucket_is_asked_once() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    let blob = rig.blob_of(&["b", "c"], 5_000);
+    rig.node("a").put(&blob).await;
+    rig.kill("a");
+    join_all([rig.node("b").read(&blob), rig.node("c").read(&blob)]).await;
+    assert_eq!(rig.gets(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_reads_share_one_fetch_when_the_owner_is_gone() {
+    let rig = Rig::of(&["a", "b", "c", "d"]).await;
+    let blob = rig.stored(&["b", "c"], 5_000).await;
+    rig.kill("b");
+    join_all(["a", "c", "d"].map(|name| rig.node(name).read(&blob))).await;
+    assert_eq!(rig.gets(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_owner_times_out_once_and_is_then_skipped() {
+    let rig = Rig::bounded(&["a", "b"]).await;
+    let warm = rig.stored(&["b"], 5_000).await;
+    rig.node("a").read(&warm).await;
+    rig.node("b").link.set(State::Hung);
+    let first = rig.stored(&["b"], 5_000).await;
+    let start = Instant::now();
+    rig.node("a").read(&first).await;
+    // Keepalive detects the hang: a ping after 1 s, which times out after 2 s.
+    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    let start = Instant::now();
+    for _ in 0..20 {
+        let next = rig.stored(&["b"], 5_000).await;
+        rig.node("a").read(&next).await;
+    }
+    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    assert!(rig.node("a").peers.stats().stepped_over >= 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_never_answers_a_connection_costs_a_bounded_time() {
+    let rig = Rig::bounded(&["a", "b"]).await;
+    rig.node("b").link.set(State::Hung);
+    let blob = rig.stored(&["b"], 5_000).await;
+    let start = Instant::now();
+    rig.node("a").read(&blob).await;
+    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_wait_for_one_connection_fail_together() {
+    let rig = Rig::bounded(&["a", "b"]).await;
+    rig.node("b").link.set(State::Hung);
+    let mut blobs = Vec::new();
+    for _ in 0..50 {
+        blobs.push(rig.stored(&["b"], 5_000).await);
+    }
+    let start = Instant::now();
+    join_all(blobs.iter().map(|blob| rig.node("a").read(blob))).await;
+    assert!(start.elapsed() < Duration::from_millis(4_900), "{:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_comes_back_is_asked_again() {
+    let rig = Rig::of(&["a", "b"]).await;
+    rig.kill("b");
+    let blob = rig.stored(&["b"], 5_000).await;
+    rig.node("a").read(&blob).await;
+    assert_eq!(rig.node("a").bucket.stats().get, 1);
+    rig.node("b").link.set(State::Whole);
+    let back = async {
+        while rig.node("b").bucket.stats().get == 0 {
+            rig.node("a").read(&rig.stored(&["b"], 100).await).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), back).await.expect("it is asked again");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_transfer_resumes_from_the_bucket() {
+    let rig = Rig::of(&["a", "b"]).await;
+    let (digest, bytes) = rig.blob_of(&["b"], 60 << 20);
+    rig.node("b").put(&(digest, bytes.clone())).await;
+    // This range does not trigger a fetch of the whole blob, so it streams at the reader's pace.
+    let wanted = Wanted::part(12 << 20, Some(13 << 20));
+    let read = rig.node("a").cas().get(digest, wanted).await.unwrap();
+    let mut stream = read.into_stream();
+    let mut came = stream.next().await.unwrap().unwrap().to_vec();
+    rig.kill("b");
+    while let Some(piece) = stream.next().await {
+        came.extend_from_slice(&piece.unwrap());
+    }
+    assert!(came == bytes.slice(12 << 20..25 << 20));
+    assert_eq!(rig.node("a").peers.stats().resumed, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bucket_outage_serves_cached_blobs_and_reports_no_misses() {
+    let rig = Rig::bounded(&["a", "b", "c"]).await;
+    let near = rig.blob_of(&["b", "c"], 5_000);
+    rig.node("b").put(&near).await;
+    let far = rig.stored(&["b", "c"], 5_000).await;
+    for node in &rig.nodes {
+        node.faulty.set(Faults { outage: true, ..Faults::default() });
+    }
+    let cas = rig.node("a").cas();
+    let results = rig.node("a").results();
+    let (got, missing, result) = tokio::join!(
+        cas.get(far.0, Wanted::ALL),
+        cas.find_missing(std::slice::from_ref(&far.0)),
+        results.get(far.0)
+    );
+    assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
+    assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
+    assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+    // The owner timed out because of its bucket, but still serves its disk promptly.
+    let start = Instant::now();
+    rig.node("a").read(&near).await;
+    rig.node("c").read(&near).await;
+    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+}
+
+/// Covers every order of a join and two kills, with writes and reads in between.
+#[tokio::test(flavor = "multi_thread")]
+async fn membership_changes_cause_no_misses() {
+    let orders = [
+        ["join", "kill b", "kill a"],
+        ["kill b", "join", "kill a"],
+        ["kill a", "kill b", "join"],
+        ["kill a", "join", "kill b"],
+        ["join", "kill a", "kill b"],
+        ["kill b", "kill a", "join"],
+    ];
+    for order in orders {
+        let mut rig = Rig::of(&["a", "b", "c"]).await;
+        let mut alive = vec!["a", "b", "c"];
+        let mut blobs = Vec::new();
+        for step in order {
+            for name in alive.clone() {
+                let blob = blob(2_000);
+                rig.node(name).put(&blob).await;
+                blobs.push(blob);
+            }
+            match step.strip_prefix("kill ") {
+                Some(name) => {
+                    rig.kill(name);
+                    alive.retain(|alive| *alive != name);
+                }
+                None => {
+                    rig.add("d").await;
+                    alive.push("d");
+                }
+            }
+            // Before and after the views are updated.
+            for is_noticed in [false, true] {
+                if is_noticed {
+                    alive.iter().for_each(|name| rig.see(name, &alive));
+                }
+                let digests: Vec<_> = blobs.iter().map(|blob| blob.0).collect();
+                for blob in &blobs {
+                    let before = rig.gets();
+                    join_all(alive.iter().map(|name| rig.node(name).read(blob))).await;
+                    let gets = rig.gets() - before;
+                    assert!(gets <= 1, "{gets} GETs of one blob: {step} of {order:?}");
+                }
+                for name in &alive {
+                    let missing = rig.node(name).cas().find_missing(&digests).await.unwrap();
+                    assert!(missing.is_empty(), "{step} of {order:?}: missing on {name}");
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_after_write_succeeds_despite_an_earlier_read_in_flight() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    let blob = rig.blob_of(&["b"], 2_000);
+    // A read waits for the slow bucket while another node writes the blob.
+    rig.node("b").faulty.set(Faults { latency: Duration::from_millis(500), ..Faults::default() });
+    let cas = rig.node("c").cas();
+    let early = cas.get(blob.0, Wanted::ALL);
+    let late = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        rig.node("a").put(&blob).await;
+        let read = rig.node("c").cas().get(blob.0, Wanted::ALL).await.unwrap();
+        assert!(conformance::read_all(read).await.unwrap() == blob.1);
+    };
+    let (early, ()) = tokio::join!(early, late);
+    assert!(matches!(early, Err(Error::Missing(_)) | Ok(_)), "{early:?}");
+}

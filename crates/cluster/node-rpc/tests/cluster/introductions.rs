@@ -1,0 +1,59 @@
+//! Which nodes the introduction handshake accepts.
+
+use std::sync::{Arc, Mutex};
+
+use bbb_membership::{Introduce as _, IntroduceError, Properties};
+
+use crate::rig::Rig;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
+    let rig = Rig::of(&["a", "b"]).await;
+    let a = rig.node("a");
+    let b = rig.node("b");
+    let heard = Arc::new(Mutex::new(Vec::new()));
+    let told = Arc::clone(&heard);
+    b.introductions.tell(move |from, properties| {
+        told.lock().unwrap().push((from.clone(), properties));
+    });
+    let mut me = a.member.clone();
+    me.properties = Properties { version: "1.2".into(), slots: 3, ..Properties::default() };
+    for _ in 0..5 {
+        let properties = a.introductions.introduce(&me, &b.member.id).await.unwrap();
+        assert_eq!(properties, Properties::default());
+    }
+    assert_eq!(rig.heads(), 2);
+    let heard = heard.lock().unwrap();
+    assert_eq!(heard.len(), 5);
+    assert!(heard.iter().all(|(from, said)| *from == me.id && *said == me.properties));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_of_another_bucket_is_refused_with_advice() {
+    let rig = Rig::of(&["a"]).await;
+    let other = Rig::of(&["b"]).await;
+    let a = rig.node("a");
+    let b = other.node("b");
+    let refused = a.introductions.introduce(&a.member, &b.member.id).await;
+    match refused {
+        Err(IntroduceError::Refused(why)) => assert!(why.contains("--bucket"), "{why}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_or_replaced_node_is_unreachable_rather_than_refused() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    let a = rig.node("a");
+    let b = rig.node("b");
+    let c = rig.node("c");
+    let mut renamed = b.member.id.clone();
+    renamed.name = "x".into();
+    for to in [&renamed, &{
+        rig.kill("c");
+        c.member.id.clone()
+    }] {
+        let answer = a.introductions.introduce(&a.member, to).await;
+        assert!(matches!(answer, Err(IntroduceError::Unreachable(_))), "{answer:?}");
+    }
+}

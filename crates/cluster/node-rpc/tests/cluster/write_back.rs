@@ -1,0 +1,185 @@
+//! What one node acknowledged under `--write_back`, every node serves.
+
+use std::time::Duration;
+
+use bbb_digest::Digest;
+use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
+use bbb_tiers::{ActionResult, Error, Wanted, conformance::Faults};
+use bytes::Bytes;
+use futures::future::join_all;
+
+use crate::rig::{Node, Rig, blob, instance, until};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// A cluster in which these nodes write back, and cannot upload.
+async fn with_writers(writers: &[&str]) -> Rig {
+    let mut rig = Rig::of(&[]).await;
+    for name in NAMES {
+        rig.add_node(name, writers.contains(&name)).await;
+    }
+    rig.meet();
+    for name in writers {
+        rig.introduce(name).await;
+        rig.node(name).faulty.set(Faults { full: true, ..Faults::default() });
+    }
+    rig
+}
+
+async fn write(node: &Node, blob: &(Digest, Bytes)) {
+    node.cas().put(blob.0, blob.1.clone().into()).await.unwrap();
+}
+
+async fn serves(node: &Node, blobs: &[(Digest, Bytes)]) {
+    let absent = blob(10).0;
+    let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).chain([absent]).collect();
+    assert_eq!(node.cas().find_missing(&digests).await.unwrap(), [absent], "on {}", node.name());
+    join_all(blobs.iter().map(|blob| node.read(blob))).await;
+    let files = node.tiered.local_files(&instance());
+    for (digest, _) in blobs {
+        files.pin(*digest, false).await.unwrap();
+    }
+    assert!(matches!(node.cas().get(absent, Wanted::ALL).await, Err(Error::Missing(_))));
+}
+
+async fn exit_code(node: &Node, action: Digest) -> Option<i32> {
+    node.results().get(action).await.unwrap().map(|result| result.exit_code)
+}
+
+fn result(exit_code: i32) -> ActionResult {
+    ActionResult { exit_code, ..ActionResult::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_serves_pending_blobs_whoever_owns_them() {
+    let rig = with_writers(&["a"]).await;
+    let mut blobs = vec![rig.blob_of(&["b", "c"], 300_000)];
+    for owners in [["a", "b"], ["b", "a"], ["b", "c"], ["c", "b"]] {
+        blobs.push(rig.blob_of(&owners, 1000));
+    }
+    join_all(blobs.iter().map(|blob| write(rig.node("a"), blob))).await;
+    for name in ["c", "b", "a"] {
+        serves(rig.node(name), &blobs).await;
+    }
+    assert_eq!(rig.node("a").tiered.waiting().blobs, blobs.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_entries_are_found_while_owners_change() {
+    let mut rig = with_writers(&["a"]).await;
+    let blobs: Vec<_> = (0..20).map(|_| blob(500)).collect();
+    for blob in &blobs {
+        write(rig.node("a"), blob).await;
+        rig.node("a").results().put(blob.0, result(1)).await.unwrap();
+    }
+    // A new owner that has the writer's introduction, but not the writer in its view. Another owner dies unnoticed.
+    rig.add("d").await;
+    rig.introduce("a").await;
+    rig.see("d", &["b", "c"]);
+    rig.see("c", &["a", "b", "d"]);
+    rig.kill("b");
+    for name in ["c", "d"] {
+        serves(rig.node(name), &blobs).await;
+        for (action, _) in &blobs {
+            assert_eq!(exit_code(rig.node(name), *action).await, Some(1));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_and_large_lookups_get_their_own_answers() {
+    let rig = with_writers(&["a"]).await;
+    let blobs: Vec<_> = (0..2500).map(|_| blob(20)).collect();
+    join_all(blobs.iter().step_by(50).map(|blob| write(rig.node("a"), blob))).await;
+    let digests: Vec<Digest> = blobs.iter().map(|blob| blob.0).collect();
+    rig.see("b", &[]);
+    let cas = rig.node("b").cas();
+    let parts = digests.chunks(50).chain([&digests[..]]);
+    join_all(parts.map(async |part| {
+        let missing = cas.find_missing(part).await.unwrap();
+        assert_eq!(missing.len(), part.len() / 50 * 49);
+        assert!(part.iter().step_by(50).all(|pending| !missing.contains(pending)));
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn newest_pending_result_wins_on_every_node() {
+    let rig = with_writers(&["a", "b"]).await;
+    let (action, _) = rig.blob_of(&["c"], 100);
+    rig.node("c").results().put(action, result(1)).await.unwrap();
+    assert_eq!(exit_code(rig.node("a"), action).await, Some(1));
+    // Results are uploaded through their owner.
+    rig.node("c").faulty.set(Faults { full: true, ..Faults::default() });
+    for (code, writer) in (2..).zip(["a", "b", "a"]) {
+        rig.node(writer).results().put(action, result(code)).await.unwrap();
+        for name in NAMES {
+            assert_eq!(exit_code(rig.node(name), action).await, Some(code), "on {name}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
+    let rig = with_writers(&["a", "b"]).await;
+    let b = rig.node("b");
+    b.faulty.set(Faults::default());
+    let output = blob(100);
+    write(rig.node("a"), &output).await;
+    let (action, _) = rig.blob_of(&["b"], 100);
+    let digest = Some(output.0.to_proto());
+    let output_files = vec![OutputFile { path: "out".into(), digest, ..OutputFile::default() }];
+    b.results().put(action, ActionResult { output_files, ..result(1) }).await.unwrap();
+    until(|| b.tiered.waiting().results == 0).await;
+    assert_eq!(exit_code(rig.node("c"), action).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_entry_is_missed_at_the_moment_of_its_upload() {
+    let rig = with_writers(&["a"]).await;
+    rig.node("a").faulty.set(Faults::default());
+    rig.node("b").faulty.set(Faults { latency: Duration::from_millis(2), ..Faults::default() });
+    join_all((0..50).map(async |_| {
+        let blob = blob(100);
+        write(rig.node("a"), &blob).await;
+        rig.node("a").results().put(blob.0, result(1)).await.unwrap();
+        assert_eq!(rig.node("b").cas().find_missing(&[blob.0]).await.unwrap(), []);
+        assert_eq!(exit_code(rig.node("b"), blob.0).await, Some(1));
+        rig.node("b").read(&blob).await;
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
+    let rig = with_writers(&["a"]).await;
+    let b = rig.node("b");
+    let pending = rig.blob_of(&["b"], 100);
+    write(rig.node("a"), &pending).await;
+    rig.kill("a");
+    let read = b.cas().get(pending.0, Wanted::ALL).await;
+    assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+    assert_eq!(b.cas().find_missing(&[pending.0]).await.unwrap(), [pending.0]);
+    assert_eq!(exit_code(b, pending.0).await, None);
+    b.read(&rig.stored(&["b"], 100).await).await;
+    rig.see("b", &["c"]);
+    assert!(matches!(b.cas().get(pending.0, Wanted::ALL).await, Err(Error::Missing(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leaving_writer_writes_through() {
+    let rig = with_writers(&["a"]).await;
+    let a = rig.node("a");
+    rig.leave_it_to("a", "b");
+    // The bucket is full, so a write that goes through fails.
+    let is_refused = async {
+        loop {
+            let (digest, bytes) = blob(10);
+            if let Err(error) = a.cas().put(digest, bytes.into()).await {
+                return error;
+            }
+        }
+    };
+    let error = tokio::time::timeout(Duration::from_secs(30), is_refused).await.unwrap();
+    assert!(matches!(error, Error::Full { .. }), "{error}");
+}

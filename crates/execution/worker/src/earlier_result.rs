@@ -1,0 +1,55 @@
+//! Answers a retry from the action cache. An earlier run may have cached its result and then lost its report.
+
+use std::time::Duration;
+
+use bbb_reapi::{proto::reapi, to_system_time};
+use bbb_scheduler::{Outcome, Task};
+use bbb_store::{ActionResult, Instances};
+use bbb_sync::with_causes;
+use prost::Message as _;
+use tokio::time::timeout;
+
+/// How long the lookup may delay a retry.
+const LOOKUP_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Times between nodes are truncated to this.
+const PRECISION: Duration = Duration::from_micros(1);
+
+/// The outcome of a retry that need not run. `None` also if the lookup fails, since running the action is always right.
+pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcome> {
+    let submission = &task.submission;
+    // Actions that are not mergeable set `do_not_cache`.
+    if !submission.is_retry || !submission.mergeable {
+        return None;
+    }
+    let action = submission.key.action;
+    let cache = instances.get(&submission.key.instance).action_cache;
+    let result = match timeout(LOOKUP_DEADLINE, cache.get(action)).await.ok()? {
+        Ok(result) => result?,
+        Err(error) => {
+            tracing::debug!(%action, error = with_causes(&error), "Failed to look up a retry in the action cache; running it");
+            return None;
+        }
+    };
+    // With `skip_cache_lookup`, the result must not have been visible before the request.
+    let is_own = is_result_of(task, &result);
+    if !is_own && !submission.accepts_cached {
+        return None;
+    }
+    let response = reapi::ExecuteResponse {
+        result: Some((*result).clone()),
+        cached_result: !is_own,
+        ..reapi::ExecuteResponse::default()
+    };
+    Some(Outcome::Decided(response.encode_to_vec().into()))
+}
+
+/// Whether a run of this very operation made the result. The time at which it was queued identifies it.
+fn is_result_of(task: &Task, result: &ActionResult) -> bool {
+    let queued =
+        result.execution_metadata.as_ref().and_then(|times| times.queued_timestamp.as_ref());
+    queued.is_some_and(|queued| {
+        let apart = to_system_time(queued).duration_since(task.queued_at);
+        apart.unwrap_or_else(|earlier| earlier.duration()) < PRECISION
+    })
+}

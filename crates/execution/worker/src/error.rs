@@ -1,0 +1,117 @@
+use std::{error, io, iter, time::Duration};
+
+use bbb_digest::Digest;
+use bbb_reapi::{Invalid, proto::rpc, status};
+use bbb_scheduler::Outcome;
+use bbb_store::TreeError;
+use bbb_sync::with_causes;
+
+/// Why an action produced no result, classified by whether and where a retry can help.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// The action can never be run as it is: its client must change it.
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    /// Blobs that it needs are not stored: its client must upload them.
+    #[error("{} required blobs are missing", .0.len())]
+    Missing(Vec<Digest>),
+    /// An infrastructure failure on this worker. A retry may succeed.
+    #[error("cannot {what}")]
+    Fault {
+        /// What was tried.
+        what: String,
+        /// Why it failed.
+        source: Box<dyn error::Error + Send + Sync>,
+    },
+    /// This worker cannot do it, though another may.
+    #[error("{0}")]
+    Unable(String),
+    /// The disk filled up while the command ran, so its result cannot be trusted.
+    #[error("{0}")]
+    RanOutOfSpace(String),
+    /// The machine ran out of memory while the command ran. The retry gets memory reserved.
+    #[error("cannot run the command: {reason}")]
+    OutOfMemory {
+        /// What the sandbox found.
+        reason: String,
+        /// The most memory that the action had.
+        peak_bytes: u64,
+    },
+    /// The disk stays full in spite of eviction, so no action can start here.
+    #[error("{0}")]
+    DiskFull(String),
+    /// A phase exceeded its deadline. A retry may succeed.
+    #[error("{phase} took longer than {limit:?}")]
+    Late {
+        /// The phase.
+        phase: &'static str,
+        /// Its deadline.
+        limit: Duration,
+    },
+}
+
+impl Error {
+    /// Wraps an error that occurred during the operation `what`.
+    pub(crate) fn fault(
+        what: impl Into<String>,
+        source: impl Into<Box<dyn error::Error + Send + Sync>>,
+    ) -> Self {
+        Self::Fault { what: what.into(), source: source.into() }
+    }
+
+    /// Converts a storage error that occurred during the operation `what`.
+    pub(crate) fn storage(what: impl Into<String>, error: bbb_store::Error) -> Self {
+        match error {
+            bbb_store::Error::Missing(digest) => Self::Missing(vec![digest]),
+            error => Self::fault(what, error),
+        }
+    }
+
+    /// Converts an error from reading the tree that `field` refers to.
+    pub(crate) fn tree(field: &str, error: TreeError) -> Self {
+        match error {
+            TreeError::Storage(error) => Self::storage(format!("read {field}"), error),
+            TreeError::Invalid { digest, invalid } => {
+                let what = format!("{}, in the directory {digest}", invalid.what);
+                Self::Invalid(Invalid::new(format!("{field}.{}", invalid.field), what))
+            }
+        }
+    }
+
+    /// Whether more free disk space could have prevented the error.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        let causes = iter::successors(error::Error::source(self), |cause| cause.source());
+        let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+        matches!(self, Self::RanOutOfSpace(_))
+            || io_errors.any(|error| error.kind() == io::ErrorKind::StorageFull)
+    }
+
+    /// Converts client errors to a final status through `decide`, and others to a retryable
+    /// failure.
+    pub(crate) fn into_outcome(self, decide: impl FnOnce(rpc::Status) -> Outcome) -> Outcome {
+        match &self {
+            Self::Invalid(invalid) => decide(status::invalid(invalid)),
+            Self::Missing(digests) => decide(status::missing(digests)),
+            Self::DiskFull(details) => Outcome::disk_full(details),
+            Self::OutOfMemory { peak_bytes, .. } => {
+                Outcome::out_of_memory(&self.to_string(), *peak_bytes)
+            }
+            Self::Fault { .. } | Self::Unable(_) | Self::RanOutOfSpace(_) | Self::Late { .. } => {
+                Outcome::Failed(with_causes(&self))
+            }
+        }
+    }
+}
+
+/// Runs `work` on a blocking thread. Use it for anything longer than half a millisecond.
+///
+/// Dropping the future does not stop `work`, so it must own a reference to its folder.
+pub(crate) async fn blocking<T: Send + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    match bbb_sync::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) => Err(Error::fault(what, io::Error::other(error))),
+    }
+}

@@ -1,0 +1,340 @@
+//! Writes a layer of inputs into an empty folder, for `stage` and `bases`.
+//!
+//! Directories, symlinks and whiteouts come first, then files as their blobs arrive, then directory
+//! properties. Unless the caller asks for the pins, a blob is pinned only until it is linked or
+//! copied, so a layer of any size needs few open files.
+
+use std::{
+    any::Any,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bbb_digest::InstanceName;
+use bbb_disk::{LocalFile, LocalFiles};
+use bbb_store::Stores;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::{
+    error::{Error, blocking},
+    fetch::{fetch_content, pin},
+    free_space::ByteSize,
+    inodes::{Inode, UsedInodes},
+    layer::Layer,
+    place::{FileContent, TreeWriter},
+    replicas::{ReplicaKey, Replicas},
+    staging_method::FileOptions,
+};
+
+/// Blobs staged per blocking task.
+const BATCH: usize = 64;
+
+const CONCURRENT_BATCHES: usize = 2;
+
+/// Where the files of a layer come from.
+#[derive(Clone, Copy)]
+pub(crate) struct Sources<'a> {
+    pub(crate) instance: &'a InstanceName,
+    pub(crate) stores: &'a Stores,
+    /// Files to link to. `None` if the action could write through a link; then all files are copies.
+    pub(crate) links: Option<&'a dyn LocalFiles>,
+    pub(crate) replicas: Option<&'a Arc<Replicas>>,
+    pub(crate) means: FileOptions,
+    /// How many blobs are transferred at once.
+    pub(crate) concurrency: usize,
+}
+
+/// The parameters for writing a layer into a folder.
+pub(crate) struct Filling<'a> {
+    pub(crate) layer: Arc<Layer>,
+    pub(crate) sources: Sources<'a>,
+    /// The inodes of the base below the layer.
+    pub(crate) below: &'a UsedInodes,
+    /// The folder that gets the layer.
+    pub(crate) to: PathBuf,
+    /// A sibling folder for spooled blobs, created on first use.
+    pub(crate) blobs: PathBuf,
+    /// Whether the parent of both exists already, so that blobs can be fetched before the layer is laid out.
+    pub(crate) parent_exists: bool,
+    /// Keeps both folders from being removed.
+    pub(crate) hold: Arc<dyn Any + Send + Sync>,
+    /// Whether to return the pins of linked files.
+    pub(crate) keep_pins: bool,
+}
+
+/// Work for a blocking thread. It must own a share of the folder that it writes to.
+pub(crate) trait BlockingStep: FnOnce() -> Result<(), Error> + Send + 'static {}
+
+impl<F: FnOnce() -> Result<(), Error> + Send + 'static> BlockingStep for F {}
+
+/// The result of writing a layer.
+#[derive(Debug, Default)]
+pub(crate) struct Filled {
+    /// How many bytes of inputs were not on this machine.
+    pub(crate) fetched_bytes: u64,
+    /// The disk space of the files that are copies.
+    pub(crate) copied_bytes: u64,
+    /// The pins of linked files.
+    pub(crate) pins: Vec<Arc<dyn LocalFile>>,
+}
+
+/// Makes the directories, symlinks and whiteouts of a layer in an empty folder; blocks. The whiteouts are links to
+/// `whiteout` where that can be done.
+pub(crate) fn lay_out(layer: &Layer, to: &Path, whiteout: Option<&Path>) -> Result<(), Error> {
+    if layer.is_empty() {
+        return Ok(());
+    }
+    let mut place = open(to)?;
+    for planned in &layer.directories {
+        let path = planned.path.as_str();
+        let fault = |error| Error::fault(format!("stage the input {path:?}"), error);
+        if !path.is_empty() {
+            place.make_directory(path).map_err(fault)?;
+        }
+        for symlink in planned.symlinks() {
+            let name = symlink.name.as_str();
+            let target = symlink.target.as_str();
+            place.make_symlink(path, name, target, symlink.properties).map_err(fault)?;
+        }
+        for name in &planned.whiteouts {
+            place.make_whiteout(path, name.as_str(), whiteout).map_err(fault)?;
+        }
+    }
+    Ok(())
+}
+
+/// A blob that is ready to be staged at some of its places.
+#[derive(Default)]
+struct Fetched {
+    /// The index of the blob in the layer.
+    index: usize,
+    targets: Vec<Target>,
+    /// Present if a target has no link.
+    content: Option<FileContent>,
+    was_downloaded: bool,
+}
+
+/// One place of a blob, and the file to link there.
+struct Target {
+    place: (usize, usize),
+    link: Option<Arc<dyn LocalFile>>,
+}
+
+/// The result of staging a batch of blobs.
+#[derive(Default)]
+struct Placed {
+    filled: Filled,
+    /// Blobs to fetch and copy because linking failed, as it does across file systems.
+    unlinked: Vec<Fetched>,
+    /// Whether the directories of the layer were finished too.
+    is_complete: bool,
+}
+
+impl Filled {
+    fn add(&mut self, other: Self) {
+        self.fetched_bytes = self.fetched_bytes.saturating_add(other.fetched_bytes);
+        self.copied_bytes = self.copied_bytes.saturating_add(other.copied_bytes);
+        self.pins.extend(other.pins);
+    }
+}
+
+impl Filling<'_> {
+    /// Runs `prepare`, which makes the folder and calls [`lay_out`]; then stages all files and finishes the directories.
+    pub(crate) async fn fill(&self, prepare: impl BlockingStep) -> Result<Filled, Error> {
+        self.check_duplicates_fit()?;
+        let count = self.layer.blobs.len();
+        let fetched = stream::iter(0..count)
+            .map(|index| self.fetch(index))
+            .buffered(self.sources.concurrency.max(1));
+        // Most layers are small, and switching to a blocking thread is a large part of their cost: do that once.
+        if count == 0 || (count <= BATCH && self.parent_exists) {
+            let placed = self.place(prepare, fetched.try_collect().await?, true).await?;
+            return self.finish(placed).await;
+        }
+        blocking("stage directories", prepare).await?;
+        let mut batches = (fetched.ready_chunks(BATCH))
+            .map(|batch| async move {
+                let is_last = batch.len() == count;
+                self.place(|| Ok(()), batch.into_iter().collect::<Result<_, _>>()?, is_last).await
+            })
+            .buffer_unordered(CONCURRENT_BATCHES);
+        let mut all = Placed::default();
+        while let Some(placed) = batches.try_next().await? {
+            all.filled.add(placed.filled);
+            all.unlinked.extend(placed.unlinked);
+            all.is_complete = placed.is_complete;
+        }
+        self.finish(all).await
+    }
+
+    /// Copies the blobs that could not be linked, and finishes the directories if no batch has.
+    async fn finish(&self, placed: Placed) -> Result<Filled, Error> {
+        let Placed { mut filled, unlinked, is_complete } = placed;
+        for mut blob in unlinked {
+            blob.content = Some(self.content(blob.index).await?.0);
+            filled.add(self.place(|| Ok(()), vec![blob], false).await?.filled);
+        }
+        if !is_complete {
+            self.place(|| Ok(()), Vec::new(), true).await?;
+        }
+        Ok(filled)
+    }
+
+    /// Refuses a tree that repeats blobs so often that their copies would exceed the cache.
+    fn check_duplicates_fit(&self) -> Result<(), Error> {
+        let (Some(_), Some(replicas)) = (self.sources.links, self.sources.replicas) else {
+            return Ok(());
+        };
+        let bytes = self.below.disk_bytes(&self.layer, |inode| *inode != Inode::Stored);
+        if bytes <= replicas.limit_bytes() {
+            return Ok(());
+        }
+        Err(Error::Unable(format!(
+            "the inputs need {} of copies, more than the worker's --cache_size of {}",
+            ByteSize(bytes),
+            ByteSize(replicas.limit_bytes())
+        )))
+    }
+
+    /// Gets a file to link to, or else the content, for each place of a blob.
+    async fn fetch(&self, index: usize) -> Result<Fetched, Error> {
+        let Sources { instance, links, replicas, .. } = self.sources;
+        let blob = &self.layer.blobs[index];
+        let digest = blob.digest;
+        let mut fetched = Fetched { index, ..Fetched::default() };
+        let inodes: Vec<_> = self.below.assign(&self.layer, blob).collect();
+        for (inode, &place) in inodes.into_iter().zip(&blob.places) {
+            let is_executable = self.layer.at(place).1.is_executable;
+            let mut link = match (inode, links) {
+                (Inode::Stored, Some(links)) => pin(links, digest, is_executable).await?,
+                _ => None,
+            };
+            fetched.was_downloaded |= link.as_ref().is_some_and(|file| file.was_fetched());
+            if link.is_none() && fetched.content.is_none() {
+                let (content, was_downloaded) = self.content(index).await?;
+                fetched.content = Some(content);
+                fetched.was_downloaded |= was_downloaded;
+            }
+            if let Inode::Replica(number) = inode
+                && let (Some(_), Some(replicas), Some(content)) =
+                    (links, replicas, &fetched.content)
+            {
+                let key = ReplicaKey { instance: instance.clone(), digest, is_executable, number };
+                link = replicas.pin(key, content).await?;
+            }
+            fetched.targets.push(Target { place, link });
+        }
+        Ok(fetched)
+    }
+
+    async fn content(&self, index: usize) -> Result<(FileContent, bool), Error> {
+        let spool = || self.blobs.join(index.to_string());
+        fetch_content(self.sources.stores, self.layer.blobs[index].digest, spool).await
+    }
+
+    /// Runs `prepare` and stages a batch. The last batch also finishes the directories, unless a link failed.
+    async fn place(
+        &self,
+        prepare: impl BlockingStep,
+        batch: Vec<Fetched>,
+        is_last: bool,
+    ) -> Result<Placed, Error> {
+        let layer = Arc::clone(&self.layer);
+        let to = self.to.clone();
+        let hold = self.hold.clone();
+        let keep_pins = self.keep_pins;
+        let means = self.sources.means;
+        blocking("stage files", move || {
+            let _hold = hold;
+            prepare()?;
+            let mut folder = open(&to)?;
+            let mut placed = Placed::default();
+            for fetched in batch {
+                placed.stage(&layer, &mut folder, fetched, means)?;
+            }
+            if !keep_pins {
+                placed.filled.pins.clear();
+            }
+            placed.is_complete = is_last && placed.unlinked.is_empty();
+            if placed.is_complete {
+                finish_directories(&layer, &mut folder)?;
+            }
+            Ok(placed)
+        })
+        .await
+    }
+}
+
+impl Placed {
+    /// Links or copies a blob to each of its targets.
+    fn stage(
+        &mut self,
+        layer: &Layer,
+        folder: &mut TreeWriter,
+        fetched: Fetched,
+        means: FileOptions,
+    ) -> Result<(), Error> {
+        let Fetched { index, targets, content, was_downloaded } = fetched;
+        let blob = &layer.blobs[index];
+        let mut unlinked = Vec::new();
+        for Target { place, link } in targets {
+            let (directory, file) = layer.at(place);
+            let path = directory.path.as_str();
+            let name = file.name.as_str();
+            let fault = |error| {
+                let path = Path::new(path).join(name);
+                Error::fault(format!("stage the input {}", path.display()), error)
+            };
+            if was_downloaded {
+                self.filled.fetched_bytes += blob.digest.size_bytes();
+            }
+            if let Some(link) = link
+                && link_file(folder, path, name, &*link, means).map_err(fault)?
+            {
+                self.filled.pins.push(link);
+            } else if let Some(content) = &content {
+                let made =
+                    folder.make_file(path, name, file.is_executable, file.properties, content);
+                made.map_err(fault)?;
+                self.filled.copied_bytes += blob.disk_bytes();
+            } else {
+                unlinked.push(Target { place, link: None });
+            }
+        }
+        if !unlinked.is_empty() {
+            self.unlinked.push(Fetched { index, targets: unlinked, ..Fetched::default() });
+        }
+        Ok(())
+    }
+}
+
+/// Returns false if the file cannot be linked and has to be copied.
+fn link_file(
+    folder: &mut TreeWriter,
+    directory: &str,
+    name: &str,
+    link: &dyn LocalFile,
+    means: FileOptions,
+) -> io::Result<bool> {
+    if link.link(&folder.name(directory, name)?).is_err() {
+        return Ok(false);
+    }
+    match means.owner {
+        Some(owner) => folder.give(directory, name, owner),
+        None => Ok(true),
+    }
+}
+
+/// Sets the modes and times of all directories. This comes last, because each new entry changes its directory's time.
+fn finish_directories(layer: &Layer, folder: &mut TreeWriter) -> Result<(), Error> {
+    for planned in layer.directories.iter().rev() {
+        let set = folder.set_properties(&planned.path, planned.directory.properties);
+        set.map_err(|error| Error::fault("set the properties of a directory", error))?;
+    }
+    Ok(())
+}
+
+fn open(folder: &Path) -> Result<TreeWriter, Error> {
+    TreeWriter::open(folder.to_owned()).map_err(|error| Error::fault("open the exec root", error))
+}

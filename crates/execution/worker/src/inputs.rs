@@ -1,0 +1,177 @@
+//! Path lookup and validation for an action's input tree. Pure.
+
+use std::{collections::BTreeSet, ops::Deref, sync::Arc};
+
+use bbb_reapi::{FileNode, Invalid, OutputPath, Outputs};
+use bbb_store::Subtree;
+
+/// The limit on files, directories and symlinks in a tree. `Directory` messages form a DAG, so a
+/// few of them can expand to more than any disk holds.
+const MAX_NODES: u64 = 1 << 21;
+
+/// The longest path below the input root in bytes, terminator included (`PATH_MAX`).
+const MAX_PATH_LEN: usize = 4096;
+
+/// A whole input tree that can be staged.
+#[derive(Clone, Debug)]
+pub(crate) struct InputTree(Arc<Subtree>);
+
+/// A node of an input tree.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Node<'a> {
+    File(&'a FileNode),
+    Directory(&'a Subtree),
+    Symlink,
+}
+
+impl InputTree {
+    /// A tree, unless it has too many nodes or its paths are too long.
+    pub(crate) fn new(tree: Arc<Subtree>) -> Result<Self, Invalid> {
+        let too_large = |what: String| Err(Invalid::new("action.input_root_digest", what));
+        let totals = tree.totals();
+        if totals.nodes > MAX_NODES {
+            return too_large(format!("has more than {MAX_NODES} nodes"));
+        }
+        if totals.path_len >= MAX_PATH_LEN {
+            return too_large(format!("has a path of over {MAX_PATH_LEN} bytes"));
+        }
+        Ok(Self(tree))
+    }
+
+    /// Looks up a path without following symlinks.
+    pub(crate) fn at(&self, path: &OutputPath) -> Option<Node<'_>> {
+        let mut node = Node::Directory(&self.0);
+        for segment in path.segments() {
+            let Node::Directory(directory) = node else { return None };
+            node = child(directory, segment)?;
+        }
+        Some(node)
+    }
+
+    /// The parents of all outputs, and the working directory if the tree lacks it. Sorted, so parents come first.
+    ///
+    /// The API requires the working directory to be an input, but reclient sends one that only holds outputs.
+    ///
+    /// # Errors
+    /// If an input file or symlink is where a directory must be.
+    pub(crate) fn directories_to_make(
+        &self,
+        working_directory: &OutputPath,
+        outputs: &Outputs,
+    ) -> Result<Vec<OutputPath>, Invalid> {
+        let mut directories = BTreeSet::new();
+        if !matches!(self.at(working_directory), Some(Node::Directory(_))) {
+            self.add_with_parents(&mut directories, Some(working_directory.clone())).map_err(
+                |obstacle| {
+                    let what =
+                        format!("{working_directory} cannot be a directory because of {obstacle}");
+                    Invalid::new("command.working_directory", what)
+                },
+            )?;
+        }
+        for output in outputs.iter() {
+            self.add_with_parents(&mut directories, output.path.parent()).map_err(|obstacle| {
+                let what = format!("{} would be below {obstacle}", output.declared);
+                Invalid::new("command.output_paths", what)
+            })?;
+        }
+        Ok(directories.into_iter().collect())
+    }
+
+    /// Adds a directory and its parents, or describes the input that is in the way.
+    fn add_with_parents(
+        &self,
+        directories: &mut BTreeSet<OutputPath>,
+        directory: Option<OutputPath>,
+    ) -> Result<(), String> {
+        for path in std::iter::successors(directory, OutputPath::parent) {
+            if path.is_empty() || !directories.insert(path.clone()) {
+                break;
+            }
+            match self.at(&path) {
+                Some(Node::File(_)) => return Err(format!("{path}, a file of the input tree")),
+                Some(Node::Symlink) => return Err(format!("{path}, a symlink of the input tree")),
+                Some(Node::Directory(_)) | None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Deref for InputTree {
+    type Target = Arc<Subtree>;
+
+    fn deref(&self) -> &Arc<Subtree> {
+        &self.0
+    }
+}
+
+fn child<'a>(tree: &'a Subtree, name: &str) -> Option<Node<'a>> {
+    if let Some(below) = tree.child(name) {
+        return Some(Node::Directory(below));
+    }
+    let directory = tree.directory();
+    if let Some(file) = directory.files.iter().find(|file| file.name.as_str() == name) {
+        return Some(Node::File(file));
+    }
+    let mut symlinks = directory.symlinks.iter();
+    symlinks.any(|symlink| symlink.name.as_str() == name).then_some(Node::Symlink)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_reapi::{Output, OutputPath};
+
+    use super::*;
+    use crate::test_trees::Seed;
+
+    fn path(path: &str) -> OutputPath {
+        OutputPath::new(path).unwrap()
+    }
+
+    async fn tree() -> InputTree {
+        let below = || Seed::directory([("f", Seed::file("x"))]);
+        let root = Seed::directory([
+            ("f", Seed::file("x")),
+            ("a", below()),
+            ("b", below()),
+            ("link", Seed::symlink("a")),
+        ]);
+        InputTree::new(root.grow().await).unwrap()
+    }
+
+    #[tokio::test]
+    async fn parents_of_outputs_come_outermost_first_and_are_no_files() {
+        let tree = tree().await;
+        let output = |at: &&str| Output { declared: (*at).into(), path: path(at) };
+        let outputs = |paths: &[&str]| Outputs::Paths(paths.iter().map(output).collect());
+        let parents = tree.directories_to_make(&path(""), &outputs(&["a/x/y/z", "a/o"])).unwrap();
+        assert_eq!(parents, [path("a"), path("a/x"), path("a/x/y")]);
+        for bad in ["f/x", "link/x", "a/f/x/y"] {
+            assert!(tree.directories_to_make(&path(""), &outputs(&[bad])).is_err(), "{bad}");
+        }
+        // An output may take the place of an input.
+        assert!(tree.directories_to_make(&path(""), &outputs(&["f", "link", "a"])).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_working_directory_is_made_unless_an_input_is_in_the_way() {
+        let tree = tree().await;
+        let made = |at| tree.directories_to_make(&path(at), &Outputs::Paths(Vec::new()));
+        assert_eq!(made("").unwrap(), []);
+        assert_eq!(made("a").unwrap(), []);
+        assert_eq!(made("a/new").unwrap(), [path("a"), path("a/new")]);
+        for bad in ["f", "link", "link/x", "a/f", "a/f/x"] {
+            assert!(made(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_path_that_is_too_long_is_refused() {
+        let mut deep = Seed::file("x");
+        for _ in 0..17 {
+            deep = Seed::directory([("n".repeat(250).as_str(), deep)]);
+        }
+        assert!(InputTree::new(deep.grow().await).is_err());
+    }
+}

@@ -1,0 +1,192 @@
+//! Exec roots kept for debugging.
+//!
+//! Overlay layers are merged into the folder `root`, where a plain exec root is too. Its inputs are
+//! hard links, so editing them modifies the store's files.
+//!
+//! Kept roots count against the store's limit and are evicted in LRU order together with blobs.
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+};
+
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
+use bbb_lifecycle::TaskGroup;
+use bbb_sandbox::{ExecRoot, Kind, View, remove_tree};
+use bbb_store::Error as Storage;
+use bbb_sync::with_causes;
+
+use crate::{
+    error::{Error, blocking},
+    renewal::Part,
+    run::Ran,
+    scratch::measure_unshared,
+};
+
+/// A worker's kept exec roots and their space in the store.
+#[derive(Debug)]
+pub(crate) struct KeptRoots {
+    external_entries: Arc<dyn ExternalEntries>,
+    /// Keyed by path. An entry uses a few hundred bytes of memory and a few blocks in the store, so
+    /// the store's limit bounds the map.
+    all: Mutex<HashMap<PathBuf, ExternalEntry>>,
+}
+
+impl KeptRoots {
+    /// Starts accounting. A background task registers the roots that an earlier process left in
+    /// `folder`.
+    pub(crate) fn start(
+        folder: PathBuf,
+        external_entries: Arc<dyn ExternalEntries>,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
+        let roots = Arc::new(Self { external_entries, all: Mutex::default() });
+        let earlier = Arc::clone(&roots);
+        let stop = tasks.stop();
+        tasks.spawn("kept exec roots", async move {
+            if let Some(Err(error)) = stop.until_requested(earlier.register_existing(&folder)).await
+            {
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "Failed to account for some kept exec roots; disk use may exceed --cache_size"
+                );
+            }
+        });
+        roots
+    }
+
+    async fn register_existing(self: &Arc<Self>, folder: &Path) -> Result<(), Error> {
+        let paths = match fs::read_dir(folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries.and_then(|entries| {
+                entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()
+            }),
+        };
+        for path in paths.map_err(|error| Error::fault("list kept exec roots", error))? {
+            if self.reserve_space(&path, &path).await?.is_none() {
+                remove_root(path).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reserves space for the folder `from`, which will move to `path`. Returns a pin that prevents
+    /// eviction, or `None` if the store is full.
+    async fn reserve_space(
+        self: &Arc<Self>,
+        from: &Path,
+        path: &Path,
+    ) -> Result<Option<ExternalPin>, Error> {
+        let from = from.to_owned();
+        let taken = blocking("measure an exec root", move || {
+            measure_unshared(&from).map_err(|error| Error::fault("measure an exec root", error))
+        })
+        .await?;
+        let external_entry = match self
+            .external_entries
+            .take(taken.bytes, self.on_eviction(path.to_owned()))
+            .await
+        {
+            Ok(external_entry) => external_entry,
+            Err(Storage::Full { .. }) => return Ok(None),
+            Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
+        };
+        let kept = external_entry.keep();
+        if kept.is_some() {
+            let before = self.all().insert(path.to_owned(), external_entry);
+            drop(before);
+        }
+        Ok(kept)
+    }
+
+    /// The eviction callback for the exec root at `path`.
+    fn on_eviction(self: &Arc<Self>, path: PathBuf) -> Box<dyn FnOnce() + Send> {
+        let roots = Arc::downgrade(self);
+        Box::new(move || {
+            if let Err(error) = remove_tree(&path) {
+                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; delete it by hand to free its space");
+            }
+            let gone = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
+            drop(gone);
+        })
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<PathBuf, ExternalEntry>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn remove_root(path: PathBuf) -> Result<(), Error> {
+    blocking("remove a kept exec root", move || {
+        remove_tree(&path).map_err(|error| Error::fault("remove a kept exec root", error))
+    })
+    .await
+}
+
+impl Ran {
+    /// Keeps the action's folder. Returns its path after the action has fully ended, or `None` if
+    /// the store is full.
+    pub(crate) async fn keep(
+        &self,
+        roots: Option<&Arc<KeptRoots>>,
+    ) -> Result<Option<PathBuf>, Error> {
+        let folder = Arc::clone(&self.prepared.folder);
+        if let root @ ExecRoot::Overlay { .. } = &self.prepared.root {
+            let view = View::new(root, &self.mount_point);
+            let folder = Arc::clone(&folder);
+            blocking("keep the exec root", move || {
+                let to = folder.part(Part::Root);
+                if let Err(error) = merge_layers(&view, &to) {
+                    tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete");
+                }
+                // The files of the upper layer are now linked into the merged folder.
+                let layers = [Part::Upper, Part::Work];
+                let removed =
+                    layers.into_iter().try_for_each(|part| remove_tree(&folder.part(part)));
+                removed.map_err(|error| Error::fault("remove the layers of an exec root", error))
+            })
+            .await?;
+        }
+        let mut room = None;
+        if let Some(roots) = roots {
+            folder.claim().hand_over(u64::MAX);
+            room = roots.reserve_space(folder.path(), folder.kept_path()).await?;
+            if room.is_none() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(folder.keep(room).to_owned()))
+    }
+}
+
+/// Recreates the merged view in `to`, with hard links. Blocks.
+fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
+    let mut modes = Vec::new();
+    let mut waiting = vec![PathBuf::new()];
+    while let Some(at) = waiting.pop() {
+        let entries = view.list(&at).map_err(io::Error::other)?;
+        for (name, entry) in entries.unwrap_or_default() {
+            let path = at.join(name);
+            let new = to.join(&path);
+            match entry.kind {
+                Kind::File => fs::hard_link(entry.origin.path(), new)?,
+                Kind::Link(target) => symlink(target, new)?,
+                Kind::Folder => {
+                    fs::create_dir(&new)?;
+                    modes.push((new, entry.mode));
+                    waiting.push(path);
+                }
+                Kind::Special => {}
+            }
+        }
+    }
+    // Set modes last, children first, because a mode may deny access to the folder.
+    for (path, mode) in modes.into_iter().rev() {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}

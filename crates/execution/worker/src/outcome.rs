@@ -1,0 +1,341 @@
+//! The last stage: stores the outputs, caches the result if allowed, and encodes the response.
+//!
+//! # Why the order in `settle` is safe
+//! Each step runs only if all before it have succeeded.
+//! 1. The blobs are stored first, so a log, result or response names only acknowledged blobs.
+//! 2. The check for lost writes follows the last read of an output and precedes all three.
+//! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
+//! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
+//! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
+
+use std::{path::PathBuf, sync::Arc, time::SystemTime};
+
+use bbb_digest::Digest;
+use bbb_logs::ActionLogs;
+use bbb_reapi::{
+    ToProto as _,
+    proto::{reapi, rpc},
+    status::{self, Code},
+    to_duration, to_timestamp,
+};
+use bbb_sandbox::{ExecRoot, Mode, View, removal};
+use bbb_scheduler::Outcome;
+use bbb_sync::with_causes;
+use prost::Message as _;
+use rustix::fs::OFlags;
+
+use crate::{
+    cleanup::Folder,
+    collect::{OutputContext, OutputFile, Survey},
+    error::{Error, blocking},
+    kept::KeptRoots,
+    local::{Keep, Settings},
+    renewal::Part,
+    run::{Ran, is_too_large},
+    times::{Clock, Times},
+    upload::{Hashing, OutputBlobs, PartlyHashed, assemble},
+    usage,
+};
+
+/// Outputs whose blobs the store has acknowledged.
+struct StoredOutputs {
+    result: reapi::ActionResult,
+    survey: Survey,
+    /// The digests of stdout and stderr.
+    streams: Option<(Digest, Digest)>,
+}
+
+impl Ran {
+    /// Stores the outputs and, if it is cacheable, the result.
+    pub(crate) async fn settle(
+        self,
+        settings: &Settings,
+        mode: Mode,
+        clock: Clock,
+        times: Times,
+        shown: Option<ActionLogs>,
+        kept_roots: Option<&Arc<KeptRoots>>,
+    ) -> Result<Outcome, Error> {
+        let uploads_from = clock.now();
+        let ended_well = self.exit.status.code() == 0 && !self.exit.timed_out;
+        // Do not keep the exec root of an action that was killed for writing too much.
+        let keeps = settings.keep.keeps(ended_well) && self.excess.is_none();
+        let function = self.prepared.loaded.task.submission.key.action.function();
+        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
+        let first = hashing.clone();
+        let (ran, survey, begun, is_cut) = blocking("scan outputs", move || {
+            let (survey, begun, is_cut) = self.collect_and_hash(&first, mode)?;
+            Ok((self, survey, begun, is_cut))
+        })
+        .await?;
+        let StoredOutputs { mut result, survey, streams } =
+            ran.store_outputs(settings, hashing, survey, begun).await?;
+        ran.prepared.lost_writes.check()?;
+        // A truncated log is dropped instead, so that readers see it as cut.
+        if !is_cut && let Some((shown, (stdout, stderr))) = shown.zip(streams) {
+            shown.end(stdout, stderr);
+        }
+
+        let metadata = metadata(&ran, settings, clock, times, uploads_from);
+        result.execution_metadata = Some(metadata);
+        if let Some(refused) = refused_if_too_large(&result) {
+            return Ok(refused);
+        }
+        let status = ran.status(&survey);
+        if ran.is_cacheable(&status) {
+            cache(&ran, &result).await?;
+        }
+        let kept = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
+        let message = ran.message(survey, kept);
+        let response = reapi::ExecuteResponse {
+            result: Some(result),
+            status: Some(status),
+            message,
+            ..reapi::ExecuteResponse::default()
+        };
+        Ok(Outcome::Decided(response.encode_to_vec().into()))
+    }
+
+    /// Finishes hashing, stores all output blobs and describes them in a result.
+    async fn store_outputs(
+        &self,
+        settings: &Settings,
+        hashing: Hashing,
+        survey: Survey,
+        begun: PartlyHashed,
+    ) -> Result<StoredOutputs, Error> {
+        let loaded = &self.prepared.loaded;
+        let Hashing { function, keep, .. } = hashing;
+        let mut blobs = OutputBlobs::default();
+        let mut digests = hashing.finish(&mut blobs, begun).await?;
+        let stderr = digests.pop();
+        let stdout = digests.pop();
+        let format = loaded.command.output_directory_format;
+        // Only trees take long to encode and hash.
+        let has_directories = survey.has_directories();
+        let assembled = move || {
+            let result = assemble(&mut blobs, function, format, &survey, &digests);
+            Ok((result, blobs, survey))
+        };
+        let (mut result, blobs, survey) = if has_directories {
+            blocking("assemble outputs", assembled).await?
+        } else {
+            assembled()?
+        };
+        result.exit_code = self.exit.status.code();
+        result.stdout_digest = stdout.map(|digest| digest.to_proto());
+        result.stderr_digest = stderr.map(|digest| digest.to_proto());
+        let claim = (!keep).then(|| &**self.prepared.folder.claim());
+        blobs.store(&loaded.stores, settings.upload_concurrency, claim).await?;
+        Ok(StoredOutputs { result, survey, streams: stdout.zip(stderr) })
+    }
+
+    fn is_cacheable(&self, status: &rpc::Status) -> bool {
+        let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
+        // A script can ignore that its memory limit killed a child, and another run may not lose that child.
+        has_succeeded && !self.exit.out_of_memory && !self.prepared.loaded.action.do_not_cache
+    }
+
+    /// Keeps the exec root if there is space, and logs its path.
+    async fn keep_and_log(
+        &self,
+        kept_roots: Option<&Arc<KeptRoots>>,
+    ) -> Result<Option<PathBuf>, Error> {
+        let path = self.keep(kept_roots).await?;
+        let action = self.prepared.loaded.task.submission.key.action;
+        match &path {
+            Some(path) => tracing::info!(path = %path.display(), %action, "Kept the exec root"),
+            None => tracing::info!(%action, "No space to keep the exec root"),
+        }
+        Ok(path)
+    }
+
+    /// Collects the outputs and starts hashing them, followed by stdout and stderr. Also returns
+    /// whether a stream was truncated.
+    fn collect_and_hash(
+        &self,
+        hashing: &Hashing,
+        mode: Mode,
+    ) -> Result<(Survey, PartlyHashed, bool), Error> {
+        let (mut survey, is_cut) = match self.excess {
+            None => (self.survey(mode)?, false),
+            // Discard the outputs, because there is no space for them.
+            Some(_) => (Survey::default(), cut_streams(&hashing.folder, mode)?),
+        };
+        let streams =
+            [Part::Stdout, Part::Stderr].map(|part| OutputFile::Made(hashing.folder.part(part)));
+        let files = std::mem::take(&mut survey.files).into_iter().chain(streams);
+        let begun = hashing.begin(files.inspect(|file| match file {
+            OutputFile::Made(path) if mode == Mode::None => removal::clear_immutable_flags(path),
+            _ => {}
+        }))?;
+        Ok((survey, begun, is_cut))
+    }
+
+    fn survey(&self, mode: Mode) -> Result<Survey, Error> {
+        // Without namespaces, the command saw the exec root at its host path.
+        let mount_point = match &self.prepared.root {
+            ExecRoot::Plain(folder) if mode == Mode::None => folder,
+            _ => &self.mount_point,
+        };
+        let root = &self.prepared.root;
+        let view = View::new(root, mount_point);
+        Survey::take(&OutputContext { loaded: &self.prepared.loaded, root, view, mount_point })
+    }
+
+    fn status(&self, survey: &Survey) -> rpc::Status {
+        if let Some(fault) = &self.memory_fault {
+            return status::plain(Code::ResourceExhausted, fault);
+        }
+        if self.exit.timed_out {
+            // Siso runs the action again unless the status has exactly this message.
+            return status::plain(Code::DeadlineExceeded, "execution timeout exceeded");
+        }
+        match &survey.problem {
+            // A failed command is not required to produce valid outputs.
+            Some(problem) if self.exit.status.code() == 0 => {
+                status::plain(Code::FailedPrecondition, problem.clone())
+            }
+            _ => status::plain(Code::Ok, ""),
+        }
+    }
+
+    /// The response's human-readable message, one note per line.
+    fn message(&self, survey: Survey, kept: Option<PathBuf>) -> String {
+        let mut notes = survey.notes;
+        if survey.further_notes > 0 {
+            notes.push(format!("and {} more", survey.further_notes));
+        }
+        if self.exit.timed_out {
+            let limit = self.prepared.loaded.task.submission.timeout;
+            notes.push(format!("command took longer than its timeout of {limit:?}"));
+        }
+        if self.exit.out_of_memory {
+            notes.push("the memory limit killed a process of the action".into());
+        }
+        notes.extend(self.excess.map(|excess| format!("killed for writing too much: {excess}")));
+        if self.excess.is_none() && is_too_large(self.exit.status) {
+            notes.push("a file may not become larger than the worker's --cache_size".into());
+        }
+        notes.extend(kept.map(|path| format!("exec root kept at {}", path.display())));
+        notes.join("\n")
+    }
+}
+
+/// The result size limit: the message limit between nodes, minus space for the envelope. A larger
+/// result would break every connection that carries it.
+const MAX_RESULT_BYTES: usize = 15 << 20;
+
+/// The outcome for a result that exceeds `MAX_RESULT_BYTES`.
+fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
+    let bytes = result.encoded_len();
+    if bytes <= MAX_RESULT_BYTES {
+        return None;
+    }
+    let what = format!(
+        "the result has {bytes} bytes, more than the limit of {MAX_RESULT_BYTES}: declare \
+         directories as outputs instead of their files"
+    );
+    let status = Some(status::plain(Code::FailedPrecondition, what));
+    let response = reapi::ExecuteResponse { status, ..reapi::ExecuteResponse::default() };
+    Some(Outcome::Decided(response.encode_to_vec().into()))
+}
+
+/// The size to which stdout and stderr are truncated when an action wrote too much.
+const TRUNCATED_STREAM_BYTES: u64 = 1 << 20;
+
+/// Truncates stdout and stderr. Returns whether either was too long.
+fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
+    let mut is_cut = false;
+    for part in [Part::Stdout, Part::Stderr] {
+        if mode == Mode::None {
+            removal::clear_immutable_flags(&folder.part(part));
+        }
+        let cut = || {
+            // Without a sandbox, the action may have replaced the file with a symlink or FIFO.
+            let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = rustix::fs::open(folder.part(part), flags, rustix::fs::Mode::empty())?;
+            let is_long = u64::try_from(rustix::fs::fstat(&file)?.st_size).unwrap_or(0)
+                > TRUNCATED_STREAM_BYTES;
+            if is_long {
+                rustix::fs::ftruncate(&file, TRUNCATED_STREAM_BYTES)?;
+            }
+            rustix::io::Result::Ok(is_long)
+        };
+        is_cut |= cut().map_err(|error| Error::fault("truncate stdout and stderr", error))?;
+    }
+    Ok(is_cut)
+}
+
+/// Caches a result whose blobs are durable. If only caching fails, the client still gets the
+/// result.
+async fn cache(ran: &Ran, result: &reapi::ActionResult) -> Result<(), Error> {
+    let loaded = &ran.prepared.loaded;
+    let action = loaded.task.submission.key.action;
+    match loaded.stores.action_cache.put(action, result.clone()).await {
+        Ok(()) => Ok(()),
+        // Blobs were lost meanwhile, so the client could not use the result either.
+        Err(error @ bbb_store::Error::Incomplete(_)) => {
+            Err(Error::fault("cache the result", error))
+        }
+        Err(error) => {
+            tracing::warn!(%action, error = with_causes(&error), "Failed to cache the result; the client gets it, but the next build runs the action again");
+            Ok(())
+        }
+    }
+}
+
+fn metadata(
+    ran: &Ran,
+    settings: &Settings,
+    clock: Clock,
+    times: Times,
+    uploads_from: SystemTime,
+) -> reapi::ExecutedActionMetadata {
+    let at = |time| Some(to_timestamp(time));
+    let now = clock.now();
+    let source = ran.prepared.loaded.command.source_file();
+    let ran_from = ran.exit.started.clamp(times.fetched, times.ran);
+    reapi::ExecutedActionMetadata {
+        worker: settings.worker.clone(),
+        queued_timestamp: at(ran.prepared.loaded.task.queued_at.min(clock.started())),
+        worker_start_timestamp: at(clock.started()),
+        input_fetch_start_timestamp: at(clock.started()),
+        input_fetch_completed_timestamp: at(times.fetched),
+        execution_start_timestamp: at(ran_from),
+        execution_completed_timestamp: at(times.ran),
+        virtual_execution_duration: Some(to_duration(ran.exit.usage.wall)),
+        output_upload_start_timestamp: at(uploads_from),
+        output_upload_completed_timestamp: at(now),
+        worker_completed_timestamp: at(now),
+        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, source)],
+    }
+}
+
+impl Keep {
+    /// Whether to keep the exec root of an action with this outcome.
+    pub(crate) fn keeps(self, ended_well: bool) -> bool {
+        match self {
+            Self::None => false,
+            Self::Failed => !ended_well,
+            Self::All => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_result_is_refused() {
+        let with = |bytes| reapi::ActionResult { stdout_raw: vec![0; bytes], ..Default::default() };
+        assert_eq!(refused_if_too_large(&with(MAX_RESULT_BYTES - 10)), None);
+        let Some(Outcome::Decided(response)) = refused_if_too_large(&with(MAX_RESULT_BYTES)) else {
+            panic!("it is taken");
+        };
+        let response = reapi::ExecuteResponse::decode(response).unwrap();
+        assert_eq!(response.status.unwrap().code, Code::FailedPrecondition as i32);
+        assert_eq!(response.result, None);
+    }
+}

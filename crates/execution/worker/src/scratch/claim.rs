@@ -1,0 +1,69 @@
+//! Accounts for an action's folder in the store's size limit.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bbb_disk::{ExternalEntries, Reservation};
+use bbb_store::Error as Storage;
+
+/// The space reserved for an action's folder. Released when cleanup drops the last reference.
+#[derive(Debug, Default)]
+pub(crate) struct Claim {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    held: Option<Reservation>,
+    /// The command has ended, so later measurements are ignored.
+    is_closed: bool,
+}
+
+impl Claim {
+    /// Resizes the reservation to the measured `bytes`.
+    ///
+    /// # Errors
+    /// [`Storage::Full`] if it cannot grow that far. The existing reservation remains.
+    pub(crate) async fn hold(
+        &self,
+        bytes: u64,
+        external_entries: &Arc<dyn ExternalEntries>,
+    ) -> Result<(), Storage> {
+        let more_bytes = {
+            let mut state = self.state();
+            if state.is_closed {
+                return Ok(());
+            }
+            let held_bytes = state.held.as_ref().map_or(0, Reservation::bytes);
+            if let Some(held) = &mut state.held {
+                held.give_back(held_bytes.saturating_sub(bytes));
+            }
+            bytes.saturating_sub(held_bytes)
+        };
+        if more_bytes == 0 {
+            return Ok(());
+        }
+        let more = external_entries.reserve(more_bytes).await?;
+        let mut state = self.state();
+        match &mut state.held {
+            Some(held) => held.absorb(more),
+            none => *none = Some(more),
+        }
+        Ok(())
+    }
+
+    /// The action has ended.
+    pub(crate) fn close(&self) {
+        self.state().is_closed = true;
+    }
+
+    /// Releases the space of a file that the store is about to count itself.
+    pub(crate) fn hand_over(&self, bytes: u64) {
+        if let Some(held) = &mut self.state().held {
+            held.give_back(bytes);
+        }
+    }
+
+    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,130 @@
+//! Inodes, times, modes and extended attributes of inputs are the same on every staging method.
+
+use std::{fs, os::unix::fs::PermissionsExt as _};
+
+use bbb_digest::Digest;
+use bbb_sandbox::Mode;
+use bbb_scheduler::Outcome;
+use bbb_store::{Content, Wanted};
+use bbb_worker::{Executor as _, Report};
+use rustix::fs::XattrFlags;
+
+use crate::rig::{FUNCTION, Rig, Tier, Tree, command};
+
+/// Large enough for duplicates to be cached as replicas.
+const LARGE: &[u8] = &[7; 200_000];
+
+/// Overlays with and without a base, copies, and a store that cannot be linked to.
+async fn writable_methods() -> Vec<Rig> {
+    vec![
+        Rig::new(Mode::Namespaces).await,
+        Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await,
+        Rig::plain(|_| {}).await,
+        Rig::over(Mode::Namespaces, Tier::Remote, |_| {}).await,
+    ]
+}
+
+async fn all_methods() -> Vec<Rig> {
+    let mut rigs = writable_methods().await;
+    rigs.push(Rig::without_overlays().await);
+    rigs
+}
+
+fn one_of_each() -> Tree {
+    Tree::default()
+        .file("empty", b"")
+        .file("large", LARGE)
+        .file("small", b"x")
+        .executable("large.sh", LARGE)
+        .executable("small.sh", b"x")
+        .symlink("link", "small")
+}
+
+/// A tree with duplicates, and one that is staged above it and repeats its blobs.
+fn base_and_layer() -> [Tree; 2] {
+    let base = one_of_each().below("a", one_of_each()).below("b", Tree::default());
+    [base.clone(), base.below("c", one_of_each())]
+}
+
+#[tokio::test]
+async fn every_input_path_has_its_own_inode() {
+    for rig in all_methods().await {
+        for (tree, files) in base_and_layer().into_iter().zip(["10\n", "15\n"]) {
+            let script = "find . -type f -exec stat -c %d:%i {} + | sort -u | wc -l";
+            assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.staging_choice());
+        }
+        assert!(rig.trees() <= 1, "the second tree is a layer");
+    }
+}
+
+#[tokio::test]
+async fn inputs_and_output_parents_have_one_time() {
+    for rig in all_methods().await {
+        let only_directories = Tree::default().below("a", Tree::default());
+        for tree in base_and_layer().into_iter().chain([only_directories]) {
+            let list = command("find . -printf '%T@\\n' | sort -u", &["a/new/out"]);
+            let done = rig.run(tree, &list).await;
+            assert_eq!(rig.stdout(&done).await, "946684800.0000000000\n");
+        }
+    }
+}
+
+#[tokio::test]
+async fn inputs_are_writable_and_the_next_action_sees_the_originals() {
+    for rig in writable_methods().await {
+        let script = "set -e; stat -c '%a %s' small a/large a/small.sh
+            for file in $(find . -type f); do printf y >>$file; chmod 600 $file; done; cat small";
+        for tree in base_and_layer() {
+            assert_eq!(rig.stdout_of(tree, script).await, "644 1\n644 200000\n755 1\nxy");
+        }
+    }
+}
+
+#[tokio::test]
+async fn large_duplicates_are_copied_once_and_can_be_evicted() {
+    let rig = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
+    let tree = Tree::default().file("cc", LARGE).file("c++", LARGE);
+    for _ in 0..2 {
+        let inodes = rig.stdout_of(tree.clone(), "cmp cc c++ && ls -i").await;
+        assert_eq!(rig.stdout_of(tree.clone(), "ls -i").await, inodes);
+        assert_eq!(rig.disk.stats().externals, 1);
+        rig.disk.external_entries().evict(u64::MAX).await.unwrap();
+        assert_eq!(rig.disk.stats().externals, 0);
+    }
+}
+
+#[tokio::test]
+async fn duplicates_that_exceed_the_cache_are_refused() {
+    let rig = Rig::within(4 << 20, Mode::Namespaces, |_| {}).await;
+    let tree = (0..30).fold(Tree::default(), |tree, name| tree.file(&name.to_string(), LARGE));
+    let action = rig.action(tree, &command("true", &[]), |_| {}).await;
+    let outcome = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
+    assert!(
+        matches!(&outcome, Outcome::Failed(why) if why.contains("--cache_size")),
+        "{outcome:?}"
+    );
+}
+
+#[tokio::test]
+async fn extended_attributes_reach_neither_the_store_nor_other_actions() {
+    let rig = Rig::new(Mode::Namespaces).await;
+    let script = r#"head -c 2000000 /dev/zero >out
+        python3 -c 'import os; os.setxattr("out", "user.mark", b"1")' && chmod 400 out"#;
+    let done = rig.run(Tree::default(), &command(script, &["out"])).await;
+    assert_eq!(done.result().exit_code, 0, "{}", rig.stderr(&done).await);
+    let content = vec![0; 2_000_000];
+    let blob = rig.stores.cas.get(Digest::of(FUNCTION, &content), Wanted::ALL).await.unwrap();
+    let Content::File(stored) = blob.content else { panic!("large blobs are files") };
+    assert!(rustix::fs::fgetxattr(&*stored.file, "user.mark", &mut [0; 8][..]).is_err());
+
+    // As an earlier version would have stored it.
+    stored.file.set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
+    for name in ["user.mark", "user.overlay.metacopy"] {
+        rustix::fs::fsetxattr(&*stored.file, name, b"", XattrFlags::empty()).unwrap();
+    }
+    stored.file.set_permissions(fs::Permissions::from_mode(0o444)).unwrap();
+    let mut tree = Tree::default();
+    tree.directory.files.push(Tree::node("in", &content));
+    let script = r#"wc -c <in; python3 -c 'import os; print("user.mark" in os.listxattr("in"))'"#;
+    assert_eq!(rig.stdout_of(tree, script).await, "2000000\nFalse\n");
+}

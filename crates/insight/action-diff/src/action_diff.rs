@@ -1,0 +1,153 @@
+//! Compares two actions.
+
+use std::collections::BTreeMap;
+
+use std::sync::Arc;
+
+use bbb_build_events::Redaction;
+use bbb_digest::Digest;
+use bbb_reapi::{Action, Command};
+use bbb_rows::Change;
+use bbb_store::Cas;
+use serde::Serialize;
+
+use crate::json;
+use crate::load::{Error, read_action, read_command};
+use crate::mask::{MASK, Masker};
+use crate::text_diff::{DiffLine, LineKind, diff_off_reactor, shortened};
+use crate::tree_diff::{TreeDiff, diff_trees};
+
+/// The most changed variables, and the most changed properties, that are listed.
+const MAX_VALUES: usize = 100;
+
+/// Everything that differs between two actions. A changed secret is listed, with both values masked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ActionDiff {
+    /// The earlier action.
+    #[serde(serialize_with = "json::digest")]
+    pub before: Digest,
+    /// The later action.
+    #[serde(serialize_with = "json::digest")]
+    pub after: Digest,
+    /// The arguments, one on each line; empty if they are equal.
+    pub arguments: Vec<DiffLine>,
+    /// The declared outputs, likewise.
+    pub outputs: Vec<DiffLine>,
+    /// Environment variables.
+    pub environment: Vec<ValueChange>,
+    /// Platform properties.
+    pub platform: Vec<ValueChange>,
+    /// Working directory, timeout and `do_not_cache`.
+    pub settings: Vec<ValueChange>,
+    /// Input files.
+    pub inputs: TreeDiff,
+}
+
+/// A named value that differs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ValueChange {
+    /// The name.
+    pub name: String,
+    /// `None` if it was added.
+    pub before: Option<String>,
+    /// `None` if it was removed.
+    pub after: Option<String>,
+}
+
+impl ValueChange {
+    /// What happened, to follow the name in a sentence.
+    pub fn verb(&self) -> &'static str {
+        Change::between(self.before.as_ref(), self.after.as_ref()).verb()
+    }
+}
+
+/// Compares two actions, down to the lines of their input files.
+///
+/// # Errors
+/// If an action or command cannot be read. Missing inputs only make the result less detailed.
+pub async fn diff_actions(
+    cas: &dyn Cas,
+    rules: &Arc<Redaction>,
+    before: Digest,
+    after: Digest,
+) -> Result<ActionDiff, Error> {
+    let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
+    let sides = [&old, &new];
+    let masker = Masker::new(&[&old.command, &new.command], rules);
+    let variable = |name: &str, value: &str| masker.variable(name, value);
+    let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
+    let mut arguments = diff_off_reactor(arguments).await?;
+    if arguments.is_empty() && old.command.arguments != new.command.arguments {
+        arguments = [LineKind::Removed, LineKind::Added]
+            .map(|kind| DiffLine { kind, text: MASK.into(), note: String::new() })
+            .into();
+    }
+    Ok(ActionDiff {
+        before,
+        after,
+        arguments,
+        outputs: diff_off_reactor(sides.map(Side::outputs)).await?,
+        environment: changed(sides.map(|side| side.command.environment.clone()), variable),
+        platform: changed(sides.map(Side::platform), |name, value| masker.property(name, value)),
+        settings: changed(sides.map(Side::settings), variable),
+        inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
+            .await?
+            .redacted(rules),
+    })
+}
+
+pub(crate) struct Side {
+    pub(crate) action: Action,
+    pub(crate) command: Command,
+}
+
+impl Side {
+    pub(crate) async fn read(cas: &dyn Cas, digest: Digest) -> Result<Self, Error> {
+        let action = read_action(cas, digest).await?;
+        Ok(Self { command: read_command(cas, action.command).await?, action })
+    }
+
+    pub(crate) fn outputs(&self) -> String {
+        self.command.outputs.iter().flat_map(|output| [&*output.declared, "\n"]).collect()
+    }
+
+    pub(crate) fn platform(&self) -> Vec<(String, String)> {
+        self.action
+            .properties(&self.command)
+            .iter()
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
+    }
+
+    pub(crate) fn settings(&self) -> Vec<(String, String)> {
+        let mut settings = vec![
+            ("working_directory".into(), self.command.working_directory.as_str().into()),
+            ("do_not_cache".into(), self.action.do_not_cache.to_string()),
+        ];
+        settings
+            .extend(self.action.timeout.map(|timeout| ("timeout".into(), format!("{timeout:?}"))));
+        settings
+    }
+}
+
+pub(crate) fn changed(
+    sides: [Vec<(String, String)>; 2],
+    mask: impl Fn(&str, &str) -> String,
+) -> Vec<ValueChange> {
+    // A platform property can have several values.
+    let mut by_name = BTreeMap::<String, [Vec<String>; 2]>::new();
+    for (side, pairs) in sides.into_iter().enumerate() {
+        for (name, value) in pairs {
+            by_name.entry(name).or_default()[side].push(value);
+        }
+    }
+    let differing =
+        by_name.into_iter().filter(|(_, [before, after])| before != after).take(MAX_VALUES);
+    let change = |(name, values): (String, [Vec<String>; 2])| {
+        let [before, after] = values.map(|values| {
+            (!values.is_empty()).then(|| shortened(&mask(&name, &values.join(", "))))
+        });
+        ValueChange { name: shortened(&name), before, after }
+    };
+    differing.map(change).collect()
+}

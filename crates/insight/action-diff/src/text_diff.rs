@@ -1,0 +1,135 @@
+//! Line diffs of bounded size.
+
+use std::time::{Duration, Instant};
+
+use bbb_digest::Digest;
+use bbb_store::{Cas, CasExt as _};
+use serde::Serialize;
+use similar::{Algorithm, ChangeTag};
+
+use crate::load::{Error, if_readable};
+use crate::whitespace::{LineEnds, invisible_change, without_ending};
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_LINES: usize = 200;
+const MAX_LINE_BYTES: usize = 2000;
+const CONTEXT_LINES: usize = 3;
+/// After this time the diff is still correct, but no longer the shortest.
+const MAX_SEARCH: Duration = Duration::from_millis(500);
+
+/// How the contents of two files differ.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", content = "lines", rename_all = "snake_case")]
+pub enum TextDiff {
+    /// The changed lines and their context.
+    Lines(Vec<DiffLine>),
+    /// A file is not UTF-8 text.
+    Binary,
+    /// A file is larger than 1 MiB.
+    TooLarge,
+    /// A file is not in the cache.
+    Missing,
+}
+
+/// A line of a unified diff.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DiffLine {
+    /// Which side has it.
+    pub kind: LineKind,
+    /// The text, without its ending.
+    pub text: String,
+    /// What a reader cannot see in a changed line, such as `CRLF`; usually empty.
+    pub note: String,
+}
+
+/// The role of a [`DiffLine`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LineKind {
+    /// Not content: the position of the next lines, or a note that the diff is cut.
+    Header,
+    /// On both sides.
+    Same,
+    /// Only before.
+    Removed,
+    /// Only after.
+    Added,
+}
+
+/// Compares two blobs as text. The second value describes a change that is invisible as a whole.
+pub(crate) async fn diff_blobs(
+    cas: &dyn Cas,
+    before: Digest,
+    after: Digest,
+) -> Result<(TextDiff, Option<&'static str>), Error> {
+    if before.size_bytes().max(after.size_bytes()) > MAX_FILE_BYTES {
+        return Ok((TextDiff::TooLarge, None));
+    }
+    let mut texts = [String::new(), String::new()];
+    for (text, digest) in texts.iter_mut().zip([before, after]) {
+        let read = cas.get_bytes(digest, MAX_FILE_BYTES).await;
+        let Some(bytes) = if_readable(read.map_err(Error::from))? else {
+            return Ok((TextDiff::Missing, None));
+        };
+        match String::from_utf8(bytes.into()) {
+            Ok(content) if !content.contains('\0') => *text = content,
+            _ => return Ok((TextDiff::Binary, None)),
+        }
+    }
+    let [before, after] = texts;
+    off_reactor(move || {
+        (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))
+    })
+    .await
+}
+
+pub(crate) async fn diff_off_reactor([before, after]: [String; 2]) -> Result<Vec<DiffLine>, Error> {
+    off_reactor(move || diff_text(&before, &after)).await
+}
+
+async fn off_reactor<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let done = bbb_sync::spawn_blocking(work).await;
+    done.map_err(|error| bbb_store::Error::unavailable("comparing text", error.into()).into())
+}
+
+/// Compares two texts by line, and cuts the result after 200 lines. Blocks for up to half a second.
+pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
+    let before: Vec<_> = before.split_inclusive('\n').collect();
+    let after: Vec<_> = after.split_inclusive('\n').collect();
+    let deadline = Some(Instant::now() + MAX_SEARCH);
+    let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &before, &after, deadline);
+    let ends = LineEnds::of(&before, &after);
+    let mut lines = Vec::new();
+    for hunk in similar::group_diff_ops(edits, CONTEXT_LINES) {
+        let start = hunk.first().map_or(0, |edit| edit.new_range().start);
+        lines.push(line(LineKind::Header, &format!("line {}", start + 1)));
+        for change in hunk.iter().flat_map(|edit| edit.iter_changes(&before, &after)) {
+            if lines.len() >= MAX_LINES {
+                lines.push(line(LineKind::Header, "further lines are not shown"));
+                return lines;
+            }
+            let kind = match change.tag() {
+                ChangeTag::Equal => LineKind::Same,
+                ChangeTag::Delete => LineKind::Removed,
+                ChangeTag::Insert => LineKind::Added,
+            };
+            let note =
+                if kind == LineKind::Same { String::new() } else { ends.note(change.value()) };
+            lines.push(DiffLine { note, ..line(kind, change.value()) });
+        }
+    }
+    lines
+}
+
+fn line(kind: LineKind, text: &str) -> DiffLine {
+    DiffLine { kind, text: shortened(without_ending(text)), note: String::new() }
+}
+
+pub(crate) fn shortened(text: &str) -> String {
+    if text.len() <= MAX_LINE_BYTES {
+        return text.to_owned();
+    }
+    format!("{}…", &text[..text.floor_char_boundary(MAX_LINE_BYTES)])
+}

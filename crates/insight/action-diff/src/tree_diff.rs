@@ -1,0 +1,224 @@
+//! Compares two Merkle trees, descending only where digests differ.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bbb_build_events::Redaction;
+use bbb_digest::Digest;
+use bbb_reapi::{Directory, Tree};
+use bbb_rows::Change;
+use bbb_store::{Cas, CasExt as _};
+use serde::Serialize;
+
+use crate::load::{Error, if_readable, read_directory};
+use crate::text_diff::{TextDiff, diff_blobs};
+use crate::tree::{TreeEntry, TreeNode, entries};
+
+pub(crate) const MAX_CHANGES: usize = 100;
+const MAX_TEXT_DIFFS: usize = 10;
+const MAX_DIRECTORIES: usize = 1000;
+/// The most bytes of directory messages that one comparison reads.
+const MAX_READ_BYTES: u64 = 16 << 20;
+
+/// The paths at which two trees differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct TreeDiff {
+    /// At most 100 changes, ordered by path.
+    pub changes: Vec<FileChange>,
+    /// Whether the comparison stopped at a limit.
+    pub truncated: bool,
+}
+
+impl TreeDiff {
+    /// Whether the trees differ, but no path below their roots can be named.
+    pub fn is_opaque(&self) -> bool {
+        self.changes.first().is_some_and(|first| first.path == ".")
+    }
+
+    /// Masks the secrets in the changed lines.
+    #[must_use]
+    pub fn redacted(mut self, rules: &Arc<Redaction>) -> Self {
+        for change in &mut self.changes {
+            let Some(TextDiff::Lines(lines)) = &mut change.text else { continue };
+            for line in lines {
+                if let Some(masked) = rules.text(&line.text) {
+                    line.text = masked;
+                }
+            }
+        }
+        self
+    }
+
+    /// Compares the contents of the first changed files.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the store fails.
+    pub async fn add_lines(&mut self, cas: &dyn Cas) -> Result<(), Error> {
+        let mut left = MAX_TEXT_DIFFS;
+        for change in &mut self.changes {
+            if let Some(TreeNode::File { digest: before, .. }) = change.before
+                && let Some(TreeNode::File { digest: after, .. }) = change.after
+                && before != after
+                && left > 0
+            {
+                left -= 1;
+                let (text, invisible) = diff_blobs(cas, before, after).await?;
+                (change.text, change.invisible) = (Some(text), invisible);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A path that was added, removed or changed. It is a directory only if no differing entry can be named: the
+/// directory is empty or not in the cache, or only modes and times differ.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct FileChange {
+    /// The path from the root; `.` for the root.
+    pub path: String,
+    /// `None` if the path was added.
+    pub before: Option<TreeNode>,
+    /// `None` if the path was removed.
+    pub after: Option<TreeNode>,
+    /// The difference in content, for the first ten changed files.
+    pub text: Option<TextDiff>,
+    /// What happened to the content, if a reader cannot see it, such as `lost its final newline`.
+    pub invisible: Option<&'static str>,
+}
+
+impl FileChange {
+    pub(crate) fn new(path: String, before: Option<TreeNode>, after: Option<TreeNode>) -> Self {
+        Self { path, before, after, text: None, invisible: None }
+    }
+
+    /// What happened, to follow the path in a sentence.
+    pub fn verb(&self) -> String {
+        let (
+            Some(TreeNode::File { digest: before, executable: was_executable }),
+            Some(TreeNode::File { digest: after, executable }),
+        ) = (&self.before, &self.after)
+        else {
+            return Change::between(self.before.as_ref(), self.after.as_ref()).verb().to_owned();
+        };
+        let content = (before != after).then(|| self.invisible.unwrap_or("changed"));
+        let mode = if *executable { "became executable" } else { "is no longer executable" };
+        let mode = (was_executable != executable).then_some(mode);
+        content.into_iter().chain(mode).collect::<Vec<_>>().join(" and ")
+    }
+}
+
+/// Compares the trees below two `Directory` messages.
+///
+/// # Errors
+/// [`Error::Unavailable`] if the store fails.
+pub async fn diff_trees(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TreeDiff, Error> {
+    let mut diff = changed_paths(cas, before, after).await?;
+    diff.add_lines(cas).await?;
+    Ok(diff)
+}
+
+/// Like [`diff_trees`], but reads no file.
+pub(crate) async fn changed_paths(
+    cas: &dyn Cas,
+    before: Digest,
+    after: Digest,
+) -> Result<TreeDiff, Error> {
+    let root = |digest| vec![TreeEntry { name: ".".into(), node: TreeNode::Directory { digest } }];
+    walk(cas, root(before), root(after)).await
+}
+
+pub(crate) async fn diff_entries(
+    cas: &dyn Cas,
+    before: Vec<TreeEntry>,
+    after: Vec<TreeEntry>,
+) -> Result<TreeDiff, Error> {
+    let mut diff = walk(cas, before, after).await?;
+    diff.add_lines(cas).await?;
+    Ok(diff)
+}
+
+async fn walk(
+    cas: &dyn Cas,
+    before: Vec<TreeEntry>,
+    after: Vec<TreeEntry>,
+) -> Result<TreeDiff, Error> {
+    let mut reader = Reader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
+    let mut changes = Vec::new();
+    let mut pending = differing(".", before, after);
+    while changes.len() < MAX_CHANGES
+        && let Some(change) = pending.pop()
+    {
+        let mut below = Vec::new();
+        if let Some(before) = reader.list(change.before.as_ref()).await?
+            && let Some(after) = reader.list(change.after.as_ref()).await?
+        {
+            below = differing(&change.path, before, after);
+        }
+        if below.is_empty() {
+            changes.push(change);
+        }
+        pending.append(&mut below);
+        // Each pending path gives at least one change, so the others can never be shown.
+        pending.drain(..pending.len().saturating_sub(MAX_CHANGES + 1));
+    }
+    Ok(TreeDiff { changes, truncated: !pending.is_empty() || reader.is_exhausted() })
+}
+
+/// The first entries that differ, in reverse order.
+fn differing(parent: &str, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Vec<FileChange> {
+    let mut pairs: BTreeMap<_, _> =
+        before.into_iter().map(|entry| (entry.name, (Some(entry.node), None))).collect();
+    for entry in after {
+        pairs.entry(entry.name).or_default().1 = Some(entry.node);
+    }
+    let pairs =
+        pairs.into_iter().filter(|(_, (before, after))| before != after).take(MAX_CHANGES + 1);
+    let mut changes = Vec::new();
+    for (name, (before, after)) in pairs {
+        let path = if matches!(parent, "" | ".") { name } else { format!("{parent}/{name}") };
+        changes.push(FileChange::new(path, before, after));
+    }
+    changes.reverse();
+    changes
+}
+
+/// Reads directories until a limit is reached.
+struct Reader<'a> {
+    cas: &'a dyn Cas,
+    /// The directories inside the `Tree` messages read so far.
+    embedded: HashMap<Digest, Directory>,
+    directories: usize,
+    bytes: u64,
+}
+
+impl Reader<'_> {
+    /// The entries below a node; `None` if it is no directory or cannot be read. An absent node has no entries.
+    async fn list(&mut self, node: Option<&TreeNode>) -> Result<Option<Vec<TreeEntry>>, Error> {
+        let Some(node) = node else { return Ok(Some(Vec::new())) };
+        let (TreeNode::Directory { digest } | TreeNode::Tree { digest }) = *node else {
+            return Ok(None);
+        };
+        self.directories += 1;
+        self.bytes += digest.size_bytes();
+        if self.is_exhausted() {
+            return Ok(None);
+        }
+        let directory = match (node, self.embedded.get(&digest)) {
+            (TreeNode::Tree { .. }, _) => self.read_tree(digest).await,
+            (_, Some(directory)) => return Ok(Some(entries(directory))),
+            (_, None) => read_directory(self.cas, digest).await,
+        };
+        Ok(if_readable(directory)?.as_ref().map(entries))
+    }
+
+    async fn read_tree(&mut self, digest: Digest) -> Result<Directory, Error> {
+        let tree =
+            Tree::decode(digest.function(), &self.cas.get_bytes(digest, MAX_READ_BYTES).await?)?;
+        self.embedded.extend(tree.children);
+        Ok(tree.root)
+    }
+
+    fn is_exhausted(&self) -> bool {
+        self.directories > MAX_DIRECTORIES || self.bytes > MAX_READ_BYTES
+    }
+}

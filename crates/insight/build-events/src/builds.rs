@@ -1,0 +1,350 @@
+//! Reads builds from the store, and caches their models.
+
+mod runs;
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bbb_rows::RunId;
+use bbb_sync::lock;
+use bbb_sync::spawn_blocking;
+use bytes::{Buf as _, Bytes};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use object_store::ObjectStore;
+use prost::Message as _;
+use quick_cache::{Weighter, unsync::Cache};
+use tokio::{
+    sync::{OwnedMutexGuard, Semaphore},
+    time::Instant,
+};
+
+use crate::{
+    chunk,
+    error::Error,
+    fold::Fold,
+    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN, RunKey, StreamTag},
+    model::Build,
+    proto::{Envelope, StoredEvent, event::Payload},
+    store::{Backlog, CONCURRENT_REQUESTS, Spool, Store},
+};
+
+/// A build without a result is abandoned after this time without a chunk or heartbeat.
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(90);
+/// How long a model is served without a look at the store.
+const FRESH_FOR: Duration = Duration::from_millis(500);
+/// The least memory for models.
+const MIN_MEMORY_BYTES: u64 = 16 << 20;
+/// What a cached model counts for at least.
+const ENTRY_BYTES: u64 = 16 << 10;
+/// A load of more stored bytes than this is large. Large loads take turns, because the cache
+/// cannot evict a model that is being loaded.
+const LARGE_LOAD_BYTES: u64 = 256 << 10;
+/// How often a load starts again because its chunks were merged meanwhile.
+const MAX_RELISTS: u32 = 3;
+
+/// The stored builds. Clones share one cache.
+#[derive(Clone)]
+pub struct Builds {
+    pub(crate) store: Arc<Store>,
+    cache: Arc<Mutex<Cache<RunKey, Cached, ByMemory>>>,
+    large_loads: Arc<Semaphore>,
+    model_bytes: usize,
+}
+
+/// A build as of one listing.
+pub(crate) struct Snapshot {
+    pub build: Arc<Build>,
+    pub listing: Listing,
+    /// The time since the last chunk or heartbeat. Zero once all events are there.
+    pub silence: Duration,
+    /// When a node received the latest event.
+    pub received_ms: u64,
+}
+
+struct Cached {
+    model: Arc<tokio::sync::Mutex<Model>>,
+    bytes: u64,
+}
+
+struct Model {
+    stream: StreamTag,
+    fold: Fold,
+    /// How many of the events before the fold's last were in no listed chunk.
+    unlisted_events: u64,
+    checked: Option<Instant>,
+}
+
+struct ByMemory;
+
+impl Weighter<RunKey, Cached> for ByMemory {
+    fn weight(&self, _: &RunKey, cached: &Cached) -> u64 {
+        ENTRY_BYTES + cached.bytes
+    }
+}
+
+impl Builds {
+    /// The builds in `store`, with a cache of `memory_bytes`. One model can take most of it.
+    pub fn new(store: Arc<dyn ObjectStore>, memory_bytes: u64) -> Self {
+        Self::with_spool(store, None, memory_bytes)
+    }
+
+    /// As [`Builds::new`]. Events go to `spool` while `store` does not take them.
+    pub fn with_spool(
+        store: Arc<dyn ObjectStore>,
+        spool: Option<Spool>,
+        memory_bytes: u64,
+    ) -> Self {
+        let memory_bytes = memory_bytes.max(MIN_MEMORY_BYTES);
+        Self {
+            store: Arc::new(Store::new(store, spool)),
+            cache: Arc::new(Mutex::new(Cache::with_weighter(256, memory_bytes, ByMemory))),
+            large_loads: Arc::new(Semaphore::new(1)),
+            model_bytes: (memory_bytes / 10 * 9) as usize,
+        }
+    }
+
+    /// The build with this [`RunId`], whichever node receives its events. A repeated call reads
+    /// only the new events.
+    ///
+    /// # Errors
+    /// If the store is unavailable and the build is not cached.
+    pub async fn get(&self, id: &str) -> Result<Option<Arc<Build>>, Error> {
+        let Some(key) = self.find_run(id).await? else { return Ok(None) };
+        let model = self.model(&key).await;
+        let is_cached = model.checked.is_some();
+        if model.checked.is_some_and(|checked| checked.elapsed() < FRESH_FOR) {
+            return Ok(Some(Arc::clone(model.fold.build())));
+        }
+        let shared = Arc::clone(OwnedMutexGuard::mutex(&model));
+        match self.refresh(&key, model).await {
+            Err(_) if is_cached => Ok(Some(Arc::clone(shared.lock().await.fold.build()))),
+            snapshot => Ok(snapshot?.map(|snapshot| snapshot.build)),
+        }
+    }
+
+    /// The whole console output so far, of any length. It is empty for an unknown build.
+    ///
+    /// # Errors
+    /// If the store is unavailable.
+    pub async fn full_log(
+        &self,
+        id: &str,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        let Some(key) = self.find_run(id).await? else { return Ok(stream::empty().boxed()) };
+        let objects = self.fetch_after(&key, 0).await?;
+        let cursor =
+            LogCursor { builds: self.clone(), key, objects, object: Bytes::new(), last_event: 0 };
+        let parts = stream::try_unfold(cursor, |mut cursor| async {
+            if !cursor.fill().await? {
+                return Ok(None);
+            }
+            Ok(Some(spawn_blocking(move || (Bytes::from(cursor.next_text()), cursor)).await?))
+        });
+        Ok(parts.boxed())
+    }
+
+    /// Deletes the events of all runs of an invocation. Other nodes stop showing it within a second.
+    ///
+    /// # Errors
+    /// If the store is unavailable. The call can be repeated.
+    pub async fn forget(&self, id: &str) -> Result<(), Error> {
+        self.delete(&BuildKey::new(RunId::parse(id).invocation)).await
+    }
+
+    /// What this node has acknowledged and could not store.
+    pub fn backlog(&self) -> Backlog {
+        self.store.backlog()
+    }
+
+    pub(crate) async fn delete(&self, key: &BuildKey) -> Result<(), Error> {
+        let objects = self.store.list(&key.folder()).await?;
+        self.store.delete(objects.into_iter().map(|meta| meta.location).collect()).await?;
+        lock(&self.cache).retain(|run, _| run.build != *key);
+        // The markers go last, so that expiry completes an interrupted deletion.
+        self.store.delete(vec![key.marker(OPEN), key.marker(KEPT)]).await
+    }
+
+    /// The build as the store has it now.
+    pub(crate) async fn load(&self, key: &RunKey) -> Result<Option<Snapshot>, Error> {
+        self.refresh(key, self.model(key).await).await
+    }
+
+    /// The runs of an invocation, the latest last.
+    pub(crate) async fn list(&self, key: &BuildKey) -> Result<Vec<Listing>, Error> {
+        Ok(Listing::all(key, self.store.list(&key.folder()).await?))
+    }
+
+    /// The contents of `chunks`, in order.
+    pub(crate) fn fetch(
+        &self,
+        chunks: Vec<ChunkObject>,
+    ) -> BoxStream<'static, Result<Bytes, Error>> {
+        let store = Arc::clone(&self.store);
+        let get = move |chunk: ChunkObject| {
+            let store = Arc::clone(&store);
+            async move { store.get(&chunk.meta.location).await }
+        };
+        stream::iter(chunks).map(get).buffered(CONCURRENT_REQUESTS).boxed()
+    }
+
+    /// The contents of the chunks that have events after `sequence`.
+    async fn fetch_after(
+        &self,
+        key: &RunKey,
+        sequence: u64,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        let listing = key.select(self.list(&key.build).await?);
+        let chunks = listing.into_iter().flat_map(|listing| listing.chunks);
+        Ok(self.fetch(chunks.filter(|chunk| chunk.last > sequence).collect()))
+    }
+
+    /// Locks the model of a build, so that concurrent readers share one load.
+    async fn model(&self, key: &RunKey) -> OwnedMutexGuard<Model> {
+        let model = {
+            let mut cache = lock(&self.cache);
+            cache.get(key).map(|cached| Arc::clone(&cached.model)).unwrap_or_else(|| {
+                let model =
+                    Arc::new(tokio::sync::Mutex::new(self.empty_model(&StreamTag::default())));
+                cache.insert(key.clone(), Cached { model: Arc::clone(&model), bytes: 0 });
+                model
+            })
+        };
+        model.lock_owned().await
+    }
+
+    fn empty_model(&self, stream: &StreamTag) -> Model {
+        let fold = Fold::new(self.model_bytes);
+        Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
+    }
+
+    async fn refresh(
+        &self,
+        key: &RunKey,
+        mut model: OwnedMutexGuard<Model>,
+    ) -> Result<Option<Snapshot>, Error> {
+        let shared = Arc::clone(OwnedMutexGuard::mutex(&model));
+        let mut relists = 0;
+        loop {
+            let listed = self.list(&key.build).await.map(|listings| key.select(listings));
+            // Readers that queued behind a slow failure take the cached model.
+            model.checked = model.checked.filter(|_| listed.is_err()).map(|_| Instant::now());
+            let Some(listing) = listed? else {
+                lock(&self.cache).remove(key);
+                return Ok(None);
+            };
+            match self.catch_up(key, model, listing).await {
+                Err(error) if error.is_not_found() && relists < MAX_RELISTS => relists += 1,
+                snapshot => return snapshot.map(Some),
+            }
+            model = Arc::clone(&shared).lock_owned().await;
+        }
+    }
+
+    /// Folds the listed chunks that the model lacks.
+    async fn catch_up(
+        &self,
+        key: &RunKey,
+        mut model: OwnedMutexGuard<Model>,
+        listing: Listing,
+    ) -> Result<Snapshot, Error> {
+        // Events from a spool can arrive after later ones.
+        let unlisted = listing.missing_until(model.fold.build().last_event);
+        if model.stream != listing.stream || unlisted < model.unlisted_events {
+            *model = self.empty_model(&listing.stream);
+        }
+        let last_event = model.fold.build().last_event;
+        let new =
+            &listing.chunks[listing.chunks.partition_point(|chunk| chunk.last <= last_event)..];
+        let is_large = new.iter().map(|chunk| chunk.meta.size).sum::<u64>() > LARGE_LOAD_BYTES;
+        let _permit = if is_large { self.large_loads.acquire().await.ok() } else { None };
+        let mut objects = self.fetch(new.to_vec()).zip(stream::iter(new.to_vec()));
+        let mut covered = last_event;
+        while let Some((object, listed)) = objects.next().await {
+            let object = object?;
+            model.unlisted_events += listed.first.saturating_sub(covered).saturating_sub(1);
+            covered = listed.last;
+            model = spawn_blocking(move || {
+                let mut rest = &*object;
+                while let Some(chunk) = chunk::decode_next(&mut rest) {
+                    model.fold.apply(chunk);
+                }
+                model
+            })
+            .await?;
+            let bytes = model.fold.memory_bytes() as u64;
+            let cached = Cached { model: Arc::clone(OwnedMutexGuard::mutex(&model)), bytes };
+            lock(&self.cache).insert(key.clone(), cached);
+        }
+        let silence = match model.fold.build() {
+            build if build.complete && build.omitted.missing_events == 0 => Duration::ZERO,
+            _ => self.store.age(listing.written).await,
+        };
+        model.fold.set_silent(silence >= ABANDONED_AFTER);
+        model.checked = Some(Instant::now());
+        let build = Arc::clone(model.fold.build());
+        Ok(Snapshot { build, listing, silence, received_ms: model.fold.received_ms })
+    }
+}
+
+impl fmt::Debug for Builds {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Builds").finish_non_exhaustive()
+    }
+}
+
+/// A position in the stored console output.
+struct LogCursor {
+    builds: Builds,
+    key: RunKey,
+    objects: BoxStream<'static, Result<Bytes, Error>>,
+    /// The unread part of the current object.
+    object: Bytes,
+    last_event: u64,
+}
+
+impl LogCursor {
+    /// Fetches the next object if the current one is used up. Returns `false` at the end.
+    async fn fill(&mut self) -> Result<bool, Error> {
+        let mut relists = 0;
+        while self.object.is_empty() {
+            match self.objects.try_next().await {
+                Ok(Some(object)) => self.object = object,
+                Ok(None) => return Ok(false),
+                Err(error) if error.is_not_found() && relists < MAX_RELISTS => {
+                    relists += 1;
+                    self.objects = self.builds.fetch_after(&self.key, self.last_event).await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+
+    /// The output in the next chunk of the object.
+    fn next_text(&mut self) -> String {
+        let mut text = String::new();
+        let mut rest = &*self.object;
+        let Some(chunk) = chunk::decode_next(&mut rest) else {
+            self.object.clear();
+            return text;
+        };
+        self.object.advance(self.object.len() - rest.len());
+        for (sequence, bytes) in (chunk.first_sequence..u64::MAX).zip(chunk.events) {
+            let mut envelope = StoredEvent::decode(&*bytes).unwrap_or_default().envelope;
+            if let Some(Payload::Progress(output)) =
+                envelope.as_mut().and_then(Envelope::payload_mut)
+                && sequence > self.last_event
+            {
+                text.extend([&*output.stderr, &output.stdout]);
+            }
+            self.last_event = self.last_event.max(sequence);
+        }
+        text
+    }
+}

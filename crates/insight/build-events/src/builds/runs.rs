@@ -1,0 +1,66 @@
+//! Keeps apart the runs that share an invocation id. Each has a stream of its own among the id's objects.
+
+use bbb_rows::{MAX_RUNS, RunId};
+
+use super::Builds;
+use crate::{
+    chunk,
+    error::Error,
+    fold::Fold,
+    keys::{BuildKey, Listing, RunKey, StreamTag},
+    proto::Chunk,
+};
+
+impl Builds {
+    /// The stream to which the first chunk of a connection belongs: the one that it resumes or repeats, or a new one.
+    /// If the store does not answer soon, the invocation id is taken for unused.
+    pub(crate) async fn stream_of(&self, key: &BuildKey, head: &Chunk) -> StreamTag {
+        let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
+        let first = StreamTag::first(build_id);
+        let choose = async {
+            let listings = self.list(key).await?;
+            if let Some(related) = listings.iter().rfind(|run| run.stream.is_related(&first))
+                && !self.begins_another_run(head, related).await?
+            {
+                return Ok(Some(related.stream.clone()));
+            }
+            Ok(listings.last().map(|latest| first.after(&latest.stream)))
+        };
+        self.store.if_prompt(choose).await.flatten().unwrap_or(first)
+    }
+
+    /// The key of the run with this [`RunId`]. `None` if no stored run has its start time.
+    pub(super) async fn find_run(&self, id: &str) -> Result<Option<RunKey>, Error> {
+        let RunId { invocation, start_ms } = RunId::parse(id.trim());
+        let build = BuildKey::new(invocation);
+        if start_ms.is_none() {
+            return Ok(Some(RunKey::latest(build)));
+        }
+        for listing in self.list(&build).await?.into_iter().rev().take(MAX_RUNS) {
+            if self.start_of(&listing).await? == start_ms {
+                return Ok(Some(RunKey { build, stream: Some(listing.stream) }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn begins_another_run(&self, head: &Chunk, stored: &Listing) -> Result<bool, Error> {
+        let Some(start_ms) = start_ms(head) else { return Ok(false) };
+        Ok(self.start_of(stored).await?.is_some_and(|stored_ms| stored_ms != start_ms))
+    }
+
+    async fn start_of(&self, listing: &Listing) -> Result<Option<u64>, Error> {
+        let Some(head) = listing.chunks.first() else { return Ok(None) };
+        let object = self.store.get(&head.meta.location).await?;
+        let read = move || chunk::decode_next(&mut &*object).as_ref().and_then(start_ms);
+        Ok(bbb_sync::spawn_blocking(read).await?)
+    }
+}
+
+/// When the run began, if the chunk has its first event.
+fn start_ms(chunk: &Chunk) -> Option<u64> {
+    let first = chunk.events.first().filter(|_| chunk.first_sequence == 1)?;
+    let mut fold = Fold::new(0);
+    fold.apply(Chunk { first_sequence: 1, events: vec![first.clone()], ..Chunk::default() });
+    Some(fold.build().start_ms)
+}

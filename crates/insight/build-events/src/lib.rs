@@ -1,0 +1,50 @@
+//! Build events: parsing, redaction, storage, and the model of a build.
+//!
+//! 1. [`Ingest`] takes a stream of the Build Event Service. It keeps the fields of
+//!    `proto/events.proto`, redacts them, stores them in chunks, and only then acknowledges them.
+//! 2. [`Builds`] lists a build's chunks and folds them into a [`Build`]. Nodes share nothing but
+//!    the object store, so any node can continue or show any build.
+//! 3. [`Upkeep`] records the rows of ended builds, renews the blobs they name and deletes old ones.
+//!
+//! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does not know gRPC or
+//! where blobs are stored.
+
+mod builds;
+mod chunk;
+mod error;
+mod filter;
+mod first_error;
+mod fold;
+mod forge;
+mod ingest;
+mod keys;
+mod model;
+mod origin;
+mod profile;
+#[doc(hidden)]
+pub mod proto;
+mod redact;
+pub mod script;
+mod store;
+mod test_report;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
+pub use bbb_rows::spelling::repair_encoding;
+pub use builds::Builds;
+pub use error::Error;
+pub use first_error::FirstError;
+pub use forge::CommitLink;
+pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
+pub use model::{
+    Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
+    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target,
+    TargetStatus, Test, TestAttempt, TestStatus,
+};
+pub use origin::reads as describes_origin;
+pub use profile::{Profile, Span};
+pub use redact::{REDACTED, Redaction, Redactor, SecretPattern};
+pub use store::{Backlog, Spool};
+pub use test_report::{CaseStatus, TestCase, TestReport};
+pub use upkeep::{Host, Retention, Upkeep};

@@ -1,0 +1,338 @@
+//! Removes secrets from events before they are stored, and from all other text before a page shows it.
+//! `docs/build-events.md` states the rules.
+//!
+//! [`Redactor::structure`] handles options and metadata, where names and values are known.
+//! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
+
+mod assignment;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    borrow::Cow,
+    ops::Range,
+    str::FromStr,
+    sync::{Arc, LazyLock},
+};
+
+use bbb_digest::{Digest, Function};
+use bbb_rows::spelling::decode_twice_encoded;
+use regex::bytes::{Regex, RegexBuilder};
+
+use self::assignment::{Assignment, Context, is_secret_name};
+use crate::{
+    origin,
+    proto::{CommandLine, event::Payload},
+};
+
+/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:1a2b>` with a
+/// fingerprint that shows whether an environment variable differs between builds.
+pub const REDACTED: &str = "<redacted";
+const MASK: &str = "<redacted>";
+
+/// Variables whose values are kept, beside those that describe a build's origin.
+const KEPT_ENV: [&str; 10] =
+    ["PATH", "PWD", "HOME", "SHELL", "LANG", "LC_ALL", "TZ", "CC", "CXX", "JAVA_HOME"];
+
+/// Fields that identify things. A password such as `postgres` must not change a label.
+const IDENTIFIERS: [&str; 6] = ["id", "label", "patterns", "name", "uri", "primary_output"];
+
+/// How many secrets of a stream are looked for in its text.
+const MAX_KNOWN_SECRETS: usize = 64;
+/// Their lengths. Shorter values would match ordinary words.
+const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
+
+#[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
+static BUILT_IN: LazyLock<[(SecretPattern, &str); 5]> = LazyLock::new(|| {
+    let tokens = concat!(
+        r"\b(?:gh[pousr]_\w{36,}|github_pat_\w{22,}|glpat-[\w-]{20,}|xox[abprs]-[\w-]{10,}",
+        r"|A[KS]IA[0-9A-Z]{16}\b|eyJ[\w-]{8,}\.eyJ[\w-]+\.[\w-]+)",
+        r"|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*",
+    );
+    // Must not match `//svc/authorization:lib` or `authorization::Check`.
+    let header = concat!(
+        r#"(?i)(?:^|[\s'"=\[])[\w-]*(?:authorization|api-key|-token)"?:"#,
+        r#"(?: +"?|"|bearer |basic )(?P<secret>[^\r\n'"]+)"#,
+    );
+    let argument = concat!(
+        r"(?i)(?:--[\w-]*(?:password|passwd|token|secret|api[_-]?key) +(?:--\w+_arg[= ])?",
+        r#"|\bpassw(?:or)?d"?: +)"#,
+        r"(?P<secret>'[^'\n]*'|[^\s-]\S*)",
+    );
+    // The value needs a digit, to spare messages such as `unexpected token: identifier`.
+    let labelled = concat!(
+        r#"(?i)(?:(?:token|secret|passw(?:or)?d|credentials?|(?:api|access|private)[-_]?key)"?: +"?"#,
+        r#"|\bbearer )(?P<secret>[^\s'"]{3,}\d[^\s'"]*)"#,
+    );
+    // Without a mask, a repository has the same URL with and without credentials.
+    let user = r#"://(?P<secret>[^/\s"]+@)"#;
+    [(user, ""), (header, MASK), (argument, MASK), (labelled, MASK), (tokens, MASK)]
+        .map(|(pattern, mask)| (pattern.parse().expect("a valid pattern"), mask))
+});
+
+/// What an operator adds to the built-in rules.
+#[derive(Clone, Default)]
+pub struct Redaction {
+    /// Further patterns to remove (`--redact`).
+    pub patterns: Vec<SecretPattern>,
+    /// Further environment variables to keep, in any case; a final `*` matches the rest of a name
+    /// (`--keep_env`).
+    pub keep_env: Vec<String>,
+    /// The node's own secrets.
+    pub secrets: Vec<String>,
+}
+
+impl Redaction {
+    /// Returns text from outside of an event stream without its secrets, or `None` if it has none.
+    pub fn text(self: &Arc<Self>, text: &str) -> Option<String> {
+        Redactor::new(self).text("", text)
+    }
+}
+
+/// A regular expression. Its group named `secret` is removed, or else the whole match.
+#[derive(Clone, Debug)]
+pub struct SecretPattern(Regex);
+
+impl FromStr for SecretPattern {
+    type Err = String;
+
+    fn from_str(pattern: &str) -> Result<Self, String> {
+        let regex = RegexBuilder::new(pattern).unicode(false).multi_line(true).build();
+        let regex = regex.map_err(|error| error.to_string())?;
+        if regex.is_match(b"") {
+            return Err("the pattern matches empty text".into());
+        }
+        Ok(Self(regex))
+    }
+}
+
+impl PartialEq for SecretPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
+impl Eq for SecretPattern {}
+
+impl SecretPattern {
+    fn find(&self, text: &str) -> Vec<Range<usize>> {
+        if !self.0.is_match(text.as_bytes()) {
+            return Vec::new();
+        }
+        let matches = self.0.captures_iter(text.as_bytes());
+        matches
+            .filter_map(|groups| Some(groups.name("secret").or(groups.get(0))?.range()))
+            .collect()
+    }
+}
+
+/// Redacts the events of one stream, or the text of some commands.
+#[derive(Clone)]
+pub struct Redactor {
+    rules: Arc<Redaction>,
+    /// Secrets seen in options, longest first, to be removed wherever an action prints them.
+    known: Vec<String>,
+}
+
+impl Redactor {
+    pub(crate) fn new(rules: &Arc<Redaction>) -> Self {
+        let mut redactor = Self { rules: Arc::clone(rules), known: Vec::new() };
+        rules.secrets.iter().for_each(|secret| redactor.learn(secret));
+        redactor
+    }
+
+    /// A redactor that also removes the secret values of these environment variables, wherever they stand.
+    pub fn with_environment<'a>(
+        rules: &Arc<Redaction>,
+        variables: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Self {
+        let mut redactor = Self::new(rules);
+        for (name, value) in variables {
+            if redactor.is_secret(&Assignment::of_variable(name, value)) {
+                redactor.learn(value);
+            }
+        }
+        redactor
+    }
+
+    /// Whether the value of a variable or property is a secret, or contains one.
+    pub fn hides(&self, name: &str, value: &str) -> bool {
+        self.is_secret(&Assignment::of_variable(name, value))
+            || self.text("", &format!("{name}={value}")).is_some()
+            || self.text("", value).is_some()
+    }
+
+    /// The words of a command without their secrets.
+    pub fn command(&self, words: &[String]) -> Vec<String> {
+        let mut redactor = self.clone();
+        let mut words = words.to_vec();
+        redactor.arguments(words.iter_mut(), "");
+        words.into_iter().map(|word| redactor.text("", &word).unwrap_or(word)).collect()
+    }
+
+    /// Redacts the options, metadata or arguments in an event.
+    pub(crate) fn structure(&mut self, payload: &mut Payload) {
+        match payload {
+            Payload::CommandLine(line) => self.command_line(line),
+            Payload::OptionsParsed(options) => {
+                options.explicit.iter_mut().for_each(|option| self.option(option));
+                self.arguments(options.explicit.iter_mut(), "--test_arg=");
+            }
+            Payload::Metadata(list) | Payload::WorkspaceStatus(list) => {
+                for pair in list.pairs.iter_mut().filter(|pair| is_secret_name(&pair.key)) {
+                    self.learn(&pair.value);
+                    pair.value = MASK.into();
+                }
+            }
+            Payload::Action(action) if action.success => action.command.clear(),
+            Payload::Action(action) => self.arguments(action.command.iter_mut(), ""),
+            _ => {}
+        }
+    }
+
+    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. Other text has no field.
+    pub fn text(&self, field: &str, text: &str) -> Option<String> {
+        let mut text = Cow::Borrowed(text);
+        let is_identifier = IDENTIFIERS.contains(&field);
+        for secret in self.known.iter().filter(|_| !is_identifier) {
+            if text.contains(secret) {
+                text = text.replace(secret, MASK).into();
+            }
+        }
+        let own = self.rules.patterns.iter().map(|pattern| (pattern, MASK));
+        for (pattern, mask) in own.chain(BUILT_IN.iter().map(|(pattern, mask)| (pattern, *mask))) {
+            let ranges = pattern.find(&text);
+            replace(&mut text, &ranges, mask);
+        }
+        if !is_identifier || field == "uri" {
+            let ranges = self.secret_values(&text);
+            replace(&mut text, &ranges, MASK);
+        }
+        match text {
+            Cow::Owned(text) => Some(text),
+            Cow::Borrowed(_) => None,
+        }
+    }
+
+    fn command_line(&mut self, line: &mut CommandLine) {
+        for list in line.sections.iter_mut().filter_map(|section| section.flags.as_mut()) {
+            // These are the words of all rc files, where a value can stand apart from its option.
+            list.flags.retain(|flag| flag.name != "default_override");
+            for flag in &mut list.flags {
+                let mut option = format!("--{}={}", flag.name, flag.value);
+                self.option(&mut option);
+                flag.value = option.split_once('=').unwrap_or_default().1.to_owned();
+            }
+            let test_args = list.flags.iter_mut().filter(|flag| flag.name == "test_arg");
+            self.arguments(test_args.map(|flag| &mut flag.value), "");
+        }
+        if line.label != "canonical" {
+            line.sections.clear();
+        }
+    }
+
+    /// Redacts the argument after one like `--password`, among the words that start with `prefix`.
+    fn arguments<'a>(&mut self, words: impl Iterator<Item = &'a mut String>, prefix: &str) {
+        let mut is_secret = false;
+        for word in words {
+            let Some(argument) = word.strip_prefix(prefix) else { continue };
+            if argument.starts_with("--") {
+                is_secret = !argument.contains('=') && is_secret_name(argument);
+            } else if std::mem::take(&mut is_secret) {
+                self.learn(argument);
+                word.replace_range(prefix.len().., MASK);
+            }
+        }
+    }
+
+    /// Redacts `--option=value`, where a secret reaches to the end.
+    fn option(&mut self, option: &mut String) {
+        let named = Assignment::in_option(option).into_iter();
+        let found = named.chain(Assignment::all(option)).find(|found| self.is_secret(found));
+        let Some(found) = found else { return };
+        let mask = if found.context == Context::Environment && !is_secret_name(found.name) {
+            // 16 bits tell values apart, and are too few to identify one.
+            let digest = Digest::of(Function::Blake3, found.rest.as_bytes());
+            format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
+        } else {
+            // Other headers can hold a user or branch, which must stay readable elsewhere.
+            if is_secret_name(found.name) {
+                self.learn(found.rest);
+            }
+            MASK.to_owned()
+        };
+        option.replace_range(option.len() - found.rest.len().., &mask);
+    }
+
+    fn secret_values(&self, text: &str) -> Vec<Range<usize>> {
+        let mut ranges = Vec::new();
+        let mut end = 0;
+        for found in Assignment::all(text) {
+            let start = text.len() - found.rest.len();
+            if start > end && self.is_secret(&found) {
+                end = start + found.value_bytes();
+                if end > start && !is_mask(&text[start..end]) {
+                    ranges.push(start..end);
+                }
+            }
+        }
+        ranges
+    }
+
+    fn is_secret(&self, found: &Assignment<'_>) -> bool {
+        match found.context {
+            Context::Header => true,
+            Context::Environment => !self.keeps(found.name),
+            Context::Other => {
+                is_secret_name(found.name) && !found.is_trivial() && !self.keeps(found.name)
+            }
+        }
+    }
+
+    fn keeps(&self, name: &str) -> bool {
+        let matches = |kept: &String| match kept.strip_suffix('*') {
+            Some(prefix) => {
+                let start = name.get(..prefix.len());
+                start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+                    && !is_secret_name(name)
+            }
+            None => kept.eq_ignore_ascii_case(name),
+        };
+        KEPT_ENV.contains(&name) || origin::reads(name) || self.rules.keep_env.iter().any(matches)
+    }
+
+    fn learn(&mut self, secret: &str) {
+        let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
+        if KNOWN_SECRET_BYTES.contains(&secret.len())
+            && self.known.len() < MAX_KNOWN_SECRETS
+            && !self.known.iter().any(|known| known == secret)
+        {
+            let position = self.known.partition_point(|known| known.len() > secret.len());
+            self.known.insert(position, secret.to_owned());
+            // Options are encoded twice, and output is not.
+            if let Some(printed) = decode_twice_encoded(secret) {
+                self.learn(&printed);
+            }
+        }
+    }
+}
+
+fn is_mask(value: &str) -> bool {
+    value.starts_with(REDACTED) && value.find('>') == Some(value.len() - 1)
+}
+
+/// Replaces ascending `ranges`, which need not end at character boundaries.
+fn replace(text: &mut Cow<'_, str>, ranges: &[Range<usize>], mask: &str) {
+    if ranges.is_empty() {
+        return;
+    }
+    let mut output = String::with_capacity(text.len());
+    let mut end = 0;
+    for range in ranges {
+        output.push_str(&text[end..text.floor_char_boundary(range.start).max(end)]);
+        output.push_str(mask);
+        end = text.ceil_char_boundary(range.end);
+    }
+    output.push_str(&text[end..]);
+    *text = output.into();
+}

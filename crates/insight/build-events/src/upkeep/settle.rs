@@ -1,0 +1,164 @@
+//! Records the rows of a build, and tidies its objects once no more events will come.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_rows::MAX_RUNS;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Mutex;
+
+use super::{
+    host::Host,
+    rows,
+    summary::{Recorded, Summary},
+};
+use crate::{
+    builds::{ABANDONED_AFTER, Builds, Snapshot},
+    error::Error,
+    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN, RunKey, StreamTag},
+};
+
+/// How long a build waits for events from a spool, or from a client that may come back. Rows of
+/// targets and tests cannot be replaced, so they are held back for this long.
+pub(super) const CLOSE_AFTER: Duration = Duration::from_secs(3600);
+/// The size up to which chunks are merged into one object.
+const MERGED_BYTES: u64 = 1 << 20;
+/// Fewer chunks are read in one round of requests anyway.
+const MIN_MERGED_CHUNKS: usize = 4;
+/// How many rows are recorded at once.
+const ROW_BATCH: usize = 2000;
+
+pub(super) struct Settler {
+    pub builds: Builds,
+    pub host: Arc<dyn Host>,
+    /// Keeps two tasks from settling one build. The key's hash picks the lock.
+    locks: [Mutex<()>; 32],
+    hasher: RandomState,
+}
+
+impl Settler {
+    pub(super) fn new(builds: Builds, host: Arc<dyn Host>) -> Self {
+        Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
+    }
+
+    /// Records the row of a build that is running.
+    pub(super) async fn announce(&self, key: &BuildKey) -> Result<(), Error> {
+        let snapshot = self.builds.load(&RunKey::latest(key.clone())).await?;
+        if let Some(snapshot) = snapshot.filter(|found| !has_ended(found)) {
+            self.host.record(vec![rows::running(&snapshot).into()]).await;
+        }
+        Ok(())
+    }
+
+    /// Does what is left to do for the runs of an invocation that have ended.
+    pub(super) async fn settle(&self, key: &BuildKey) -> Result<(), Error> {
+        let _lock = self.locks[self.hasher.hash_one(key) as usize % self.locks.len()].lock().await;
+        let store = &self.builds.store;
+        let runs = tracked_runs(self.builds.list(key).await?);
+        let mut summary = Summary::read(store, key).await?.unwrap_or_default();
+        for (position, stream) in runs.iter().enumerate() {
+            let is_latest = position + 1 == runs.len();
+            if !is_latest && summary.of_run(stream).closed {
+                continue;
+            }
+            // Pages share the model of the latest run.
+            let run = RunKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
+            let snapshot = self.builds.load(&run).await?;
+            let is_due = |found: &Snapshot| found.listing.stream == *stream && has_ended(found);
+            let Some(snapshot) = snapshot.filter(is_due) else { continue };
+            self.record(key, &snapshot, &mut summary, &runs).await?;
+            // A merged object is new, and would make an abandoned build look alive.
+            if is_whole(&snapshot) {
+                self.merge(key, &snapshot.listing).await?;
+            }
+        }
+        if !runs.is_empty() && runs.iter().all(|stream| summary.of_run(stream).closed) {
+            store.put(&key.marker(KEPT), Bytes::new()).await?;
+            store.delete(vec![key.marker(OPEN)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the rows that an ended run lacks, and notes them in `summary`.
+    async fn record(
+        &self,
+        key: &BuildKey,
+        snapshot: &Snapshot,
+        summary: &mut Summary,
+        runs: &[StreamTag],
+    ) -> Result<(), Error> {
+        let Snapshot { build, listing, silence, .. } = snapshot;
+        let before = summary.of_run(&listing.stream);
+        let row = rows::ended(snapshot);
+        let ts = row.ts;
+        let whole = is_whole(snapshot);
+        let closed = before.closed || whole || *silence >= CLOSE_AFTER;
+        let after = Recorded { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
+        // A client that missed the last acknowledgements sends those events again.
+        if after == before || before.whole {
+            return Ok(());
+        }
+        if whole || after.row_us != before.row_us {
+            self.host.record(vec![row.into()]).await;
+        }
+        summary.set(after, runs);
+        if runs.len() == MAX_RUNS {
+            // The list would grow for as long as the id is in use.
+            summary.files.clear();
+        }
+        let files = build.diagnostic_files().filter(|file| file.uri.starts_with("bytestream:"));
+        summary.files.extend(files.map(|file| file.uri.clone()));
+        // The row above may repeat after a crash. The rows below would count twice.
+        summary.write(&self.builds.store, key).await?;
+        if closed && !before.closed {
+            let batches = stream::iter(rows::details(build, ts)).chunks(ROW_BATCH).boxed();
+            batches.for_each(|rows| self.host.record(rows)).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces series of small chunks with one object each. The listing has no gaps.
+    async fn merge(&self, key: &BuildKey, listing: &Listing) -> Result<(), Error> {
+        let store = &self.builds.store;
+        for chunks in mergeable(&listing.chunks) {
+            let objects: Vec<_> = self.builds.fetch(chunks.to_vec()).try_collect().await?;
+            let path = key.chunk(&listing.stream, chunks[0].first, chunks[chunks.len() - 1].last);
+            store.put(&path, objects.concat().into()).await?;
+            store.delete(chunks.iter().map(|chunk| chunk.meta.location.clone()).collect()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn is_whole(snapshot: &Snapshot) -> bool {
+    snapshot.build.complete && snapshot.build.omitted.missing_events == 0
+}
+
+fn has_ended(snapshot: &Snapshot) -> bool {
+    snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
+}
+
+/// The runs that may lack rows, the latest last. An earlier release numbers no run, and remembers only its last.
+fn tracked_runs(listings: Vec<Listing>) -> Vec<StreamTag> {
+    let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_runs == 0).count();
+    let skipped = unnumbered.saturating_sub(1).max(listings.len().saturating_sub(MAX_RUNS));
+    listings.into_iter().skip(skipped).map(|listing| listing.stream).collect()
+}
+
+/// The series of chunks that are worth merging.
+fn mergeable(chunks: &[ChunkObject]) -> Vec<&[ChunkObject]> {
+    let mut bytes = 0;
+    let series = chunks.chunk_by(|previous, next| {
+        bytes += previous.meta.size;
+        let fits = bytes + next.meta.size <= MERGED_BYTES;
+        if !fits {
+            bytes = 0;
+        }
+        fits
+    });
+    series.filter(|chunks| chunks.len() >= MIN_MERGED_CHUNKS).collect()
+}

@@ -1,0 +1,187 @@
+//! Gives each run of a build its reason and its root causes.
+
+use bbb_row_index::Build;
+use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
+use futures::future::try_join_all;
+
+use crate::comparer::{Compared, Comparer};
+use crate::earlier::Earlier;
+use crate::request::{Names, Request, Requests};
+use crate::roots::{Outputs, Tracer};
+use crate::{Result, Sources};
+
+/// How many runs of a build are compared. The first ones usually cause the others.
+pub const MAX_COMPARED: usize = 10_000;
+/// A build with more rows is not analysed, because they must fit into memory.
+const MAX_ROWS: u64 = 500_000;
+const CONCURRENT_RUNS: usize = 16;
+/// How many requests for one action are read to find its lookup.
+const MAX_REQUESTS: usize = 200;
+
+/// Explains the runs of a build by all that was recorded before them.
+pub(crate) async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
+    let all = load(sources, build).await?;
+    let runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
+    let earlier = Earlier::in_history(&sources.index, &build.row, &runs).await?;
+    let mut rows = explain(sources, &earlier, &all, &runs).await?;
+    let is_new = |reason| reason == MissReason::New;
+    if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
+        // The recording node lacked history, so its `new` says nothing about the other runs either.
+        let doubtful = all.runs().skip(MAX_COMPARED).filter(|run| is_new(run.miss_reason));
+        rows.extend(doubtful.map(|run| run.miss_row(MissReason::Unknown)));
+    }
+    Ok(rows)
+}
+
+/// Explains the runs of `after` that have a different counterpart in `before`.
+pub(crate) async fn between(
+    sources: &Sources,
+    before: &Build,
+    after: &Build,
+) -> Result<Vec<MissRow>> {
+    let all = load(sources, after).await?;
+    let mut runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
+    let earlier = Earlier::in_build(&load(sources, before).await?, &runs);
+    runs.retain(|run| !earlier.versions(run).is_empty());
+    let comparer = Comparer::new(sources);
+    compare(&comparer, &earlier, &all, &runs).await
+}
+
+/// Explains one request without the rest of its build, and so without following its inputs.
+pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Option<MissRow>> {
+    let index = &sources.index;
+    let mut rows = index.runs(&row.action, Some(row.ts), MAX_REQUESTS).await?;
+    rows.retain(|other| other.invocation == row.invocation);
+    let mut names = Names::default();
+    let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };
+    let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
+    let all = Requests::new(requests.chain([alone.clone()]).collect());
+    let mut runs: Vec<_> = all.runs().collect();
+    runs.extend((!alone.outcome.ran()).then_some(&alone));
+    let build = index.build(&row.invocation).await?.map(|build| build.row);
+    let build =
+        build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
+    let earlier = Earlier::in_history(index, &build, &runs).await?;
+    runs.retain(|run| run.ts == row.ts);
+    Ok(explain(sources, &earlier, &all, &runs).await?.pop())
+}
+
+/// The number of rows of `build` that have a miss reason.
+pub(crate) fn run_count(build: &Build) -> u64 {
+    build.totals.executed + build.totals.merged + build.totals.uploaded
+}
+
+async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
+    if run_count(build) + build.totals.hits + build.totals.miss_rows > MAX_ROWS {
+        return Ok(Requests::default());
+    }
+    Requests::load(&sources.index, &build.row.invocation).await
+}
+
+async fn explain(
+    sources: &Sources,
+    earlier: &Earlier,
+    all: &Requests,
+    runs: &[&Request],
+) -> Result<Vec<MissRow>> {
+    let mut rows = Vec::new();
+    let mut changed = Vec::new();
+    for &run in runs {
+        let same = earlier.same(run);
+        match reason_if_unchanged(run, same) {
+            Some(reason) => rows.push(miss_row(earlier, run, reason, same)),
+            None if earlier.versions(run).is_empty() => {
+                rows.push(run.miss_row(reason_without_history(run, earlier.is_partial)));
+            }
+            None => changed.push(run),
+        }
+    }
+    rows.extend(compare(&Comparer::new(sources), earlier, all, &changed).await?);
+    Ok(rows)
+}
+
+/// The reason, if it is not a difference from an earlier version. `same` is the last result of the same action.
+fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReason> {
+    use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
+    // `Execute` can look an action up without leaving a row, but Bazel always asks first.
+    let always_asks = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
+    let was_skipped = !run.was_looked_up && (always_asks || run.miss_reason == Skipped);
+    match (run.miss_reason, same) {
+        (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
+            Some(run.miss_reason)
+        }
+        (_, None) => None,
+        (_, Some(same)) if same.ts > run.started => Some(Concurrent),
+        (_, Some(same)) if same.failed => Some(FailedBefore),
+        _ if was_skipped => Some(Skipped),
+        _ => Some(Evicted),
+    }
+}
+
+fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
+    match run.miss_reason {
+        MissReason::Skipped if !run.was_looked_up => MissReason::Skipped,
+        MissReason::New | MissReason::Skipped if is_partial => MissReason::Unknown,
+        MissReason::Skipped => MissReason::New,
+        // The node has seen an earlier version whose row is gone or was not found.
+        recorded => recorded,
+    }
+}
+
+async fn compare(
+    comparer: &Comparer<'_>,
+    earlier: &Earlier,
+    all: &Requests,
+    runs: &[&Request],
+) -> Result<Vec<MissRow>> {
+    let mut tracer = Tracer::new(comparer, earlier, all);
+    let mut rows = Vec::new();
+    for batch in runs.chunks(CONCURRENT_RUNS) {
+        let reads: Vec<_> = batch.iter().map(|run| read(comparer, earlier, run)).collect();
+        for (&run, read) in batch.iter().zip(try_join_all(reads).await?) {
+            let Some((compared, outputs)) = read else {
+                let version = earlier.versions(run).first().copied();
+                rows.push(miss_row(earlier, run, MissReason::Unknown, version));
+                continue;
+            };
+            let roots = tracer.trace(run, &compared, &outputs).await?;
+            let lines: Vec<_> = roots.causes.iter().map(ToString::to_string).collect();
+            let row = miss_row(earlier, run, compared.changes.reason, Some(compared.earlier));
+            rows.push(MissRow { causes: lines.join("\n"), more_causes: roots.has_more, ..row });
+        }
+        // Reads from the disk cache may never wait.
+        tokio::task::yield_now().await;
+    }
+    Ok(rows)
+}
+
+async fn read<'a>(
+    comparer: &Comparer<'_>,
+    earlier: &'a Earlier,
+    run: &Request,
+) -> Result<Option<(Compared<'a>, Outputs)>> {
+    let Some(compared) = comparer.nearest(run, &earlier.versions(run)).await? else {
+        return Ok(None);
+    };
+    let mut outputs = Outputs::default();
+    if !run.is_test() {
+        (outputs.before, outputs.after) =
+            tokio::try_join!(comparer.outputs(compared.earlier), comparer.outputs(run))?;
+    }
+    Ok(Some((compared, outputs)))
+}
+
+fn miss_row(
+    earlier: &Earlier,
+    run: &Request,
+    reason: MissReason,
+    previous: Option<&Request>,
+) -> MissRow {
+    let mut row = run.miss_row(reason);
+    if let Some(previous) = previous {
+        row.previous = previous.action();
+        row.previous_ts = previous.ts;
+        row.baseline = earlier.baseline(run, previous);
+    }
+    row
+}

@@ -1,0 +1,166 @@
+//! Compares actions, by their inputs in the cache or else by the execution logs of their builds.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bbb_action_diff::{Changes, ExecutionLog, TreeDiff, TreeEntry, compare_actions, if_readable};
+use bbb_build_events::{Build, File};
+use bbb_digest::Function;
+use bbb_rows::CauseKind;
+use bbb_store::{CasExt as _, Stores};
+use tokio::sync::Mutex;
+
+use crate::request::Request;
+use crate::{Result, Sources};
+
+/// The largest execution log, as stored.
+const MAX_LOG_BYTES: u64 = 64 << 20;
+/// The memory for all execution logs of one analysis, and for one of them.
+const LOGS_MEMORY_BYTES: usize = 128 << 20;
+const LOG_MEMORY_BYTES: usize = LOGS_MEMORY_BYTES / 2;
+/// The most builds whose execution log one analysis looks for.
+const MAX_LOGS: usize = 32;
+
+/// Reads what one analysis needs from the cache.
+pub(crate) struct Comparer<'a> {
+    pub(crate) sources: &'a Sources,
+    /// By invocation.
+    logs: Mutex<HashMap<Arc<str>, Option<Arc<ExecutionLog>>>>,
+}
+
+/// An earlier version of an action, and what has changed since.
+pub(crate) struct Compared<'a> {
+    pub(crate) earlier: &'a Request,
+    pub(crate) changes: Changes,
+}
+
+impl<'a> Comparer<'a> {
+    pub(crate) fn new(sources: &'a Sources) -> Self {
+        Self { sources, logs: Mutex::default() }
+    }
+
+    /// The first of `versions` that can be read, or a later one that has only a part of its differences.
+    pub(crate) async fn nearest<'r>(
+        &self,
+        run: &Request,
+        versions: &[&'r Request],
+    ) -> Result<Option<Compared<'r>>> {
+        let mut best: Option<Compared<'_>> = None;
+        for &earlier in versions {
+            if let Some(changes) = self.compare(earlier, run).await?
+                && best.as_ref().is_none_or(|best| is_nearer(&changes, &best.changes))
+            {
+                best = Some(Compared { earlier, changes });
+            }
+        }
+        Ok(best)
+    }
+
+    /// `None` if an action is not in the cache, or the two are different shards of a test.
+    pub(crate) async fn compare(
+        &self,
+        before: &Request,
+        after: &Request,
+    ) -> Result<Option<Changes>> {
+        let Some(stores) = self.stores(after) else { return Ok(None) };
+        let rules = &self.sources.redaction;
+        let changes = compare_actions(&*stores.cas, rules, before.digest, after.digest).await;
+        let Some(mut changes) = if_readable(changes)? else { return Ok(None) };
+        if changes.has_other_outputs && after.is_test() {
+            return Ok(None);
+        }
+        if changes.inputs.is_opaque()
+            && let Some(inputs) = self.logged_inputs(before, after).await?
+        {
+            changes.inputs = inputs;
+        }
+        Ok(Some(changes))
+    }
+
+    /// How the inputs differ, if both builds uploaded an execution log.
+    pub(crate) async fn logged_inputs(
+        &self,
+        before: &Request,
+        after: &Request,
+    ) -> Result<Option<TreeDiff>> {
+        let Some(new) = self.log(after).await? else { return Ok(None) };
+        let Some(old) = self.log(before).await? else { return Ok(None) };
+        let (before, after) = (before.digest, after.digest);
+        blocking(move || new.diff_inputs(after, &old, before)).await
+    }
+
+    /// The outputs of the action's cached result; none without one.
+    pub(crate) async fn outputs(&self, request: &Request) -> Result<Vec<TreeEntry>> {
+        let Some(stores) = self.stores(request) else { return Ok(Vec::new()) };
+        let result = stores.action_cache.get(request.digest).await?;
+        Ok(result
+            .map_or_else(Vec::new, |it| bbb_action_diff::outputs(request.digest.function(), &it)))
+    }
+
+    pub(crate) fn stores(&self, request: &Request) -> Option<Stores> {
+        Some(self.sources.instances.get(&request.instance.parse().ok()?))
+    }
+
+    async fn log(&self, request: &Request) -> Result<Option<Arc<ExecutionLog>>> {
+        let mut logs = self.logs.lock().await;
+        if let Some(log) = logs.get(&request.invocation) {
+            return Ok(log.clone());
+        }
+        let used_bytes: usize = logs.values().flatten().map(|log| log.memory_bytes()).sum();
+        let memory_bytes = LOGS_MEMORY_BYTES.saturating_sub(used_bytes).min(LOG_MEMORY_BYTES);
+        if logs.len() >= MAX_LOGS || memory_bytes == 0 {
+            return Ok(None);
+        }
+        let log =
+            self.read_log(&request.invocation, request.digest.function(), memory_bytes).await?;
+        logs.insert(Arc::clone(&request.invocation), log.clone());
+        Ok(log)
+    }
+
+    async fn read_log(
+        &self,
+        id: &str,
+        function: Function,
+        memory_bytes: usize,
+    ) -> Result<Option<Arc<ExecutionLog>>> {
+        let build = self.sources.builds.get(id).await?;
+        let blob = build.as_deref().and_then(execution_log).and_then(File::blob);
+        let Some((instance, digest)) = blob else { return Ok(None) };
+        let cas = self.sources.instances.get(&instance).cas;
+        let bytes = cas.get_bytes(digest, MAX_LOG_BYTES).await.map_err(Into::into);
+        let Some(bytes) = if_readable(bytes)? else { return Ok(None) };
+        blocking(move || Some(Arc::new(ExecutionLog::read(&bytes, function, memory_bytes)))).await
+    }
+}
+
+/// Bazel lists the compact log under this name, whatever the name of its file.
+fn execution_log(build: &Build) -> Option<&File> {
+    build.tool_logs.iter().find(|file| file.name == "execution_log.binpb.zst")
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(work())).await?)
+}
+
+/// Whether `changes` has fewer changes than `other` to sources and command or to the environment, and more to neither.
+/// So a version of another person wins only if it does not add that person's edits or settings.
+fn is_nearer(changes: &Changes, other: &Changes) -> bool {
+    let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
+    let (own_code, own_environment) = differences(changes);
+    let (other_code, other_environment) = differences(other);
+    if own_code == other_code {
+        return own_environment < other_environment;
+    }
+    let covers_all = other.inputs.truncated || (other.inputs.is_opaque() && own_code.is_empty());
+    is_known(&changes.inputs)
+        && own_environment <= other_environment
+        && (covers_all || own_code.is_subset(&other_code))
+}
+
+/// The names of the changed inputs and options, and the number of changed variables and properties.
+fn differences(changes: &Changes) -> (BTreeSet<&str>, usize) {
+    let (environment, command): (Vec<_>, Vec<_>) = (changes.settings.iter())
+        .partition(|cause| matches!(cause.kind, CauseKind::Variable | CauseKind::Property));
+    let paths = changes.inputs.changes.iter().map(|change| &*change.path);
+    (paths.chain(command.iter().map(|cause| &*cause.name)).collect(), environment.len())
+}

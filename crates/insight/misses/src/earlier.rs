@@ -1,0 +1,285 @@
+//! Finds the earlier requests that a run can be compared with: the same action, or other versions of it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bbb_row_index::{ActionSearch, BuildFilter, Index, Key};
+use bbb_rows::spelling::DEFAULT_BRANCHES;
+use bbb_rows::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
+
+use crate::Result;
+use crate::request::{Job, Names, Request, Requests, hash};
+
+/// How many of the latest builds of a user, and of a branch, are searched.
+const MAX_BUILDS: usize = 100;
+/// How many of its latest versions an action is compared with if no related build has one.
+const MAX_UNRELATED: usize = 8;
+
+/// The earlier requests for the runs of one build.
+#[derive(Default)]
+pub(crate) struct Earlier {
+    /// The latest request with a result in another build, by [`action_group`].
+    same: HashMap<u64, Request>,
+    /// By [`Job::exact`], in order of preference.
+    versions: HashMap<u64, Vec<Request>>,
+    /// The requests of the build itself, by [`action_group`] and by [`Job::exact`].
+    own: HashMap<u64, Vec<Request>>,
+    /// The builds that share the user or the branch, or are of the main branch.
+    related: HashMap<String, Related>,
+    /// Whether the build names its user or branch.
+    has_origin: bool,
+    /// Whether a search stopped before the oldest row.
+    pub(crate) is_partial: bool,
+    names: Names,
+}
+
+struct Related {
+    baseline: Baseline,
+    /// A hash of user and branch.
+    origin: u64,
+}
+
+impl Earlier {
+    /// Searches all that was recorded before `runs`, which belong to `build`.
+    pub(crate) async fn in_history(
+        index: &Index,
+        build: &InvocationRow,
+        runs: &[&Request],
+    ) -> Result<Self> {
+        let mut earlier = Self::default();
+        let Some(until) = runs.iter().map(|run| run.ts).max() else { return Ok(earlier) };
+        earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
+        earlier.related = related_builds(index, build, until).await?;
+        let search = Search { index, own_id: build.invocation.as_str().into(), until };
+        earlier.find_same(&search, runs).await?;
+        for &baseline in Baseline::ALL {
+            let builds = earlier.related_ids(|related| related.baseline == baseline);
+            earlier.find_versions(&search, runs, Some(builds), Match::Exact).await?;
+        }
+        // Another configuration of one's own sources says more than the same configuration of another user's.
+        for builds in [Some(earlier.related_ids(|_| true)), None] {
+            let lacking =
+                runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
+            let lacking: Vec<_> = lacking.collect();
+            earlier.find_versions(&search, &lacking, builds, Match::AnyConfiguration).await?;
+        }
+        earlier.is_partial |= index.status().days_to_load > 0;
+        earlier.note_repeats(runs);
+        Ok(earlier)
+    }
+
+    /// Pairs `runs` with their counterparts in one other build.
+    pub(crate) fn in_build(other: &Requests, runs: &[&Request]) -> Self {
+        let mut by_job = HashMap::new();
+        let mut earlier = Self::default();
+        for request in other.0.iter().filter(|request| request.has_result) {
+            let jobs = request.job.iter().flat_map(|job| [job.exact, job.in_any_configuration]);
+            by_job.extend(jobs.chain([action_group(request)]).map(|job| (job, request)));
+        }
+        for run in runs {
+            let Some(job) = run.job else { continue };
+            let groups = [action_group(run), job.exact, job.in_any_configuration];
+            let counterpart = groups.iter().find_map(|group| by_job.get(group));
+            earlier
+                .versions
+                .insert(job.exact, counterpart.into_iter().map(|&it| it.clone()).collect());
+        }
+        earlier
+    }
+
+    /// The last request for the same action that had a result before `run` ended.
+    pub(crate) fn same(&self, run: &Request) -> Option<&Request> {
+        let group = action_group(run);
+        let own = self.own.get(&group).into_iter().flatten().filter(|own| own.ts < run.ts);
+        own.chain(self.same.get(&group)).max_by_key(|request| request.ts)
+    }
+
+    /// The latest other versions of the action, the most closely related first.
+    pub(crate) fn versions(&self, run: &Request) -> Vec<&Request> {
+        // Clients without invocation ids have several builds under one id.
+        let own = run.job.and_then(|job| self.own.get(&job.exact)).into_iter().flatten();
+        let own = own.filter(|own| own.ts < run.started).max_by_key(|own| own.ts);
+        let mut versions: Vec<&Request> = Vec::new();
+        for version in own.into_iter().chain(self.of_other_builds(run)) {
+            if version.digest != run.digest && versions.iter().all(|it| it.digest != version.digest)
+            {
+                versions.push(version);
+            }
+        }
+        versions
+    }
+
+    /// How the build of `request` is related to that of `run`.
+    pub(crate) fn baseline(&self, run: &Request, request: &Request) -> Baseline {
+        match self.related.get(&*request.invocation) {
+            Some(related) => related.baseline,
+            None if !self.has_origin => Baseline::Unknown,
+            None if run.invocation == request.invocation => Baseline::Own,
+            None => Baseline::Other,
+        }
+    }
+
+    /// Whether two builds are one, or are known to be of one user on one branch.
+    pub(crate) fn share_origin(&self, one: &str, other: &str) -> bool {
+        let origin = |id| self.related.get(id).map(|related| related.origin);
+        one == other || (origin(one).is_some() && origin(one) == origin(other))
+    }
+
+    fn of_other_builds(&self, run: &Request) -> &[Request] {
+        run.job.and_then(|job| self.versions.get(&job.exact)).map_or(&[], Vec::as_slice)
+    }
+
+    fn related_ids(&self, is_wanted: impl Fn(&Related) -> bool) -> Vec<String> {
+        let wanted = self.related.iter().filter(|(_, related)| is_wanted(related));
+        wanted.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Remembers the runs whose action or job occurs more than once in the build.
+    fn note_repeats(&mut self, runs: &[&Request]) {
+        let groups =
+            |run: &Request| [action_group(run)].into_iter().chain(run.job.map(|it| it.exact));
+        let mut counts = HashMap::<u64, usize>::new();
+        runs.iter().flat_map(|run| groups(run)).for_each(|it| *counts.entry(it).or_default() += 1);
+        for &run in runs.iter().filter(|run| run.has_result && run.outcome != Outcome::Merged) {
+            for group in groups(run).filter(|group| counts[group] > 1) {
+                self.own.entry(group).or_default().push(run.clone());
+            }
+        }
+    }
+
+    async fn find_same(&mut self, search: &Search<'_>, runs: &[&Request]) -> Result<()> {
+        let mut keys = HashMap::new();
+        let mut spans = HashMap::new();
+        for run in runs {
+            keys.insert(action_group(run), Key::Hash(run.digest.hex().to_string()));
+            spans.entry(action_group(run)).or_insert((run.started, run.ts));
+        }
+        let group_of = move |row: &ActionRow| {
+            let group = hash((&*row.instance, &*row.action));
+            let &(started, ended) = spans.get(&group)?;
+            // A hit during the run was served by that run.
+            (row.ts < if row.outcome == Outcome::Hit { started } else { ended }).then_some(group)
+        };
+        for (group, rows) in self.search(search, keys, group_of, None, 1).await? {
+            self.same.extend(rows.into_iter().map(|request| (group, request)));
+        }
+        Ok(())
+    }
+
+    async fn find_versions(
+        &mut self,
+        search: &Search<'_>,
+        runs: &[&Request],
+        builds: Option<Vec<String>>,
+        matching: Match,
+    ) -> Result<()> {
+        let jobs = || runs.iter().filter_map(|run| Some((run, run.job?)));
+        let mut keys = HashMap::new();
+        let mut starts = HashMap::new();
+        for (run, job) in jobs() {
+            keys.insert(matching.group(job), run.job_key());
+            starts.entry(matching.group(job)).or_insert(run.started);
+        }
+        let group_of = move |row: &ActionRow| {
+            let group = matching.group(Job::of(row)?);
+            (row.ts < *starts.get(&group)?).then_some(group)
+        };
+        let per_group = if matching == Match::Exact { 1 } else { MAX_UNRELATED };
+        let found = self.search(search, keys, group_of, builds, per_group).await?;
+        let distinct: HashMap<_, _> = jobs().map(|(_, job)| (job.exact, job)).collect();
+        for job in distinct.into_values() {
+            let Some(found) = found.get(&matching.group(job)) else { continue };
+            let is_exact = |it: &&Request| it.job.is_some_and(|other| other.exact == job.exact);
+            let has_exact = found.iter().any(|it| is_exact(&it));
+            let best = found.iter().filter(|it| !has_exact || is_exact(it)).cloned();
+            self.versions.entry(job.exact).or_default().extend(best);
+        }
+        Ok(())
+    }
+
+    /// The latest requests of other builds that have a result, for each group.
+    async fn search(
+        &mut self,
+        search: &Search<'_>,
+        keys: HashMap<u64, Key>,
+        group_of: impl Fn(&ActionRow) -> Option<u64> + Send + Sync + 'static,
+        builds: Option<Vec<String>>,
+        per_group: usize,
+    ) -> Result<HashMap<u64, Vec<Request>>> {
+        let own_id = Arc::clone(&search.own_id);
+        let group_of = Arc::new(move |row: &ActionRow| {
+            let is_own = !own_id.is_empty() && row.invocation == *own_id;
+            // A merged request shares its run with another row.
+            let counts = !is_own && row.exit_code.is_some() && row.outcome != Outcome::Merged;
+            group_of(row).filter(|_| counts)
+        });
+        let query = ActionSearch { keys, group_of, builds, before: search.until, per_group };
+        let found = search.index.search_actions(query).await?;
+        self.is_partial |= found.gave_up;
+        let convert = |(group, rows): (u64, Vec<ActionRow>)| {
+            (group, rows.iter().filter_map(|row| Request::of(row, &mut self.names)).collect())
+        };
+        Ok(found.groups.into_iter().map(convert).collect())
+    }
+}
+
+/// What all searches for one build have in common.
+struct Search<'a> {
+    index: &'a Index,
+    own_id: Arc<str>,
+    until: Timestamp,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Match {
+    Exact,
+    AnyConfiguration,
+}
+
+impl Match {
+    fn group(self, job: Job) -> u64 {
+        if self == Self::Exact { job.exact } else { job.in_any_configuration }
+    }
+}
+
+fn action_group(request: &Request) -> u64 {
+    hash((&*request.instance, &*request.action()))
+}
+
+async fn related_builds(
+    index: &Index,
+    build: &InvocationRow,
+    until: Timestamp,
+) -> Result<HashMap<String, Related>> {
+    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let (user, branch) = (given(&build.user_name), given(&build.branch));
+    let mut scopes = vec![(user.clone(), branch.clone()), (None, branch.clone()), (user, None)];
+    if branch.is_some() {
+        scopes.extend(DEFAULT_BRANCHES.map(|main| (None, given(main))));
+    }
+    let mut related = HashMap::new();
+    for (user, branch) in scopes.into_iter().filter(|scope| *scope != (None, None)) {
+        let repo = given(&build.repo);
+        let filter =
+            BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
+        for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
+            let baseline = relation(build, &other.row);
+            let origin = hash((&other.row.user_name, &other.row.branch));
+            related.insert(other.row.invocation, Related { baseline, origin });
+        }
+    }
+    related.remove(&build.invocation);
+    Ok(related)
+}
+
+fn relation(build: &InvocationRow, other: &InvocationRow) -> Baseline {
+    let same_user = build.user_name.eq_ignore_ascii_case(&other.user_name);
+    let same_branch = build.branch.eq_ignore_ascii_case(&other.branch);
+    match (same_user, same_branch) {
+        (true, true) => Baseline::Own,
+        (false, true) => Baseline::Branch,
+        _ if DEFAULT_BRANCHES.contains(&&*other.branch) => Baseline::Main,
+        (true, false) => Baseline::User,
+        (false, false) => Baseline::Other,
+    }
+}

@@ -1,0 +1,170 @@
+//! Puts the largest groups of misses into sentences.
+
+use std::fmt::{self, Display};
+
+use bbb_html::format;
+use bbb_rows::{Baseline, Cause, CauseKind, MissReason};
+
+use crate::misses::{Group, Misses};
+
+/// How many groups get a sentence.
+const MAX_FINDINGS: usize = 3;
+/// How many causes one sentence names.
+const MAX_NAMED: usize = 3;
+
+/// One sentence about a group. `Display` gives its plain text.
+#[derive(Clone, Debug)]
+pub struct Finding<'a> {
+    /// The group; `None` for the last sentence, which counts the groups that have none of their own.
+    pub group: Option<&'a Group>,
+    /// The text.
+    pub pieces: Vec<Piece>,
+}
+
+/// A part of a sentence.
+#[derive(Clone, Debug)]
+pub enum Piece {
+    /// Our words.
+    Words(String),
+    /// A path or name that came from a user.
+    Name(String),
+}
+
+/// What the runs were compared with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wording {
+    /// With their nearest earlier versions.
+    Build,
+    /// With their counterparts in a build that the reader chose.
+    Comparison,
+}
+
+impl Misses {
+    /// The answer to "why did actions run?" in a few sentences. It says nothing about runs without a known reason.
+    pub fn findings(&self, wording: Wording) -> Vec<Finding<'_>> {
+        let mut findings: Vec<_> = Vec::new();
+        let mut left_out = 0;
+        for group in self.groups() {
+            if findings.len() < MAX_FINDINGS {
+                let pieces = sentence(group, wording);
+                findings.extend(pieces.map(|pieces| Finding { group: Some(group), pieces }));
+            } else if !group.causes.is_empty() || because(group.reason, true).is_some() {
+                left_out += group.causes.len().max(1) as u64;
+            }
+        }
+        if left_out > 0 {
+            let verb = if left_out == 1 { "affects" } else { "each affect" };
+            let text = format!(
+                "{} {verb} no more actions than these.",
+                format::plural(left_out, "further cause")
+            );
+            findings.push(Finding { group: None, pieces: vec![Piece::Words(text)] });
+        }
+        findings
+    }
+}
+
+impl Display for Finding<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.pieces
+            .iter()
+            .try_for_each(|(Piece::Words(text) | Piece::Name(text))| f.write_str(text))
+    }
+}
+
+fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
+    let bound = if group.is_lower_bound { "At least " } else { "" };
+    let verb =
+        if wording == Wording::Build { "ran" } else { "could not reuse the first build's results" };
+    let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
+    if group.causes.is_empty() {
+        let because = because(group.reason, group.actions == 1)?;
+        return Some(vec![Piece::Words(format!("{start}{because}."))]);
+    }
+    let mut pieces = vec![Piece::Words(start)];
+    pieces.extend(clauses(&group.causes));
+    pieces.push(Piece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
+    if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
+        pieces.push(Piece::Words(
+            " The cache does not have their names; Bazel reports them with ".into(),
+        ));
+        pieces.push(Piece::Name("--execution_log_compact_file".into()));
+        pieces.push(Piece::Words(".".into()));
+    }
+    Some(pieces)
+}
+
+/// `a.c changed, b.c was added and the variable TZ changed`.
+fn clauses(causes: &[Cause]) -> Vec<Piece> {
+    let named = if causes.len() > MAX_NAMED { MAX_NAMED - 1 } else { causes.len() };
+    let mut pieces = Vec::new();
+    for (at, cause) in causes.iter().take(named).enumerate() {
+        let separator = match at {
+            0 => "",
+            _ if at + 1 == named => " and ",
+            _ => ", ",
+        };
+        let (before, after) = cause.words();
+        pieces.push(Piece::Words(format!("{separator}{before}")));
+        pieces.extend((!cause.name.is_empty()).then(|| Piece::Name(cause.name.clone())));
+        pieces.push(Piece::Words(after));
+    }
+    if named < causes.len() {
+        let others = format::plural((causes.len() - named) as u64, "other change");
+        pieces.push(Piece::Words(format!(", along with {others}")));
+    }
+    pieces
+}
+
+/// Says so if the change is not one since the user's own last build of the branch.
+fn compared_with(group: &Group) -> &'static str {
+    let baselines: Vec<_> = group.baselines.iter().collect();
+    match baselines[..] {
+        [] | [Baseline::Own | Baseline::Unknown] => "",
+        [Baseline::Branch] => ", compared with another user's build of this branch",
+        [Baseline::Main] => ", compared with the main branch",
+        [Baseline::User] => ", compared with this user's build of another branch",
+        [Baseline::Other] => ", compared with an unrelated build",
+        [Baseline::Own, ..] => ", compared in part with builds of other users or branches",
+        _ => ", compared with builds of other users or branches",
+    }
+}
+
+fn other_causes(group: &Group) -> String {
+    match group.with_other_causes {
+        0 => String::new(),
+        _ if group.actions == 1 => " It had other causes too.".to_owned(),
+        all if all == group.actions => " They had other causes too.".to_owned(),
+        some => format!(" Of these, {} had other causes too.", format::count(some)),
+    }
+}
+
+/// The clause for a reason that needs no root cause.
+fn because(reason: MissReason, is_one: bool) -> Option<&'static str> {
+    let (one, many) = match reason {
+        MissReason::New => {
+            ("no earlier run of it is recorded", "no earlier run of them is recorded")
+        }
+        MissReason::Evicted => {
+            ("its result was no longer in the cache", "their results were no longer in the cache")
+        }
+        MissReason::Incomplete => {
+            ("one of its cached outputs was evicted", "some of their cached outputs were evicted")
+        }
+        MissReason::NotCacheable => {
+            ("it is marked as not cacheable", "they are marked as not cacheable")
+        }
+        MissReason::Skipped => {
+            ("the client did not ask the cache", "the client did not ask the cache")
+        }
+        MissReason::FailedBefore => (
+            "it failed last time, and failures are not cached",
+            "they failed last time, and failures are not cached",
+        ),
+        MissReason::Concurrent => {
+            ("an equal action had not finished yet", "equal actions had not finished yet")
+        }
+        _ => return None,
+    };
+    Some(if is_one { one } else { many })
+}

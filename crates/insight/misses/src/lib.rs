@@ -1,0 +1,57 @@
+//! Finds out why the actions of a build ran, down to the changed source, option or variable.
+//!
+//! An answer depends only on what all nodes share: recorded rows, build events and the cache. It is worked out in the
+//! background, and stored as rows of `misses` once the build has ended. No action waits for it.
+
+mod analysis;
+mod comparer;
+mod detail;
+mod earlier;
+mod explainer;
+mod finding;
+mod misses;
+mod recording;
+mod request;
+mod roots;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+pub use analysis::MAX_COMPARED;
+pub use explainer::Explainer;
+pub use finding::{Finding, Piece, Wording};
+pub use misses::{Group, Misses};
+
+/// What answers are made from.
+#[derive(Clone)]
+pub struct Sources {
+    /// The recorded rows.
+    pub index: bbb_row_index::Index,
+    /// The build events, which name execution logs.
+    pub builds: bbb_build_events::Builds,
+    /// Actions, their inputs and their results.
+    pub instances: Arc<bbb_store::Instances>,
+    /// The rules that mask secrets.
+    pub redaction: Arc<bbb_build_events::Redaction>,
+}
+
+/// A source is unavailable; retry.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant is the error of one source")]
+pub enum Error {
+    #[error(transparent)]
+    Index(#[from] bbb_row_index::Error),
+    #[error(transparent)]
+    Events(#[from] bbb_build_events::Error),
+    #[error(transparent)]
+    Cache(#[from] bbb_action_diff::Error),
+}
+
+impl From<bbb_store::Error> for Error {
+    fn from(error: bbb_store::Error) -> Self {
+        Self::Cache(error.into())
+    }
+}
+
+type Result<T, E = Error> = std::result::Result<T, E>;

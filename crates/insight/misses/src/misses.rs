@@ -1,0 +1,112 @@
+//! The explained runs of one build, and their sums by root cause.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbb_rows::{Baseline, Cause, MissReason, MissRow, Timestamp};
+use serde::Serialize;
+
+/// Why the actions of one build ran.
+#[derive(Debug, Default)]
+pub struct Misses {
+    /// Ordered by `ts`.
+    rows: Vec<MissRow>,
+    groups: Vec<Group>,
+    is_partial: bool,
+}
+
+/// The actions that ran for the same root causes, or without one for the same reason. An action with several causes
+/// can be in several groups.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Group {
+    /// The causes that exactly these actions have.
+    pub causes: Vec<Cause>,
+    /// The reason of the first action.
+    pub reason: MissReason,
+    /// The number of actions.
+    pub actions: u64,
+    /// How many of them have further causes.
+    pub with_other_causes: u64,
+    /// Their run time.
+    pub exec_us: u64,
+    /// Whether actions whose causes are not all known may belong here too.
+    pub is_lower_bound: bool,
+    /// Whose builds they were compared with.
+    pub baselines: BTreeSet<Baseline>,
+    /// The `ts` and digest of the first action.
+    #[serde(skip)]
+    pub first: (Timestamp, String),
+}
+
+impl Misses {
+    /// Sums up `rows`. `is_partial` says whether runs were left out for their number.
+    pub(crate) fn new(mut rows: Vec<MissRow>, is_partial: bool) -> Self {
+        rows.sort_by(|a, b| (a.ts, &a.action).cmp(&(b.ts, &b.action)));
+        rows.dedup_by(|a, b| (a.ts, &a.action) == (b.ts, &b.action));
+        Self { groups: groups(&rows, is_partial), rows, is_partial }
+    }
+
+    /// One row for each explained run, earliest first.
+    pub fn rows(&self) -> &[MissRow] {
+        &self.rows
+    }
+
+    /// The groups, the largest first.
+    pub fn groups(&self) -> &[Group] {
+        &self.groups
+    }
+
+    /// The number of runs whose reason is not the one that the recording node gave.
+    pub fn corrections(&self) -> u64 {
+        self.rows.iter().filter(|row| row.reason != row.first_reason).count() as u64
+    }
+
+    /// Whether only the first [`MAX_COMPARED`](crate::MAX_COMPARED) runs were compared, or none.
+    pub fn is_partial(&self) -> bool {
+        self.is_partial
+    }
+
+    /// The row of the run that ended at `ts`, and whose digest begins with `hash`.
+    pub fn get(&self, ts: Timestamp, hash: &str) -> Option<&MissRow> {
+        let later = &self.rows[self.rows.partition_point(|row| row.ts < ts)..];
+        later.iter().take_while(|row| row.ts == ts).find(|row| row.action.starts_with(hash))
+    }
+}
+
+fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
+    let mut by_cause = BTreeMap::<Cause, Vec<usize>>::new();
+    let mut by_reason = BTreeMap::<MissReason, Vec<usize>>::new();
+    for (at, row) in rows.iter().enumerate() {
+        row.causes().for_each(|cause| by_cause.entry(cause).or_default().push(at));
+        if row.causes.is_empty() {
+            by_reason.entry(row.reason).or_default().push(at);
+        }
+    }
+    let mut by_members = BTreeMap::<Vec<usize>, Vec<Cause>>::new();
+    for (cause, members) in by_cause {
+        by_members.entry(members).or_default().push(cause);
+    }
+    let incomplete_rows = rows.iter().filter(|row| row.more_causes).count();
+    let group = |(members, causes): (Vec<usize>, Vec<Cause>)| {
+        let members = || members.iter().map(|&at| &rows[at]);
+        let first = members().next()?;
+        let has_others =
+            |row: &&MissRow| row.more_causes || row.causes.lines().count() > causes.len();
+        let may_lack_rows = members().filter(|row| row.more_causes).count() < incomplete_rows;
+        Some(Group {
+            reason: first.reason,
+            actions: members().count() as u64,
+            with_other_causes: members().filter(has_others).count() as u64,
+            exec_us: members().fold(0, |sum, row| row.exec_us.saturating_add(sum)),
+            is_lower_bound: is_partial || (may_lack_rows && !causes.is_empty()),
+            baselines: members().map(|row| row.baseline).collect(),
+            first: (first.ts, first.action.clone()),
+            causes,
+        })
+    };
+    let without_causes = by_reason.into_values().map(|members| (members, Vec::new()));
+    let mut groups: Vec<_> =
+        by_members.into_iter().chain(without_causes).filter_map(group).collect();
+    groups.sort_by_key(|group| (Reverse((group.actions, group.exec_us)), group.first.0));
+    groups
+}

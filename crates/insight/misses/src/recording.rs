@@ -1,0 +1,104 @@
+//! Stores the rows of `misses` once a build has ended.
+//!
+//! Each node stores the rows for the runs that it recorded, so a cluster needs no coordination to store them once.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bbb_lifecycle::TaskGroup;
+use bbb_row_archive::Journal;
+use bbb_rows::{BuildStatus, Fact};
+use bbb_sync::with_causes;
+use tokio::time::{Instant, sleep};
+
+use crate::explainer::{Explainer, stored_and_new};
+use crate::{Result, Sources};
+
+/// After this time without a run, the journal has the rows of all nodes.
+pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
+const TICK: Duration = Duration::from_secs(1);
+/// The most builds that wait. Further ones keep their first reasons in the totals.
+const MAX_WAITING: usize = 10_000;
+/// How long after its last run a build is given up, if it still runs or its sources are unavailable.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(6 * 3600);
+
+impl Explainer {
+    /// Stores the reasons of the runs that the node `node` recorded. `active` returns the invocations with new runs.
+    pub fn spawn_recording(
+        &self,
+        node: String,
+        journal: Journal,
+        active: impl Fn() -> Vec<String> + Send + Sync + 'static,
+        tasks: &TaskGroup,
+    ) {
+        let recording = Recording { sources: self.sources().clone(), node, journal };
+        let stop = tasks.stop();
+        tasks.spawn("miss recording", async move {
+            stop.until_requested(recording.run(active)).await;
+        });
+    }
+}
+
+pub(crate) struct Recording {
+    pub(crate) sources: Sources,
+    pub(crate) node: String,
+    pub(crate) journal: Journal,
+}
+
+struct Waiting {
+    last_run: Instant,
+    due: Instant,
+}
+
+impl Recording {
+    async fn run(&self, active: impl Fn() -> Vec<String>) {
+        let mut waiting = HashMap::<String, Waiting>::new();
+        loop {
+            let now = Instant::now();
+            for id in active() {
+                if waiting.len() < MAX_WAITING || waiting.contains_key(&id) {
+                    waiting.insert(id, Waiting { last_run: now, due: now + SETTLED_AFTER });
+                }
+            }
+            let next =
+                waiting.iter_mut().filter(|(_, it)| it.due <= now).min_by_key(|(_, it)| it.due);
+            let Some((id, build)) = next else {
+                sleep(TICK).await;
+                continue;
+            };
+            let is_done = self.record(id).await.unwrap_or_else(|error| {
+                tracing::debug!(
+                    id,
+                    error = with_causes(&error),
+                    "Failed to explain a build's misses; retrying"
+                );
+                false
+            });
+            // The longer a build has been quiet, the less often it is asked about.
+            build.due = Instant::now() + SETTLED_AFTER.max(build.last_run.elapsed() / 4);
+            if is_done || build.last_run.elapsed() > GIVE_UP_AFTER {
+                let id = id.clone();
+                waiting.remove(&id);
+            }
+        }
+    }
+
+    /// Returns `false` if it is too early: execution logs arrive with the last event, and history takes time to load.
+    pub(crate) async fn record(&self, id: &str) -> Result<bool> {
+        let index = &self.sources.index;
+        // Rows that are still queued would be missed, or stored twice.
+        self.journal.flush().await.map_err(bbb_row_index::Error::from)?;
+        let build = index.build(id).await?;
+        if index.status().days_to_load > 0 {
+            return Ok(false);
+        }
+        let Some(build) = build else { return Ok(true) };
+        if build.row.status == BuildStatus::Running {
+            return Ok(false);
+        }
+        let (_, new) = stored_and_new(&self.sources, &build).await?;
+        let own = new.into_iter().filter(|row| row.node == self.node);
+        self.journal.append(own.map(Fact::from).collect()).await;
+        Ok(true)
+    }
+}

@@ -1,0 +1,187 @@
+//! The action rows of a build, in a form small enough to keep hundreds of thousands in memory.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::sync::Arc;
+
+use bbb_action_diff::action_digest;
+use bbb_digest::Digest;
+use bbb_row_index::{Index, Key};
+use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
+
+use crate::Result;
+
+/// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) digest: Digest,
+    pub(crate) ts: Timestamp,
+    /// For a run that followed a failed lookup, the time of that lookup.
+    pub(crate) started: Timestamp,
+    pub(crate) was_looked_up: bool,
+    pub(crate) outcome: Outcome,
+    pub(crate) miss_reason: MissReason,
+    pub(crate) has_result: bool,
+    pub(crate) failed: bool,
+    pub(crate) exec_us: u64,
+    pub(crate) output_bytes: u64,
+    pub(crate) shape: u64,
+    /// `None` if nothing identifies the action's job.
+    pub(crate) job: Option<Job>,
+    pub(crate) instance: Arc<str>,
+    pub(crate) node: Arc<str>,
+    pub(crate) invocation: Arc<str>,
+    pub(crate) tool: Arc<str>,
+    pub(crate) target: Arc<str>,
+    pub(crate) mnemonic: Arc<str>,
+    pub(crate) output: Box<str>,
+}
+
+/// Hashes that are equal for the versions of an action, which differ in their inputs or command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Job {
+    pub(crate) in_any_configuration: u64,
+    pub(crate) exact: u64,
+}
+
+impl Job {
+    pub(crate) fn of(row: &ActionRow) -> Option<Self> {
+        if row.shape == 0 {
+            return None;
+        }
+        if !is_test(&row.mnemonic, &row.target) {
+            let exact = hash((row.shape, &row.output));
+            return Some(Self { in_any_configuration: row.shape, exact });
+        }
+        // A test writes only some of the outputs that it declares, and a cache hit shows only those.
+        let test = hash((&row.instance, &row.target, writes_report(&row.output)));
+        let folder = row.output.rsplit_once("/test.").map_or("", |(folder, _)| folder);
+        Some(Self { in_any_configuration: test, exact: hash((test, folder)) })
+    }
+}
+
+impl Request {
+    pub(crate) fn of(row: &ActionRow, names: &mut Names) -> Option<Self> {
+        Some(Self {
+            digest: action_digest(row)?,
+            ts: row.ts,
+            started: row.started(),
+            was_looked_up: row.outcome == Outcome::Miss,
+            outcome: row.outcome,
+            miss_reason: row.miss_reason,
+            has_result: row.exit_code.is_some(),
+            failed: row.failed(),
+            exec_us: row.exec_us,
+            output_bytes: row.output_bytes,
+            shape: row.shape,
+            job: Job::of(row),
+            instance: names.intern(&row.instance),
+            node: names.intern(&row.node),
+            invocation: names.intern(&row.invocation),
+            tool: names.intern(&row.tool),
+            target: names.intern(&row.target),
+            mnemonic: names.intern(&row.mnemonic),
+            output: row.output.as_str().into(),
+        })
+    }
+
+    /// A key that the rows of all versions of the action have.
+    pub(crate) fn job_key(&self) -> Key {
+        if self.is_test() {
+            Key::Target(self.target.to_string())
+        } else {
+            Key::Shape(self.shape.cast_signed())
+        }
+    }
+
+    pub(crate) fn is_test(&self) -> bool {
+        is_test(&self.mnemonic, &self.target)
+    }
+
+    /// Whether this is the action that Bazel runs after a test that wrote no `test.xml`.
+    pub(crate) fn is_test_report(&self) -> bool {
+        self.is_test() && writes_report(&self.output)
+    }
+
+    /// `hash/size`, as in rows.
+    pub(crate) fn action(&self) -> String {
+        format!("{}/{}", self.digest.hex(), self.digest.size_bytes())
+    }
+
+    /// The row that gives this run a reason, so far without causes.
+    pub(crate) fn miss_row(&self, reason: MissReason) -> MissRow {
+        MissRow {
+            ts: self.ts,
+            instance: self.instance.to_string(),
+            node: self.node.to_string(),
+            invocation: self.invocation.to_string(),
+            target: self.target.to_string(),
+            mnemonic: self.mnemonic.to_string(),
+            output: self.output.to_string(),
+            action: self.action(),
+            exec_us: self.exec_us,
+            reason,
+            first_reason: self.miss_reason,
+            ..MissRow::default()
+        }
+    }
+}
+
+/// Stores each repeated name once.
+#[derive(Default)]
+pub(crate) struct Names(HashSet<Arc<str>>);
+
+impl Names {
+    fn intern(&mut self, name: &str) -> Arc<str> {
+        self.0.get(name).cloned().unwrap_or_else(|| {
+            let name = Arc::from(name);
+            self.0.insert(Arc::clone(&name));
+            name
+        })
+    }
+}
+
+/// The hits and runs of one build, ordered by their start.
+#[derive(Default)]
+pub(crate) struct Requests(pub(crate) Vec<Request>);
+
+impl Requests {
+    pub(crate) async fn load(index: &Index, id: &str) -> Result<Self> {
+        let mut names = Names::default();
+        let all = index.map_actions_of(id, move |row| Request::of(&row, &mut names)).await?;
+        Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(Self::new(all))).await?)
+    }
+
+    /// Merges each failed lookup into the run that followed it.
+    pub(crate) fn new(mut all: Vec<Request>) -> Self {
+        all.sort_by_cached_key(|request| (request.ts, request.outcome.ran(), request.digest));
+        let mut lookups = HashMap::new();
+        all.retain_mut(|request| {
+            if request.outcome == Outcome::Miss {
+                lookups.insert(request.digest, request.started);
+            } else if let Some(&started) = lookups.get(&request.digest) {
+                request.was_looked_up = true;
+                request.started = request.started.min(started);
+            }
+            request.outcome != Outcome::Miss
+        });
+        all.sort_by_cached_key(|request| (request.started, request.ts));
+        Self(all)
+    }
+
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &Request> {
+        self.0.iter().filter(|request| request.outcome.ran())
+    }
+}
+
+pub(crate) fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+fn is_test(mnemonic: &str, target: &str) -> bool {
+    mnemonic == "TestRunner" && !target.is_empty()
+}
+
+fn writes_report(first_output: &str) -> bool {
+    first_output.ends_with("/test.xml")
+}

@@ -1,0 +1,294 @@
+//! Follows changed generated inputs back to the sources, options and variables that changed them.
+//!
+//! A step is taken only with proof: one version of the generating action wrote the earlier content of the input, and
+//! another wrote the later content. Without that proof the generated file itself is the cause.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+
+use bbb_action_diff::{Changes, FileChange, TreeEntry, TreeNode, around_configuration};
+use bbb_digest::Digest;
+use bbb_rows::{Cause, CauseKind, Change, Outcome};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+use crate::Result;
+use crate::comparer::{Compared, Comparer};
+use crate::earlier::Earlier;
+use crate::request::{Names, Request, Requests};
+
+/// The most causes of one action.
+const MAX_CAUSES: usize = 20;
+/// The most inputs for which one analysis searches the history, and the longest chain of such searches.
+const MAX_SEARCHES: usize = 200;
+const MAX_DEPTH: usize = 16;
+/// How many rows one such search reads, and how many actions it tries.
+const SEARCHED_ROWS: usize = 64;
+const TRIED_ACTIONS: usize = 4;
+
+/// The root causes of one action.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Roots {
+    pub(crate) causes: BTreeSet<Cause>,
+    /// Whether there may be further ones.
+    pub(crate) has_more: bool,
+}
+
+impl Roots {
+    fn add(&mut self, cause: Cause) {
+        self.causes.insert(cause);
+        if self.causes.len() > MAX_CAUSES {
+            self.causes.pop_last();
+            self.has_more = true;
+        }
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.has_more |= other.has_more;
+        other.causes.iter().cloned().for_each(|cause| self.add(cause));
+    }
+}
+
+/// The outputs of a run, and of the version that it was compared with.
+#[derive(Default)]
+pub(crate) struct Outputs {
+    pub(crate) before: Vec<TreeEntry>,
+    pub(crate) after: Vec<TreeEntry>,
+}
+
+/// Knows which action of a build wrote which file. It must see the runs in the order of their start.
+pub(crate) struct Tracer<'a> {
+    comparer: &'a Comparer<'a>,
+    earlier: &'a Earlier,
+    /// The runs by the content of their output files.
+    writers: HashMap<Digest, Vec<&'a Request>>,
+    /// The roots of each change of a file from one content to another.
+    changed_files: HashMap<(Digest, Digest), Option<Roots>>,
+    /// The roots of each changed output directory, and the build that it was compared with.
+    changed_directories: HashMap<String, (&'a str, Roots)>,
+    /// The roots of each test, by its label.
+    tests: HashMap<&'a str, Roots>,
+    hits_by_folder: HashMap<&'a str, Vec<&'a Request>>,
+    hits_by_size: HashMap<u64, Vec<&'a Request>>,
+    searches: usize,
+}
+
+impl<'a> Tracer<'a> {
+    pub(crate) fn new(comparer: &'a Comparer<'a>, earlier: &'a Earlier, all: &'a Requests) -> Self {
+        let mut hits_by_folder = HashMap::<_, Vec<_>>::new();
+        let mut hits_by_size = HashMap::<_, Vec<_>>::new();
+        for hit in all.0.iter().filter(|request| request.outcome == Outcome::Hit) {
+            hits_by_folder.entry(folder(&hit.output)).or_default().push(hit);
+            hits_by_size.entry(hit.output_bytes).or_default().push(hit);
+        }
+        Self {
+            comparer,
+            earlier,
+            writers: HashMap::new(),
+            changed_files: HashMap::new(),
+            changed_directories: HashMap::new(),
+            tests: HashMap::new(),
+            hits_by_folder,
+            hits_by_size,
+            searches: 0,
+        }
+    }
+
+    /// The roots of `run`, which the later runs that read its `outputs` inherit.
+    pub(crate) async fn trace(
+        &mut self,
+        run: &'a Request,
+        compared: &Compared<'a>,
+        outputs: &Outputs,
+    ) -> Result<Roots> {
+        if run.is_test_report() {
+            // Its log and its arguments differ with each run of the test.
+            return Ok(self.tests.get(&*run.target).cloned().unwrap_or_default());
+        }
+        let roots = self.roots(compared.earlier, run, &compared.changes, 0).await?;
+        if run.is_test() {
+            self.tests.insert(&run.target, roots.clone());
+        }
+        let before: HashMap<_, _> = outputs.before.iter().map(|it| (&it.name, &it.node)).collect();
+        for TreeEntry { name, node } in &outputs.after {
+            match (before.get(name), node) {
+                (Some(TreeNode::File { digest: old, .. }), TreeNode::File { digest, .. }) => {
+                    self.note_change(*old, *digest, &roots);
+                }
+                (Some(&old), TreeNode::Tree { .. } | TreeNode::Directory { .. }) if old != node => {
+                    let compared_with = &*compared.earlier.invocation;
+                    self.changed_directories.insert(name.clone(), (compared_with, roots.clone()));
+                }
+                _ => {}
+            }
+            if let TreeNode::File { digest, .. } = node {
+                self.writers.entry(*digest).or_default().push(run);
+            }
+        }
+        Ok(roots)
+    }
+
+    /// Two actions can make the same change to their outputs. It is then not known whose output an input is.
+    fn note_change(&mut self, before: Digest, after: Digest, roots: &Roots) {
+        if before != after {
+            let known = self.changed_files.entry((before, after));
+            known
+                .and_modify(|known| _ = known.take_if(|known| known.causes != roots.causes))
+                .or_insert_with(|| Some(roots.clone()));
+        }
+    }
+
+    fn roots<'s>(
+        &'s mut self,
+        before: &'s Request,
+        after: &'s Request,
+        changes: &'s Changes,
+        depth: usize,
+    ) -> BoxFuture<'s, Result<Roots>> {
+        let roots = async move {
+            let mut roots = Roots { has_more: changes.inputs.truncated, ..Roots::default() };
+            for cause in &changes.settings {
+                let name =
+                    if cause.kind == CauseKind::Command { &*after.target } else { &cause.name };
+                roots.add(self.cause(cause.kind, cause.change, name));
+            }
+            for input in &changes.inputs.changes {
+                match self.follow(before, after, input, depth).await? {
+                    Some(inherited) => roots.merge(&inherited),
+                    None => roots.add(self.cause_of_input(after, input)),
+                }
+            }
+            Ok(roots)
+        };
+        roots.boxed()
+    }
+
+    /// The roots of an input that an action of this build generated.
+    async fn follow(
+        &mut self,
+        before: &Request,
+        after: &Request,
+        input: &FileChange,
+        depth: usize,
+    ) -> Result<Option<Roots>> {
+        // A source may have a copy among the outputs. Where outputs have a folder of their own, the path tells.
+        if is_generated(&after.output) && !is_generated(&input.path) {
+            return Ok(None);
+        }
+        let mut folders = input.path.match_indices('/').map(|(at, _)| &input.path[..at]);
+        if let Some((build, roots)) = folders.find_map(|path| self.changed_directories.get(path)) {
+            return Ok(self.earlier.share_origin(build, &before.invocation).then(|| roots.clone()));
+        }
+        let (Some(TreeNode::File { digest: old, .. }), Some(TreeNode::File { digest: new, .. })) =
+            (&input.before, &input.after)
+        else {
+            return Ok(None);
+        };
+        if let Some(known) = self.changed_files.get(&(*old, *new)) {
+            return Ok(known.clone());
+        }
+        if old == new || !is_generated(&input.path) || depth >= MAX_DEPTH {
+            return Ok(None);
+        }
+        let roots = self.search(before, &input.path, (*old, *new), depth).await?;
+        self.changed_files.insert((*old, *new), roots.clone());
+        Ok(roots)
+    }
+
+    /// Finds the two versions of the action that wrote an input, if its last comparison was not between those:
+    /// it was a cache hit, or ran again since `reader` did.
+    async fn search(
+        &mut self,
+        reader: &Request,
+        path: &str,
+        (old, new): (Digest, Digest),
+        depth: usize,
+    ) -> Result<Option<Roots>> {
+        if self.searches >= MAX_SEARCHES {
+            return Ok(Some(Roots { has_more: true, ..Roots::default() }));
+        }
+        self.searches += 1;
+        let candidates = self.possible_writers(path, new);
+        let Some(writer) = self.first_to_write(candidates, new).await? else { return Ok(None) };
+        let index = &self.comparer.sources.index;
+        let mut rows = index.of_shape(writer.shape, Some(reader.ts), SEARCHED_ROWS).await?;
+        // Another person's version can have the same output, and differ by that person's edits.
+        rows.retain(|row| self.earlier.share_origin(&row.invocation, &reader.invocation));
+        let mut names = Names::default();
+        let mut versions: Vec<_> =
+            rows.iter().filter_map(|it| Request::of(it, &mut names)).collect();
+        versions.dedup_by_key(|version| version.digest);
+        let versions = versions.iter().take(TRIED_ACTIONS).collect();
+        let Some(version) = self.first_to_write(versions, old).await? else { return Ok(None) };
+        let Some(changes) = self.comparer.compare(version, writer).await? else { return Ok(None) };
+        Ok(Some(self.roots(version, writer, &changes, depth + 1).await?))
+    }
+
+    /// Rows have only the first output of a cache hit, and the size of all.
+    fn possible_writers(&self, path: &str, content: Digest) -> Vec<&'a Request> {
+        let mut neighbours = self.hits_by_folder.get(folder(path)).cloned().unwrap_or_default();
+        neighbours.sort_by_cached_key(|hit| {
+            Reverse(hit.output.bytes().zip(path.bytes()).take_while(|(a, b)| a == b).count())
+        });
+        let lists = [
+            self.writers.get(&content),
+            Some(&neighbours),
+            self.hits_by_size.get(&content.size_bytes()),
+        ];
+        lists
+            .into_iter()
+            .flatten()
+            .flat_map(|list| list.iter().take(TRIED_ACTIONS))
+            .copied()
+            .collect()
+    }
+
+    async fn first_to_write<'r>(
+        &self,
+        requests: Vec<&'r Request>,
+        content: Digest,
+    ) -> Result<Option<&'r Request>> {
+        for request in requests {
+            let outputs = self.comparer.outputs(request).await?;
+            if outputs.iter().any(|output| output.node.digest() == Some(content)) {
+                return Ok(Some(request));
+            }
+        }
+        Ok(None)
+    }
+
+    fn cause_of_input(&self, reader: &Request, input: &FileChange) -> Cause {
+        let change = Change::between(input.before.as_ref(), input.after.as_ref());
+        let path = &*input.path;
+        if path == "." {
+            self.cause(CauseKind::Inputs, Change::Changed, "")
+        } else if let Some(path) = runfile(path) {
+            self.cause(CauseKind::File, change, path)
+        } else if !is_generated(path) {
+            self.cause(CauseKind::File, change, path)
+        } else if path.ends_with(".params") {
+            // Bazel writes long command lines to such files.
+            self.cause(CauseKind::Command, Change::Changed, &reader.target)
+        } else {
+            self.cause(CauseKind::Generated, change, path)
+        }
+    }
+
+    fn cause(&self, kind: CauseKind, change: Change, name: &str) -> Cause {
+        let masked = self.comparer.sources.redaction.text(name);
+        Cause::new(kind, change, masked.as_deref().unwrap_or(name))
+    }
+}
+
+fn folder(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(folder, _)| folder)
+}
+
+fn is_generated(path: &str) -> bool {
+    path.starts_with("bazel-out/") || around_configuration(path).is_some()
+}
+
+/// The path in the workspace of a file among the runfiles of a Bazel test or tool.
+fn runfile(path: &str) -> Option<&str> {
+    path.split_once(".runfiles/_main/").map(|(_, path)| path)
+}

@@ -1,0 +1,364 @@
+//! Moves rows from the journal into day files, expires old days and rewrites files to forget.
+//!
+//! Any number of compactors may run, and each may stop at any request:
+//! - A new version of a file contains all segments of the version that it was made from.
+//! - It is written only if that version was still current one request earlier. Two writers can both pass this check,
+//!   and the later one then undoes the additions of the other.
+//! - So a segment is deleted only after the files that contain it have stayed unchanged for
+//!   [`Schedule::settle_after`], when no such write can be under way.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    marker::PhantomData,
+    sync::Arc,
+    time::Duration,
+};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_rows::{Fact, Table, Timestamp};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    day::Day,
+    day_file::{DayFile, DayWriter, Footer, Summary},
+    error::{Error, Result, blocking},
+    segment::{Segment, decode_rows, encode_rows, schema_version},
+    segment_set::SegmentSet,
+    store::Store,
+    tombstone::{Tombstone, Tombstones},
+};
+
+/// The object whose age tells other nodes that a pass has begun. It only saves work.
+const MARKER: &str = "compactor";
+
+const CONCURRENT_REQUESTS: usize = 8;
+
+/// S3 dates a multipart upload by its start, so writing a file must take much less than `settle_after`.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// How long passes check that a tombstone was applied, in case its request failed or lost a race.
+const RECHECK_TOMBSTONES_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// How many imported rows of a table are handed to the encoder at once.
+const IMPORT_BATCH_ROWS: usize = 1024;
+
+/// When a compactor acts.
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule {
+    /// The time between passes.
+    pub pass_every: Duration,
+    /// A day is compacted once its oldest pending segment is this old.
+    pub compact_after: Duration,
+    /// How long a file stays unchanged before its segments are deleted.
+    pub settle_after: Duration,
+    /// A day is deleted once all of it is this old.
+    pub keep: Duration,
+}
+
+impl Schedule {
+    /// Compacts about once an hour.
+    pub const fn hourly(keep: Duration) -> Self {
+        Self {
+            pass_every: Duration::from_secs(10 * 60),
+            compact_after: Duration::from_secs(50 * 60),
+            settle_after: Duration::from_secs(30 * 60),
+            keep,
+        }
+    }
+}
+
+/// Maintains day files with summaries of the type `S`.
+#[derive(Debug)]
+pub struct Compactor<S> {
+    store: Store,
+    summary: PhantomData<fn() -> S>,
+}
+
+impl<S: Summary> Compactor<S> {
+    /// A compactor that does nothing until it is called or spawned.
+    pub fn new(store: Store) -> Self {
+        Self { store, summary: PhantomData }
+    }
+
+    /// Runs passes until `tasks` stops, taking turns with other nodes.
+    pub fn spawn(self, schedule: Schedule, tasks: &TaskGroup) {
+        let passes = async move {
+            loop {
+                sleep(schedule.pass_every.mul_f64(rand::random_range(1.0..1.2))).await;
+                match self.pass_if_due(schedule).await {
+                    Ok(()) => {}
+                    Err(error @ Error::Damaged(_)) => {
+                        tracing::warn!(%error, "Failed to compact recorded rows; they stay in the journal");
+                    }
+                    Err(error) => {
+                        tracing::info!(%error, "Postponed the compaction of recorded rows");
+                    }
+                }
+            }
+        };
+        let stop = tasks.stop();
+        tasks.spawn("compactor", async move {
+            stop.until_requested(passes).await;
+        });
+    }
+
+    /// Does all that is due at `now`, a time of the store's clock. A day that fails does not hold up the others.
+    pub async fn pass(&self, schedule: Schedule, now: Timestamp) -> Result<()> {
+        let tombstones = Arc::new(Tombstones::list(&self.store).await?);
+        let segments = Segment::list(&self.store, None).await?;
+        let files = DayFile::list(&self.store).await?;
+        let first_day = Day::of(before(now, schedule.keep));
+        let mut outcome = self.expire(first_day, &segments, &files, &tombstones).await;
+        let days: BTreeSet<_> = segments.iter().map(|segment| segment.day).collect();
+        for &day in days.range(first_day..) {
+            let files: Vec<_> = files.iter().filter(|file| file.day == day).cloned().collect();
+            if files.iter().any(|file| file.modified > before(now, schedule.settle_after)) {
+                continue;
+            }
+            let is_ours =
+                |segment: &Segment| segment.day == day && segment.schema <= schema_version();
+            let segments = segments.iter().copied().filter(is_ours).collect();
+            let due = before(now, schedule.compact_after);
+            outcome = outcome.and(self.compact_day(day, files, segments, due, &tombstones).await);
+        }
+        outcome
+            .and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
+    }
+
+    /// Stores a tombstone and removes its subject from the journal and the day files. It can be repeated after an error.
+    pub async fn forget(&self, tombstone: &Tombstone) -> Result<()> {
+        self.store.put(&tombstone.key(), Bytes::new()).await?;
+        let tombstones = Arc::new(Tombstones::list(&self.store).await?);
+        let mut segments = Segment::list(&self.store, None).await?;
+        segments.retain(|&segment| {
+            tables_of(segment).any(|table| tombstone.affects(table, segment.day))
+        });
+        let mut outcome = Ok(());
+        for segment in segments {
+            match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
+                Err(Error::Changed(_)) => {}
+                Err(Error::Damaged(cause)) => {
+                    outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())));
+                }
+                other => other?,
+            }
+        }
+        let files = DayFile::list(&self.store).await?;
+        outcome.and(match self.scrub_files(&files, &tombstones, tombstone.written).await {
+            Err(Error::Changed(_)) => {
+                self.scrub_files(&files, &tombstones, tombstone.written).await
+            }
+            other => other,
+        })
+    }
+
+    /// Writes rows of any tables straight to the files of a day that has none yet.
+    pub async fn import(&self, day: Day, rows: impl IntoIterator<Item = Fact>) -> Result<()> {
+        let mut tables = BTreeMap::new();
+        for row in rows {
+            let (writer, batch) = match tables.entry(row.table()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let writer =
+                        DayWriter::<S>::new(&self.store, row.table(), day, None, &Arc::default())?;
+                    entry.insert((writer, Vec::new()))
+                }
+            };
+            batch.push(row);
+            if batch.len() == IMPORT_BATCH_ROWS {
+                writer.add(Arc::default(), std::mem::take(batch)).await?;
+            }
+        }
+        for (mut writer, batch) in tables.into_values() {
+            writer.add(Arc::default(), batch).await?;
+            writer.commit(SegmentSet::default()).await?;
+        }
+        Ok(())
+    }
+
+    async fn pass_if_due(&self, schedule: Schedule) -> Result<()> {
+        let marker = Path::from(MARKER);
+        let marked_at = || async {
+            let meta = self.store.head(&marker).await?;
+            Result::<_>::Ok(Timestamp(meta.map_or(0, |meta| meta.last_modified.timestamp_micros())))
+        };
+        let age = Duration::from_micros(marked_at().await?.0.abs_diff(Timestamp::now().0));
+        if age < schedule.pass_every {
+            return Ok(());
+        }
+        self.store.put(&marker, Bytes::new()).await?;
+        // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
+        self.pass(schedule, marked_at().await?.min(Timestamp::now())).await
+    }
+
+    async fn expire(
+        &self,
+        first_day: Day,
+        segments: &[Segment],
+        files: &[DayFile],
+        tombstones: &Tombstones,
+    ) -> Result<()> {
+        let mut keys = Vec::new();
+        keys.extend(segments.iter().filter(|one| one.day < first_day).map(|one| one.key()));
+        keys.extend(files.iter().filter(|file| file.day < first_day).map(DayFile::key));
+        keys.extend(
+            tombstones
+                .all
+                .iter()
+                .filter(|one| Day::of(one.written) < first_day)
+                .map(Tombstone::key),
+        );
+        self.delete(keys).await
+    }
+
+    /// Deletes the segments that the settled `files` contain, and adds the others if one was written before `due`.
+    async fn compact_day(
+        &self,
+        day: Day,
+        files: Vec<DayFile>,
+        segments: Vec<Segment>,
+        due: Timestamp,
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<()> {
+        let mut footers = BTreeMap::new();
+        for file in files {
+            footers.insert(file.table, file.footer(&self.store).await?);
+        }
+        let lacks = |table, segment: Segment| {
+            segment.has(table)
+                && footers.get(&table).is_none_or(|old| !old.segments().contains(segment))
+        };
+        let (pending, compacted): (Vec<_>, Vec<_>) = segments
+            .into_iter()
+            .partition(|&segment| tables_of(segment).any(|table| lacks(table, segment)));
+        let mut outcome = self.delete(compacted.into_iter().map(Segment::key).collect()).await;
+        if pending.iter().all(|segment| segment.written > due) {
+            return outcome;
+        }
+        for &table in Table::ALL {
+            if pending.iter().any(|&segment| lacks(table, segment)) {
+                outcome = outcome
+                    .and(self.write(table, day, footers.get(&table), &pending, tombstones).await);
+            }
+        }
+        outcome
+    }
+
+    /// Writes the successor of `old`, with the rows of those `segments` that it lacks.
+    async fn write(
+        &self,
+        table: Table,
+        day: Day,
+        old: Option<&Footer>,
+        segments: &[Segment],
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<()> {
+        let mut writer =
+            DayWriter::<S>::new(&self.store, table, day, old.map(|old| &old.file), tombstones)?;
+        let written = timeout(WRITE_TIMEOUT, self.fill(&mut writer, table, old, segments)).await;
+        let written = written
+            .unwrap_or_else(|_| Err(Error::Unavailable("writing a day file took too long".into())));
+        if written.is_err() {
+            writer.abort().await;
+        }
+        written
+    }
+
+    async fn fill(
+        &self,
+        writer: &mut DayWriter<S>,
+        table: Table,
+        old: Option<&Footer>,
+        segments: &[Segment],
+    ) -> Result<()> {
+        let started = Instant::now();
+        let mut contained = old.map(|old| old.segments().clone()).unwrap_or_default();
+        if let Some(old) = old {
+            writer.carry_over(&self.store, old).await?;
+        }
+        let lacking = segments.iter().copied().filter(|&segment| !contained.contains(segment));
+        let (needed, unrelated): (Vec<_>, Vec<_>) = lacking.partition(|segment| segment.has(table));
+        // Listing these too keeps the runs of the set long.
+        unrelated.into_iter().for_each(|segment| contained.insert(segment));
+        let fetch = |segment: Segment| async move {
+            segment.fetch(&self.store).await.map(|content| (segment, content))
+        };
+        let mut fetched = stream::iter(needed).map(fetch).buffered(CONCURRENT_REQUESTS);
+        while let Some((segment, content)) = fetched.try_next().await? {
+            match blocking(move || decode_rows(&content, table, None)).await {
+                Ok(rows) => {
+                    writer.add(segment.to_string().into(), rows).await?;
+                    contained.insert(segment);
+                }
+                Err(error) => {
+                    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
+                }
+            }
+            // A long backlog takes several passes.
+            if started.elapsed() > WRITE_TIMEOUT / 2 {
+                break;
+            }
+        }
+        writer.commit(contained).await
+    }
+
+    /// Rewrites the files that have not applied a tombstone written at or after `since`.
+    async fn scrub_files(
+        &self,
+        files: &[DayFile],
+        tombstones: &Arc<Tombstones>,
+        since: Timestamp,
+    ) -> Result<()> {
+        let mut outcome = Ok(());
+        for &DayFile { table, day, .. } in files {
+            if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day)) {
+                match self.scrub_file(table, day, tombstones).await {
+                    Err(error @ Error::Unavailable(_)) => return Err(error),
+                    other => outcome = outcome.and(other),
+                }
+            }
+        }
+        outcome
+    }
+
+    async fn scrub_file(&self, table: Table, day: Day, tombstones: &Arc<Tombstones>) -> Result<()> {
+        let Some(current) = DayFile::find(&self.store, table, day).await? else { return Ok(()) };
+        let old = current.footer(&self.store).await?;
+        if old.has_applied(tombstones) {
+            return Ok(());
+        }
+        self.write(table, day, Some(&old), &[], tombstones).await
+    }
+
+    async fn scrub_segment(&self, segment: Segment, tombstones: Arc<Tombstones>) -> Result<()> {
+        let content = segment.fetch(&self.store).await?;
+        let scrubbed = blocking(move || {
+            let mut rows = Vec::new();
+            for table in tables_of(segment) {
+                rows.extend(decode_rows(&content, table, None)?);
+            }
+            tombstones.scrub(&mut rows).then(|| encode_rows(&rows)).transpose()
+        });
+        match scrubbed.await? {
+            None => Ok(()),
+            Some(_) if segment.schema > schema_version() => Err(Error::Newer(segment.to_string())),
+            Some(content) => self.store.put(&segment.key(), content).await,
+        }
+    }
+
+    async fn delete(&self, keys: Vec<Path>) -> Result<()> {
+        let deletes = stream::iter(keys).map(|key| async move { self.store.delete(&key).await });
+        deletes.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+    }
+}
+
+fn tables_of(segment: Segment) -> impl Iterator<Item = Table> {
+    Table::ALL.iter().copied().filter(move |&table| segment.has(table))
+}
+
+fn before(time: Timestamp, span: Duration) -> Timestamp {
+    Timestamp(time.0.saturating_sub(i64::try_from(span.as_micros()).unwrap_or(i64::MAX)))
+}

@@ -1,0 +1,241 @@
+//! Converts between rows and the column chunks of a Parquet row group.
+
+use std::{ops::Range, sync::Arc};
+
+use bbb_rows::{Column, ColumnType, Fact, Table, Value};
+use bytes::Bytes;
+use parquet::{
+    basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical, ZstdLevel},
+    column::{reader::ColumnReaderImpl, writer::ColumnWriter},
+    data_type::{BoolType, ByteArray, ByteArrayType, DataType, Int64Type},
+    file::{
+        metadata::{ColumnChunkMetaData, RowGroupMetaData},
+        properties::{EnabledStatistics, WriterProperties},
+        serialized_reader::SerializedPageReader,
+        writer::SerializedFileWriter,
+    },
+    schema::types::{ColumnDescriptor, Type},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    error::{Error, Result},
+    keys::{Key, text_of},
+};
+
+/// The most rows in a row group. A lookup reads whole groups.
+pub(super) const GROUP_ROWS: usize = 8192;
+
+/// The last column of every file. With it, other engines can add the journal without counting a row twice.
+const SEGMENT: Column = Column {
+    name: "segment",
+    kind: ColumnType::Text,
+    nullable: false,
+    doc: "The journal segment that the row came from.",
+    words: &[],
+};
+
+/// Writes to a buffer, which the caller empties after each row group.
+pub(super) type ParquetWriter = SerializedFileWriter<Vec<u8>>;
+
+pub(super) fn parquet_writer(table: Table) -> Result<ParquetWriter> {
+    let mut properties = WriterProperties::builder()
+        .set_compression(Compression::ZSTD(ZstdLevel::default()))
+        .set_offset_index_disabled(true)
+        .set_statistics_enabled(EnabledStatistics::None)
+        .set_column_statistics_enabled("ts".into(), EnabledStatistics::Chunk);
+    for column in columns(table).filter(|column| column.kind != ColumnType::Text) {
+        properties = properties.set_column_dictionary_enabled(column.name.into(), false);
+    }
+    let fields = columns(table).map(field).collect::<Result<_>>()?;
+    let schema = Type::group_type_builder(table.name()).with_fields(fields).build()?;
+    Ok(ParquetWriter::new(Vec::new(), Arc::new(schema), Arc::new(properties.build()))?)
+}
+
+/// Writes one row group. `segments` has an entry for each row.
+pub(super) fn write_group(
+    writer: &mut ParquetWriter,
+    table: Table,
+    rows: &[Fact],
+    segments: &[Arc<str>],
+) -> Result<()> {
+    let mut group = writer.next_row_group()?;
+    for (index, column) in columns(table).enumerate() {
+        let values: Vec<_> = if column.name == SEGMENT.name {
+            segments.iter().map(|name| Value::Text(name)).collect()
+        } else {
+            rows.iter().map(|row| row.get(index)).collect()
+        };
+        let mut chunk = group.next_column()?.ok_or_else(|| Error::damaged("too few columns"))?;
+        write_column(chunk.untyped(), column, &values)?;
+        chunk.close()?;
+    }
+    group.close()?;
+    Ok(())
+}
+
+fn write_column(
+    writer: &mut ColumnWriter<'_>,
+    column: &Column,
+    values: &[Value<'_>],
+) -> Result<()> {
+    let levels: Option<Vec<_>> = column
+        .nullable
+        .then(|| values.iter().map(|&value| i16::from(value != Value::Null)).collect());
+    let levels = levels.as_deref();
+    let present = values.iter().copied().filter(|value| !matches!(value, Value::Null));
+    match writer {
+        ColumnWriter::BoolColumnWriter(writer) => {
+            let flags: Vec<_> = present.map(|value| value == Value::Bool(true)).collect();
+            writer.write_batch(&flags, levels, None)?;
+        }
+        ColumnWriter::Int64ColumnWriter(writer) => {
+            let number = |value| if let Value::Int(number) = value { number } else { 0 };
+            writer.write_batch(&present.map(number).collect::<Vec<_>>(), levels, None)?;
+        }
+        ColumnWriter::ByteArrayColumnWriter(writer) => {
+            // One allocation serves the whole column.
+            let mut joined = Bytes::from(present.clone().map(text_of).collect::<String>());
+            let texts = present.map(|value| ByteArray::from(joined.split_to(text_of(value).len())));
+            writer.write_batch(&texts.collect::<Vec<_>>(), levels, None)?;
+        }
+        _ => return Err(Error::damaged("unexpected column type")),
+    }
+    Ok(())
+}
+
+/// Where a row group lies in its file. It is enough to decode the group without the footer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GroupLayout {
+    table: Table,
+    rows: usize,
+    /// The bytes of the file to pass to [`GroupLayout::decode`].
+    pub range: Range<u64>,
+    /// Offset within `range` and length of each column of this release; `None` if the file lacks it.
+    chunks: Vec<Option<(u64, u64)>>,
+}
+
+impl GroupLayout {
+    pub(super) fn of(table: Table, group: &RowGroupMetaData) -> Result<Self> {
+        let ranges = || group.columns().iter().map(ColumnChunkMetaData::byte_range);
+        let start = ranges().map(|(start, _)| start).min().unwrap_or(0);
+        let end = ranges().map(|(start, length)| start + length).max().unwrap_or(0);
+        let chunk = |column: &Column| {
+            let chunk =
+                group.columns().iter().find(|chunk| chunk.column_descr().name() == column.name)?;
+            let (offset, length) = chunk.byte_range();
+            Some((offset - start, length))
+        };
+        let rows = usize::try_from(group.num_rows()).ok().filter(|&rows| rows <= GROUP_ROWS);
+        let rows = rows.ok_or_else(|| Error::damaged("a row group is too large"))?;
+        Ok(Self { table, rows, range: start..end, chunks: columns(table).map(chunk).collect() })
+    }
+
+    /// The rows of the group, or those that match `key`.
+    pub fn decode(&self, bytes: &Bytes, key: Option<&Key>) -> Result<Vec<Fact>> {
+        let mut selected: Vec<_> = (0..self.rows).collect();
+        if let Some(key) = key {
+            let Some(column) = key.column(self.table) else { return Ok(Vec::new()) };
+            self.visit(bytes, column, &std::mem::take(&mut selected), &mut |row, value| {
+                if key.matches(value) {
+                    selected.push(row);
+                }
+            })?;
+        }
+        let mut rows = vec![self.table.empty_row(); selected.len()];
+        for column in 0..self.table.columns().len() {
+            self.visit(bytes, column, &selected, &mut |row, value| rows[row].set(column, value))?;
+        }
+        Ok(rows)
+    }
+
+    /// The column `segment`.
+    pub(super) fn segments(&self, bytes: &Bytes) -> Result<Vec<Arc<str>>> {
+        let all: Vec<_> = (0..self.rows).collect();
+        let mut names: Vec<_> = all.iter().map(|_| Arc::default()).collect();
+        let column = self.table.columns().len();
+        self.visit(bytes, column, &all, &mut |row, value| names[row] = text_of(value).into())?;
+        Ok(names)
+    }
+
+    /// Calls `visit` with the position in `selected` and the value, for each selected row that has one.
+    fn visit(
+        &self,
+        bytes: &Bytes,
+        index: usize,
+        selected: &[usize],
+        visit: &mut dyn FnMut(usize, Value<'_>),
+    ) -> Result<()> {
+        let Some(&Some((offset, length))) = self.chunks.get(index) else { return Ok(()) };
+        let column = self.table.columns().get(index).unwrap_or(&SEGMENT);
+        let level = i16::from(column.nullable);
+        let descriptor =
+            Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));
+        let chunk = ColumnChunkMetaData::builder(Arc::clone(&descriptor))
+            .set_compression(Compression::ZSTD(ZstdLevel::default()))
+            .set_data_page_offset(offset as i64)
+            .set_total_compressed_size(length as i64)
+            .build()?;
+        let pages =
+            Box::new(SerializedPageReader::new(Arc::new(bytes.clone()), &chunk, self.rows, None)?);
+        match column.kind {
+            ColumnType::Bool => {
+                let reader = ColumnReaderImpl::<BoolType>::new(descriptor, pages);
+                read_column(reader, selected, |row, &flag| visit(row, Value::Bool(flag)))
+            }
+            ColumnType::Int | ColumnType::Timestamp => {
+                let reader = ColumnReaderImpl::<Int64Type>::new(descriptor, pages);
+                read_column(reader, selected, |row, &number| visit(row, Value::Int(number)))
+            }
+            ColumnType::Text => {
+                let reader = ColumnReaderImpl::<ByteArrayType>::new(descriptor, pages);
+                read_column(reader, selected, |row, text| {
+                    visit(row, text.as_utf8().map_or(Value::Null, Value::Text));
+                })
+            }
+        }
+    }
+}
+
+fn read_column<T: DataType>(
+    mut reader: ColumnReaderImpl<T>,
+    selected: &[usize],
+    mut visit: impl FnMut(usize, &T::T),
+) -> Result<()> {
+    let mut levels = Vec::new();
+    let mut values = Vec::new();
+    let mut next_row = 0;
+    let mut position = 0;
+    for run in selected.chunk_by(|row, next| row + 1 == *next) {
+        levels.clear();
+        values.clear();
+        reader.skip_records(run[0] - next_row)?;
+        if reader.read_records(run.len(), Some(&mut levels), None, &mut values)?.0 < run.len() {
+            return Err(Error::damaged("a column is too short"));
+        }
+        // A column that cannot be null has no levels.
+        let present = (0..run.len()).filter(|&row| levels.get(row) != Some(&0));
+        present.zip(&values).for_each(|(row, value)| visit(position + row, value));
+        next_row = run[0] + run.len();
+        position += run.len();
+    }
+    Ok(())
+}
+
+fn columns(table: Table) -> impl Iterator<Item = &'static Column> {
+    table.columns().iter().chain([&SEGMENT])
+}
+
+fn field(column: &Column) -> Result<Arc<Type>> {
+    let (physical, logical) = match column.kind {
+        ColumnType::Bool => (Physical::BOOLEAN, None),
+        ColumnType::Int => (Physical::INT64, None),
+        ColumnType::Timestamp => {
+            (Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
+        }
+        ColumnType::Text => (Physical::BYTE_ARRAY, Some(LogicalType::String)),
+    };
+    let repetition = if column.nullable { Repetition::OPTIONAL } else { Repetition::REQUIRED };
+    let field = Type::primitive_type_builder(column.name, physical).with_logical_type(logical);
+    Ok(Arc::new(field.with_repetition(repetition).build()?))
+}

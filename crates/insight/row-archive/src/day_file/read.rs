@@ -1,0 +1,173 @@
+//! Lists day files and reads their footers and blocks.
+
+use std::ops::Range;
+
+use bbb_rows::{Table, Timestamp};
+use bytes::Bytes;
+use object_store::{ObjectMeta, path::Path};
+use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use serde::{Deserialize, Serialize};
+
+use super::columns::GroupLayout;
+use crate::{
+    day::Day,
+    error::{Error, Result, blocking},
+    keys::PartKeys,
+    segment::decompress,
+    segment_set::SegmentSet,
+    store::{Store, version_of},
+    tombstone::Tombstones,
+};
+
+const FOLDER: &str = "tables";
+
+/// The key of the [`Manifest`] in the footer's metadata.
+pub(super) const MANIFEST_KEY: &str = "buildbuildbuild";
+
+/// The size of the first read from the end of a file. Most footers fit.
+const TAIL_BYTES: u64 = 128 << 10;
+
+/// A Parquet file ends with the length of its footer and `PAR1`.
+const TRAILER_BYTES: usize = 8;
+
+/// One version of a day file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DayFile {
+    /// The table of its rows.
+    pub table: Table,
+    /// The day of its rows.
+    pub day: Day,
+    /// Changes with the content.
+    pub version: String,
+    /// The size of the file.
+    pub bytes: u64,
+    /// When it was written, by the store's clock.
+    pub modified: Timestamp,
+}
+
+/// What this crate adds to the Parquet footer, as JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) schema: u32,
+    pub(crate) summary_version: u32,
+    pub(crate) segments: SegmentSet,
+    /// The tombstones that were applied to all rows.
+    pub(crate) tombstones: Vec<String>,
+    pub(crate) blocks: Vec<Range<u64>>,
+    /// The CRC-32 of each row group, so that damage in transit is never copied into the next version.
+    pub(crate) checksums: Vec<u32>,
+}
+
+/// The footer of a day file.
+#[derive(Debug)]
+pub struct Footer {
+    /// The file that it belongs to.
+    pub file: DayFile,
+    /// The row groups, in the order in which the blocks describe them.
+    pub groups: Vec<GroupLayout>,
+    pub(crate) manifest: Manifest,
+    pub(super) parquet: ParquetMetaData,
+}
+
+/// Describes consecutive row groups. Stored with postcard and zstd.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Block {
+    /// The keys of each group.
+    pub groups: Vec<PartKeys>,
+    /// The encoded [`Summary`](crate::Summary) of their rows.
+    pub summary: Vec<u8>,
+}
+
+impl DayFile {
+    /// Lists the files of all tables that this release knows.
+    pub async fn list(store: &Store) -> Result<Vec<Self>> {
+        store.list(FOLDER, None, Self::parse).await
+    }
+
+    /// Reads a part of the file. Fails if this version was replaced.
+    pub async fn fetch(&self, store: &Store, range: Range<u64>) -> Result<Bytes> {
+        if range.is_empty() || range.end > self.bytes {
+            return Err(Error::Damaged(format!("{} is truncated", self.key())));
+        }
+        store.get_range(&self.key(), &self.version, range).await
+    }
+
+    /// Reads the footer.
+    pub async fn footer(self, store: &Store) -> Result<Footer> {
+        let last = |bytes| self.fetch(store, self.bytes.saturating_sub(bytes)..self.bytes);
+        let mut tail = last(TAIL_BYTES).await?;
+        let length = match tail.last_chunk::<TRAILER_BYTES>() {
+            Some(&[a, b, c, d, b'P', b'A', b'R', b'1']) => {
+                u32::from_le_bytes([a, b, c, d]) as usize
+            }
+            _ => return Err(Error::Damaged(format!("{} is not a Parquet file", self.key()))),
+        };
+        if length + TRAILER_BYTES > tail.len() {
+            tail = last((length + TRAILER_BYTES) as u64).await?;
+        }
+        let end = tail.len() - TRAILER_BYTES;
+        blocking(move || Footer::decode(self, &tail[end.saturating_sub(length)..end])).await
+    }
+
+    pub(crate) async fn find(store: &Store, table: Table, day: Day) -> Result<Option<Self>> {
+        Ok(store.head(&Self::key_of(table, day)).await?.as_ref().and_then(Self::parse))
+    }
+
+    pub(crate) fn key(&self) -> Path {
+        Self::key_of(self.table, self.day)
+    }
+
+    pub(super) fn key_of(table: Table, day: Day) -> Path {
+        Path::from(format!("{FOLDER}/{}/dt={day}/day.parquet", table.name()))
+    }
+
+    fn parse(meta: &ObjectMeta) -> Option<Self> {
+        let mut names = meta.location.as_ref().split('/').skip(1);
+        let file = Self {
+            table: Table::parse(names.next()?)?,
+            day: Day::parse(names.next()?.strip_prefix("dt=")?)?,
+            version: version_of(meta),
+            bytes: meta.size,
+            modified: Timestamp(meta.last_modified.timestamp_micros()),
+        };
+        (file.key() == meta.location).then_some(file)
+    }
+}
+
+impl Footer {
+    /// The segments whose rows of this table are in the file.
+    pub fn segments(&self) -> &SegmentSet {
+        &self.manifest.segments
+    }
+
+    /// Where the blocks lie. `None` if they have another version of the summary, or may describe forgotten rows.
+    pub fn blocks(&self, summary_version: u32, tombstones: &Tombstones) -> Option<&[Range<u64>]> {
+        let is_usable =
+            self.manifest.summary_version == summary_version && self.has_applied(tombstones);
+        is_usable.then_some(&self.manifest.blocks)
+    }
+
+    pub(crate) fn has_applied(&self, tombstones: &Tombstones) -> bool {
+        let needed = tombstones.affecting(self.file.table, self.file.day);
+        needed.iter().all(|name| self.manifest.tombstones.contains(name))
+    }
+
+    fn decode(file: DayFile, bytes: &[u8]) -> Result<Self> {
+        let parquet = ParquetMetaDataReader::decode_metadata(bytes)?;
+        let mut entries = parquet.file_metadata().key_value_metadata().into_iter().flatten();
+        let json = entries
+            .find(|entry| entry.key == MANIFEST_KEY)
+            .and_then(|entry| entry.value.as_deref());
+        let manifest = serde_json::from_str(json.unwrap_or_default())
+            .map_err(|error| Error::Damaged(format!("the manifest of {}: {error}", file.key())))?;
+        let groups = parquet.row_groups().iter().map(|group| GroupLayout::of(file.table, group));
+        Ok(Self { groups: groups.collect::<Result<_>>()?, file, manifest, parquet })
+    }
+}
+
+impl Block {
+    /// Decodes the bytes of one of [`Footer::blocks`].
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        postcard::from_bytes(&decompress(bytes)?).map_err(Error::damaged)
+    }
+}

@@ -1,0 +1,267 @@
+//! Writes the next version of a day file, holding one row group, one block and one upload part in memory.
+
+use std::{
+    mem::take,
+    sync::{Arc, Mutex},
+};
+
+use bbb_rows::{Fact, Table};
+use bytes::Bytes;
+use parquet::{
+    column::writer::ColumnCloseResult,
+    file::metadata::{KeyValue, RowGroupMetaData},
+};
+
+use super::{
+    columns::{GROUP_ROWS, GroupLayout, ParquetWriter, parquet_writer, write_group},
+    read::{Block, DayFile, Footer, MANIFEST_KEY, Manifest},
+};
+use crate::{
+    day::Day,
+    error::{Error, Result, blocking},
+    keys::PartKeys,
+    segment::{compress, schema_version},
+    segment_set::SegmentSet,
+    store::{Replacement, Store},
+    tombstone::Tombstones,
+};
+
+/// The most memory that the rows of one group take.
+const GROUP_BYTES: usize = 8 << 20;
+
+/// The most memory that a block takes while it is built. It is the same on all nodes, because each reads all blocks.
+const BLOCK_BYTES: usize = 24 << 20;
+
+/// Totals of rows. Day files store them, so that an index is built without reading the rows.
+pub trait Summary: Default + Send + 'static {
+    /// Grows whenever the encoding or its meaning changes.
+    const VERSION: u32;
+
+    /// Counts a row.
+    fn add(&mut self, row: &Fact);
+    /// About how much memory the summary takes.
+    fn heap_bytes(&self) -> usize;
+    /// The stored form.
+    fn encode(self) -> Result<Vec<u8>>;
+    /// Reads the stored form.
+    fn decode(bytes: &[u8]) -> Result<Self>;
+}
+
+/// A day file that is being written. Encoding runs on blocking threads.
+pub(crate) struct DayWriter<S> {
+    encoder: Arc<Mutex<Encoder<S>>>,
+    upload: Replacement,
+    tombstones: Arc<Tombstones>,
+}
+
+impl<S: Summary> DayWriter<S> {
+    /// Starts an empty file that will replace `old`.
+    pub(crate) fn new(
+        store: &Store,
+        table: Table,
+        day: Day,
+        old: Option<&DayFile>,
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<Self> {
+        let encoder = Encoder {
+            table,
+            parquet: parquet_writer(table)?,
+            manifest: Manifest {
+                schema: schema_version(),
+                summary_version: S::VERSION,
+                tombstones: tombstones.affecting(table, day),
+                ..Manifest::default()
+            },
+            tombstones: Arc::clone(tombstones),
+            rows: Vec::new(),
+            segments: Vec::new(),
+            row_bytes: 0,
+            groups: Vec::new(),
+            summary: S::default(),
+        };
+        Ok(Self {
+            encoder: Arc::new(Mutex::new(encoder)),
+            upload: store.replace(DayFile::key_of(table, day), old.map(|old| old.version.clone())),
+            tombstones: Arc::clone(tombstones),
+        })
+    }
+
+    /// Adds the rows of the old version, before any others. Unless they must change, they are not decoded.
+    pub(crate) async fn carry_over(&mut self, store: &Store, old: &Footer) -> Result<()> {
+        if old.manifest.schema > schema_version() || old.manifest.summary_version > S::VERSION {
+            return Err(Error::Newer(old.file.key().to_string()));
+        }
+        let blocks = old.blocks(S::VERSION, &self.tombstones);
+        let blocks = blocks.filter(|_| old.manifest.schema == schema_version());
+        for (index, layout) in old.groups.iter().cloned().enumerate() {
+            let bytes = old.file.fetch(store, layout.range.clone()).await?;
+            if old.manifest.checksums.get(index) != Some(&crc32fast::hash(&bytes)) {
+                return Err(Error::Damaged(format!("row group {index} of {}", old.file.key())));
+            }
+            if blocks.is_some() {
+                let group = old.parquet.row_group(index).clone();
+                self.encode(move |encoder| encoder.copy_group(&group, &layout, &bytes)).await?;
+            } else {
+                self.encode(move |encoder| encoder.rewrite_group(&layout, &bytes)).await?;
+            }
+        }
+        for range in blocks.unwrap_or_default() {
+            let bytes = old.file.fetch(store, range.clone()).await?;
+            self.encode(move |encoder| encoder.reopen_block(&bytes)).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds rows that came from the segment with this name.
+    pub(crate) async fn add(&mut self, segment: Arc<str>, rows: Vec<Fact>) -> Result<()> {
+        self.encode(move |encoder| {
+            rows.into_iter().try_for_each(|row| encoder.add(Arc::clone(&segment), row))
+        })
+        .await
+    }
+
+    /// Publishes the file as one that contains `segments`.
+    pub(crate) async fn commit(&mut self, segments: SegmentSet) -> Result<()> {
+        self.encode(|encoder| encoder.finish(segments)).await?;
+        self.upload.commit().await
+    }
+
+    pub(crate) async fn abort(&mut self) {
+        self.upload.abort().await;
+    }
+
+    async fn encode(
+        &mut self,
+        step: impl FnOnce(&mut Encoder<S>) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let encoder = Arc::clone(&self.encoder);
+        let output = blocking(move || {
+            let mut encoder = bbb_sync::lock(&encoder);
+            step(&mut encoder)?;
+            encoder.output().map(take)
+        });
+        self.upload.write(&output.await?).await
+    }
+}
+
+struct Encoder<S> {
+    table: Table,
+    parquet: ParquetWriter,
+    manifest: Manifest,
+    tombstones: Arc<Tombstones>,
+    // The open row group.
+    rows: Vec<Fact>,
+    segments: Vec<Arc<str>>,
+    row_bytes: usize,
+    // The open block.
+    groups: Vec<PartKeys>,
+    summary: S,
+}
+
+impl<S: Summary> Encoder<S> {
+    fn add(&mut self, segment: Arc<str>, mut row: Fact) -> Result<()> {
+        if self.tombstones.hides(&row) {
+            return Ok(());
+        }
+        self.tombstones.scrub_name(&mut row);
+        self.summary.add(&row);
+        self.row_bytes += row.memory_bytes();
+        self.rows.push(row);
+        self.segments.push(segment);
+        if self.rows.len() == GROUP_ROWS || self.row_bytes >= GROUP_BYTES {
+            self.close_group()?;
+        }
+        Ok(())
+    }
+
+    fn rewrite_group(&mut self, layout: &GroupLayout, bytes: &Bytes) -> Result<()> {
+        let mut rows = layout.segments(bytes)?.into_iter().zip(layout.decode(bytes, None)?);
+        rows.try_for_each(|(segment, row)| self.add(segment, row))
+    }
+
+    fn copy_group(
+        &mut self,
+        old: &RowGroupMetaData,
+        layout: &GroupLayout,
+        bytes: &Bytes,
+    ) -> Result<()> {
+        let within_bytes = |offset| offset - layout.range.start as i64;
+        let mut group = self.parquet.next_row_group()?;
+        for chunk in old.columns() {
+            let metadata = (chunk.clone().into_builder())
+                .set_data_page_offset(within_bytes(chunk.data_page_offset()))
+                .set_dictionary_page_offset(chunk.dictionary_page_offset().map(within_bytes));
+            let copy = ColumnCloseResult {
+                bytes_written: chunk.compressed_size() as u64,
+                rows_written: old.num_rows() as u64,
+                metadata: metadata.build()?,
+                bloom_filter: None,
+                column_index: None,
+                offset_index: None,
+            };
+            group.append_column(bytes, copy)?;
+        }
+        group.close()?;
+        self.manifest.checksums.push(crc32fast::hash(bytes));
+        Ok(())
+    }
+
+    fn close_group(&mut self) -> Result<()> {
+        if self.rows.is_empty() {
+            return Ok(());
+        }
+        let start = self.output()?.len();
+        write_group(&mut self.parquet, self.table, &self.rows, &self.segments)?;
+        let checksum = crc32fast::hash(&self.output()?[start..]);
+        self.manifest.checksums.push(checksum);
+        self.groups.push(PartKeys::of(self.table, &self.rows)?);
+        self.rows.clear();
+        self.segments.clear();
+        self.row_bytes = 0;
+        let key_bytes: usize = self.groups.iter().map(PartKeys::heap_bytes).sum();
+        if key_bytes + self.summary.heap_bytes() >= BLOCK_BYTES {
+            self.close_block()?;
+        }
+        Ok(())
+    }
+
+    /// Continues a block of the old version, so that a day's totals are not stored once for each hour.
+    fn reopen_block(&mut self, bytes: &[u8]) -> Result<()> {
+        self.close_block()?;
+        let block = Block::decode(bytes)?;
+        self.summary = S::decode(&block.summary)?;
+        self.groups = block.groups;
+        Ok(())
+    }
+
+    fn close_block(&mut self) -> Result<()> {
+        if self.groups.is_empty() {
+            return Ok(());
+        }
+        let block =
+            Block { groups: take(&mut self.groups), summary: take(&mut self.summary).encode()? };
+        let encoded = postcard::to_stdvec(&block).map_err(Error::damaged)?;
+        let start = self.parquet.bytes_written() as u64;
+        compress(&encoded)
+            .and_then(|bytes| self.parquet.write_all(&bytes))
+            .map_err(Error::damaged)?;
+        self.manifest.blocks.push(start..self.parquet.bytes_written() as u64);
+        Ok(())
+    }
+
+    fn finish(&mut self, segments: SegmentSet) -> Result<()> {
+        self.close_group()?;
+        self.close_block()?;
+        self.manifest.segments = segments;
+        let manifest = serde_json::to_string(&self.manifest).map_err(Error::damaged)?;
+        self.parquet.append_key_value_metadata(KeyValue::new(MANIFEST_KEY.to_owned(), manifest));
+        self.parquet.finish()?;
+        Ok(())
+    }
+
+    /// The bytes that are encoded and not yet uploaded.
+    fn output(&mut self) -> Result<&mut Vec<u8>> {
+        self.parquet.flush().map_err(Error::damaged)?;
+        Ok(self.parquet.inner_mut())
+    }
+}

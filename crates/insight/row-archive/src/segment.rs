@@ -1,0 +1,138 @@
+//! Segments of the journal: rows of one day as JSON lines, compressed with zstd.
+
+use std::{
+    fmt,
+    io::{self, Read as _},
+};
+
+use bbb_rows::{Fact, Table, Timestamp};
+use bytes::Bytes;
+use object_store::path::Path;
+
+use crate::{
+    day::Day,
+    error::{Error, Result},
+    keys::Key,
+    store::Store,
+};
+
+const FOLDER: &str = "journal";
+const SUFFIX: &str = ".jsonl.zst";
+
+/// Writers stay far below this size; it stops a damaged object from filling the memory.
+const MAX_DECOMPRESSED_BYTES: u64 = 256 << 20;
+
+/// A number that grows with every table, column and word that a release adds.
+pub fn schema_version() -> u32 {
+    let columns = Table::ALL.iter().flat_map(|table| table.columns());
+    columns.map(|column| 1 + column.words.len() as u32).sum()
+}
+
+/// The name of a segment. It tells readers whether they need the segment, and sorts by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Segment {
+    /// When the segment was closed.
+    pub written: Timestamp,
+    /// A random number for each run of a node.
+    pub writer: u64,
+    /// Counts the writer's segments.
+    pub number: u32,
+    /// The day of all its rows.
+    pub day: Day,
+    /// A bit for each table with rows, in the order of [`Table::ALL`].
+    pub tables: u64,
+    /// The writer's [`schema_version`].
+    pub schema: u32,
+}
+
+impl Segment {
+    /// Lists the journal, or the part of it written after a time, oldest first.
+    pub async fn list(store: &Store, after: Option<Timestamp>) -> Result<Vec<Self>> {
+        let after = after.map(|time| Path::from(format!("{FOLDER}/{:016}", time.0)));
+        let mut segments = store
+            .list(FOLDER, after.as_ref(), |meta| Self::parse(meta.location.filename()?))
+            .await?;
+        segments.sort_unstable();
+        segments.dedup();
+        Ok(segments)
+    }
+
+    /// Reads a name as it is displayed.
+    pub fn parse(name: &str) -> Option<Self> {
+        let mut fields = name.strip_suffix(SUFFIX)?.split('_');
+        let segment = Self {
+            written: Timestamp(fields.next()?.parse().ok()?),
+            writer: u64::from_str_radix(fields.next()?, 16).ok()?,
+            number: fields.next()?.parse().ok()?,
+            day: Day::parse(fields.next()?)?,
+            tables: u64::from_str_radix(fields.next()?, 16).ok()?,
+            schema: fields.next()?.parse().ok()?,
+        };
+        (segment.to_string() == name).then_some(segment)
+    }
+
+    /// Whether the segment has rows of a table.
+    pub fn has(self, table: Table) -> bool {
+        self.tables & (1 << table as u32) != 0
+    }
+
+    /// Downloads the content, for [`decode_rows`].
+    pub async fn fetch(self, store: &Store) -> Result<Bytes> {
+        store.get(&self.key()).await
+    }
+
+    pub(crate) fn key(self) -> Path {
+        Path::from(format!("{FOLDER}/{self}"))
+    }
+}
+
+impl fmt::Display for Segment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { written: Timestamp(written), writer, number, day, tables, schema } = self;
+        write!(f, "{written:016}_{writer:016x}_{number}_{day}_{tables:x}_{schema}{SUFFIX}")
+    }
+}
+
+/// The content of a segment with these rows.
+pub fn encode_rows(rows: &[Fact]) -> Result<Bytes> {
+    let mut lines = Vec::new();
+    for row in rows {
+        serde_json::to_writer(&mut lines, row).map_err(Error::damaged)?;
+        lines.push(b'\n');
+    }
+    compress(&lines).map_err(Error::damaged)
+}
+
+/// The rows of one table in a segment, or those of them that match `key`. Unknown columns are skipped.
+pub fn decode_rows(content: &[u8], table: Table, key: Option<&Key>) -> Result<Vec<Fact>> {
+    let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
+    let start = format!("{{\"{}\":", table.name());
+    let needle = key.map(Key::json_fragment).unwrap_or_default();
+    let mut rows = Vec::new();
+    for line in lines.lines().filter(|line| line.starts_with(&start) && line.contains(&needle)) {
+        rows.push(serde_json::from_str::<Fact>(line).map_err(Error::damaged)?);
+    }
+    if let Some(key) = key {
+        let column = key.column(table);
+        rows.retain(|row| column.is_some_and(|column| key.matches(row.get(column))));
+    }
+    Ok(rows)
+}
+
+pub(crate) fn compress(bytes: &[u8]) -> io::Result<Bytes> {
+    let mut compressor = zstd::bulk::Compressor::new(1)?;
+    compressor.include_checksum(true)?;
+    // The vector has the capacity of the input, which a queue of segments must not retain.
+    Ok(compressor.compress(bytes)?.into_boxed_slice().into())
+}
+
+pub(crate) fn decompress(compressed: &[u8]) -> Result<Vec<u8>> {
+    let decoder = zstd::Decoder::with_buffer(compressed).map_err(Error::damaged)?;
+    let mut limited = decoder.take(MAX_DECOMPRESSED_BYTES);
+    let mut bytes = Vec::new();
+    limited.read_to_end(&mut bytes).map_err(Error::damaged)?;
+    if compressed.is_empty() || limited.limit() == 0 {
+        return Err(Error::damaged("an object is empty or too large"));
+    }
+    Ok(bytes)
+}

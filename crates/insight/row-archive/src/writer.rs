@@ -1,0 +1,260 @@
+//! Writes a node's recorded rows to the journal.
+//!
+//! A node cannot know that a build has ended on another node, so it closes a segment when an invocation goes quiet.
+//! Closed segments wait in a bounded queue while the store is unavailable; rows that do not fit are counted as dropped.
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_rows::{Fact, Receiver, Recorder, Table, Timestamp};
+use bytes::Bytes;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+use crate::{
+    day::Day,
+    error::{Result, blocking},
+    keys::invocation_of,
+    segment::{Segment, encode_rows, schema_version},
+    store::Store,
+};
+
+/// How long rows gather in the recorder before the writer looks at them.
+const LINGER: Duration = Duration::from_millis(200);
+
+/// An invocation without new rows for this long may have ended.
+const QUIET_AFTER: Duration = Duration::from_millis(800);
+
+/// The longest wait of a row about a build or an action.
+const MAX_BUILD_DELAY: Duration = Duration::from_secs(10);
+
+/// The longest wait of any row.
+const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// The most memory that the rows of one segment take.
+const MAX_SEGMENT_BYTES: usize = 4 << 20;
+
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// A segment that has waited this long is reported by [`Journal::is_behind`].
+const BEHIND_AFTER: Duration = Duration::from_secs(5);
+
+/// How long the last segments may delay the exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The writing end of the journal. Clones share one queue.
+#[derive(Clone, Debug)]
+pub struct Journal(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    store: Store,
+    recorder: Recorder,
+    writer: u64,
+    max_segment_bytes: usize,
+    max_queued_bytes: usize,
+    queue: Mutex<Queue>,
+    queued: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    segments: VecDeque<Queued>,
+    bytes: usize,
+    next_number: u32,
+    has_overflowed: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Queued {
+    /// Fixed before the first attempt, so a repeated write cannot duplicate rows.
+    name: Segment,
+    content: Bytes,
+    rows: usize,
+    since: Instant,
+}
+
+impl Journal {
+    /// A journal that queues at most `max_queued_bytes` of compressed rows, and counts drops in `recorder`.
+    pub fn new(store: Store, recorder: Recorder, max_queued_bytes: usize) -> Self {
+        Self(Arc::new(Shared {
+            store,
+            recorder,
+            writer: rand::random(),
+            max_segment_bytes: MAX_SEGMENT_BYTES.min(max_queued_bytes / 2),
+            max_queued_bytes,
+            queue: Mutex::default(),
+            queued: Notify::new(),
+        }))
+    }
+
+    /// Writes the rows of `receiver` until `tasks` stops, and the remaining ones then.
+    pub fn spawn_writer(&self, receiver: Receiver, tasks: &TaskGroup) {
+        let journal = self.clone();
+        let stop = tasks.stop();
+        tasks.spawn("journal", async move {
+            tokio::join!(journal.collect(&receiver, &stop), stop.until_requested(journal.upload()));
+            if !matches!(timeout(SHUTDOWN_TIMEOUT, journal.flush()).await, Ok(Ok(()))) {
+                let rows = journal.queued_rows();
+                tracing::warn!(
+                    rows,
+                    "Failed to store recorded rows before the exit; pages will lack them"
+                );
+            }
+        });
+    }
+
+    /// Queues `rows` as segments.
+    pub async fn append(&self, rows: Vec<Fact>) {
+        let journal = self.clone();
+        if let Err(error) = blocking(move || journal.split(rows)).await {
+            tracing::error!(%error, "Failed to encode recorded rows; pages will lack them");
+        }
+    }
+
+    /// Stores all queued segments. They stay queued after an error.
+    pub async fn flush(&self) -> Result<()> {
+        loop {
+            let Some(first) = self.queue().segments.front().cloned() else { return Ok(()) };
+            self.0.store.put(&first.name.key(), first.content.clone()).await?;
+            let mut queue = self.queue();
+            if queue.segments.pop_front_if(|front| front.name == first.name).is_some() {
+                queue.bytes -= first.content.len();
+                queue.has_overflowed &= queue.bytes > 0;
+            }
+        }
+    }
+
+    /// The rows that wait for the store.
+    pub fn queued_rows(&self) -> usize {
+        self.queue().segments.iter().map(|segment| segment.rows).sum()
+    }
+
+    /// A sentence for users while the store does not take this node's rows.
+    pub fn is_behind(&self) -> Option<String> {
+        let waited = self.queue().segments.front()?.since.elapsed();
+        let seconds = waited.as_secs();
+        (waited >= BEHIND_AFTER).then(|| {
+            format!(
+                "{} recorded rows have waited up to {seconds} s to be stored.",
+                self.queued_rows()
+            )
+        })
+    }
+
+    async fn collect(&self, receiver: &Receiver, stop: &Stop) {
+        let mut open = OpenSegment::default();
+        while !stop.is_requested() {
+            let due = open.due();
+            tokio::select! {
+                rows = receiver.next_batch(LINGER) => open.add(rows),
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => open.add(receiver.take()),
+                () = stop.requested() => {}
+            }
+            if open.bytes >= self.0.max_segment_bytes
+                || open.due().is_some_and(|due| due <= Instant::now())
+            {
+                self.append(std::mem::take(&mut open).rows).await;
+            }
+        }
+        open.add(receiver.take());
+        self.append(open.rows).await;
+    }
+
+    async fn upload(&self) {
+        loop {
+            self.0.queued.notified().await;
+            while let Err(error) = self.flush().await {
+                tracing::debug!(%error, "Failed to store recorded rows; retrying");
+                sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+
+    fn split(&self, rows: Vec<Fact>) -> Result<()> {
+        let mut days = BTreeMap::<Day, (Vec<Fact>, usize)>::new();
+        for row in rows {
+            let day = Day::of(row.ts());
+            let (rows, bytes) = days.entry(day).or_default();
+            // The margin keeps a batch that just exceeds the limit in one segment.
+            if *bytes >= 2 * self.0.max_segment_bytes {
+                self.enqueue(day, &std::mem::take(rows))?;
+                *bytes = 0;
+            }
+            *bytes += row.memory_bytes();
+            rows.push(row);
+        }
+        days.into_iter().try_for_each(|(day, (rows, _))| self.enqueue(day, &rows))
+    }
+
+    fn enqueue(&self, day: Day, rows: &[Fact]) -> Result<()> {
+        let content = encode_rows(rows)?;
+        let mut queue = self.queue();
+        if queue.bytes + content.len() > self.0.max_queued_bytes {
+            if !std::mem::replace(&mut queue.has_overflowed, true) {
+                tracing::warn!(
+                    "Recorded rows arrive faster than they are stored; dropping new ones"
+                );
+            }
+            rows.iter().for_each(|row| self.0.recorder.count_dropped(row.table(), 1));
+            return Ok(());
+        }
+        let name = Segment {
+            written: Timestamp::now(),
+            writer: self.0.writer,
+            number: queue.next_number,
+            day,
+            tables: rows.iter().fold(0, |bits, row| bits | (1 << row.table() as u32)),
+            schema: schema_version(),
+        };
+        queue.next_number = queue.next_number.wrapping_add(1);
+        queue.bytes += content.len();
+        queue.segments.push_back(Queued { name, content, rows: rows.len(), since: Instant::now() });
+        self.0.queued.notify_one();
+        Ok(())
+    }
+
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        bbb_sync::lock(&self.0.queue)
+    }
+}
+
+/// Rows that are not queued yet.
+#[derive(Default)]
+struct OpenSegment {
+    rows: Vec<Fact>,
+    bytes: usize,
+    deadline: Option<Instant>,
+    last_row_of: HashMap<String, Instant>,
+}
+
+impl OpenSegment {
+    fn add(&mut self, rows: Vec<Fact>) {
+        let now = Instant::now();
+        let mut previous = None;
+        for row in &rows {
+            let invocation = invocation_of(row);
+            let is_of_build = invocation.is_some() || row.table() == Table::Actions;
+            let deadline = now + if is_of_build { MAX_BUILD_DELAY } else { MAX_DELAY };
+            self.deadline = Some(self.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
+            self.bytes += row.memory_bytes();
+            if let Some(id) = invocation
+                && previous.replace(id) != invocation
+            {
+                self.last_row_of.insert(id.to_owned(), now);
+            }
+        }
+        self.rows.extend(rows);
+    }
+
+    /// When to close the segment; `None` while it is empty.
+    fn due(&self) -> Option<Instant> {
+        self.last_row_of.values().map(|&last| last + QUIET_AFTER).chain(self.deadline).min()
+    }
+}

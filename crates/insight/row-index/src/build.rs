@@ -1,0 +1,199 @@
+//! Builds: what the rows of an invocation add up to, with or without build events.
+
+mod attempts;
+mod known;
+mod retries;
+pub(crate) mod runs;
+
+use bbb_row_archive::Day;
+use bbb_rows::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, RunId, Value};
+use rusqlite::{Connection, OptionalExtension as _};
+use serde::{Deserialize, Serialize};
+
+pub use self::attempts::Attempts;
+pub(crate) use self::known::Known;
+use crate::database::{TOTALS, insert, json_column, to_json, values_of};
+
+/// The gRPC status of an execution that its client gave up.
+const CANCELLED: u64 = 1;
+
+/// One run of a build tool. Its `row.invocation` is a [`RunId`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    /// The last row from its build events, or one made from its action rows.
+    pub row: InvocationRow,
+    /// Whether no build events are known. The status is then `Failed` if an action failed, otherwise `Unknown`.
+    pub synthesised: bool,
+    /// The sums of its action rows. If other runs have the same invocation id, the counts that the client reported.
+    pub totals: ActionTotals,
+}
+
+/// The sums of action rows. Each time is the sum of the column with its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ActionTotals {
+    /// Rows with the outcome `hit`.
+    pub hits: u64,
+    /// Rows with the outcome `miss`; see [`ActionTotals::misses`].
+    pub miss_rows: u64,
+    /// Rows with the outcome `executed`.
+    pub executed: u64,
+    /// Rows with the outcome `merged`.
+    pub merged: u64,
+    /// Rows with the outcome `uploaded`.
+    pub uploaded: u64,
+    /// Rows whose execution or command failed. A cancellation is no failure.
+    pub failed: u64,
+    /// Time in the queue.
+    pub queue_us: u64,
+    /// Time spent on inputs.
+    pub fetch_us: u64,
+    /// Time that commands ran.
+    pub exec_us: u64,
+    /// Time spent on outputs.
+    pub upload_us: u64,
+    /// Running time of reused results.
+    pub saved_us: u64,
+    /// CPU time of commands.
+    pub cpu_us: u64,
+}
+
+impl ActionTotals {
+    /// The number of cache misses.
+    pub fn misses(&self) -> u64 {
+        bbb_rows::misses(self.miss_rows, self.executed + self.merged + self.uploaded)
+    }
+
+    fn of(row: &ActionRow) -> Self {
+        let is = |outcome| u64::from(row.outcome == outcome);
+        Self {
+            hits: is(Outcome::Hit),
+            miss_rows: is(Outcome::Miss),
+            executed: is(Outcome::Executed),
+            merged: is(Outcome::Merged),
+            uploaded: is(Outcome::Uploaded),
+            failed: (row.failed() && row.status != CANCELLED).into(),
+            queue_us: row.queue_us,
+            fetch_us: row.fetch_us,
+            exec_us: row.exec_us,
+            upload_us: row.upload_us,
+            saved_us: row.saved_us,
+            cpu_us: row.cpu_us,
+        }
+    }
+
+    fn add(&mut self, mut other: Self) {
+        for (sum, term) in self.fields().into_iter().zip(other.fields()) {
+            *sum = sum.saturating_add(*term);
+        }
+    }
+
+    /// In the order of [`TOTALS`].
+    fn fields(&mut self) -> [&mut u64; TOTALS.len()] {
+        [
+            &mut self.hits,
+            &mut self.miss_rows,
+            &mut self.executed,
+            &mut self.merged,
+            &mut self.uploaded,
+            &mut self.failed,
+            &mut self.queue_us,
+            &mut self.fetch_us,
+            &mut self.exec_us,
+            &mut self.upload_us,
+            &mut self.saved_us,
+            &mut self.cpu_us,
+        ]
+    }
+}
+
+impl Build {
+    /// Fills the columns of a synthesised row that follow from the totals.
+    fn completed(mut self) -> Self {
+        let Self { row, synthesised: true, totals } = &mut self else { return self };
+        row.wall_us = row.ts.micros_since(row.started);
+        row.actions = totals.hits + totals.misses();
+        row.remote_hits = totals.hits;
+        row.remote_runs = totals.executed + totals.merged;
+        row.local_runs = totals.uploaded;
+        if totals.failed > 0 {
+            row.status = BuildStatus::Failed;
+        }
+        self
+    }
+}
+
+/// The tables that relate builds to each other.
+pub(crate) fn schema() -> String {
+    [runs::SCHEMA, retries::SCHEMA].concat()
+}
+
+/// The build with this [`RunId`].
+pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
+    let RunId { invocation, start_ms } = RunId::parse(id);
+    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let is_wanted = |build: &Build| start_ms.is_none_or(|ms| ms == known::start_ms(&build.row));
+    builds.into_iter().rfind(is_wanted).map(|build| with_status(db, build)).transpose()
+}
+
+pub(crate) fn add(db: &Connection, day: Day, mut known: Known) -> rusqlite::Result<()> {
+    let id = known.row.invocation.clone();
+    let mut select =
+        db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? AND day = ?")?;
+    if let Some(earlier) = select.query_row((&id, day.0), |row| json_column(row, 0)).optional()? {
+        let later = std::mem::replace(&mut known, earlier);
+        known.merge(later);
+    }
+    db.prepare_cached("REPLACE INTO build_days VALUES (?, ?, ?)")?.execute((
+        &id,
+        day.0,
+        to_json(&known)?,
+    ))?;
+    update_listing(db, &id)
+}
+
+pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
+    let mut delete =
+        db.prepare_cached("DELETE FROM build_days WHERE day = ? RETURNING invocation")?;
+    let ids = delete.query_map([day.0], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
+    ids.iter().try_for_each(|id| update_listing(db, id))
+}
+
+/// What all days know about an invocation id.
+fn known(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
+    let mut select =
+        db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? ORDER BY day DESC")?;
+    let mut days = select.query_map([invocation], |row| json_column::<Known>(row, 0))?;
+    let Some(mut known) = days.next().transpose()? else { return Ok(None) };
+    while !known.is_full()
+        && let Some(earlier) = days.next()
+    {
+        let later = std::mem::replace(&mut known, earlier?);
+        known.merge(later);
+    }
+    Ok(Some(known))
+}
+
+fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result<Build> {
+    if retries::next(db, &build.row)?.is_some() {
+        build.row.status = BuildStatus::Retried;
+    }
+    Ok(build)
+}
+
+/// Brings the rows of an invocation id in `builds` up to date.
+fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
+    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let former = runs::replace(db, invocation, &builds)?;
+    for id in former.iter().map(String::as_str).chain([invocation]) {
+        db.prepare_cached("DELETE FROM builds WHERE invocation = ?")?.execute([id])?;
+        retries::remove(db, id)?;
+    }
+    for Build { row, synthesised, mut totals } in builds {
+        let first = [Value::Int(Day::of(row.ts).0), Value::Bool(synthesised)];
+        let totals = totals.fields().map(|sum| *sum);
+        let values = first.into_iter().chain(totals.iter().map(Cell::to_value));
+        insert(db, "builds", values.chain(values_of(&row)))?;
+        retries::add(db, &row)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! Finds the other attempts of a build: runs with the same invocation id, and Bazel's own repetitions.
+
+use bbb_row_archive::Key;
+use bbb_rows::{Fact, MAX_RUNS, RunId, Table};
+use rusqlite::Connection;
+
+use super::{ActionTotals, Build, get, known, retries, with_status};
+use crate::{
+    error::Result,
+    index::{Index, Snapshot},
+    parts,
+};
+
+/// The most attempts that are returned.
+const MAX_ATTEMPTS: usize = 2 * MAX_RUNS;
+
+/// The attempts to run one command.
+#[derive(Clone, Debug, Default)]
+pub struct Attempts {
+    /// The earliest first. Nearly every command has one.
+    pub builds: Vec<Build>,
+    /// If several runs have the invocation id that was asked for, the sums of the action rows of all of them.
+    /// [`Index::action_totals`] has those of one.
+    pub shared_totals: Option<ActionTotals>,
+}
+
+impl Index {
+    /// All runs of the invocation in this [`RunId`], with the builds that repeat them or that they repeat.
+    pub async fn attempts(&self, id: &str) -> Result<Attempts> {
+        let invocation = RunId::parse(id.trim()).invocation.to_owned();
+        self.read(move |db| match attempts(db, &invocation)? {
+            none if none.builds.is_empty() => attempts(db, &invocation.to_ascii_lowercase()),
+            found => Ok(found),
+        })
+        .await
+    }
+
+    /// The sums of the action rows of one run. This reads the rows.
+    pub async fn action_totals(&self, id: &str) -> Result<ActionTotals> {
+        self.with_snapshot(|snapshot| action_totals(snapshot, Key::Invocation(id.to_owned()))).await
+    }
+}
+
+fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
+    let Some(known) = known(db, invocation)? else { return Ok(Attempts::default()) };
+    let totals = known.totals;
+    let runs = known.into_builds().into_iter().map(|build| with_status(db, build));
+    let mut builds = runs.collect::<rusqlite::Result<Vec<_>>>()?;
+    let shared_totals = (builds.len() > 1).then_some(totals);
+    let mut visited = 0;
+    while let Some(build) = builds.get(visited).filter(|_| builds.len() < MAX_ATTEMPTS) {
+        let linked = [retries::previous(db, &build.row)?, retries::next(db, &build.row)?];
+        for id in linked.into_iter().flatten() {
+            if builds.iter().all(|build| build.row.invocation != id) {
+                builds.extend(get(db, &id)?);
+            }
+        }
+        visited += 1;
+    }
+    builds.sort_by_key(|build| build.row.ts);
+    Ok(Attempts { builds, shared_totals })
+}
+
+async fn action_totals(snapshot: Snapshot, key: Key) -> Result<ActionTotals> {
+    let wanted = key.clone();
+    let find = move |db: &mut Connection| parts::find(db, Table::Actions, Some(&wanted), None);
+    let mut totals = ActionTotals::default();
+    for part in snapshot.session.run(find).await? {
+        for row in snapshot.rows(part, Some(key.clone())).await? {
+            if let Fact::Action(row) = row {
+                totals.add(ActionTotals::of(&row));
+            }
+        }
+    }
+    Ok(totals)
+}

@@ -1,0 +1,151 @@
+//! What some rows say about one invocation id, in a form that can be merged in any order.
+
+use bbb_rows::{ActionRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, Timestamp, spelling};
+use serde::{Deserialize, Serialize};
+
+use super::{ActionTotals, Build};
+
+/// The runs of one invocation id. Nearly every id has one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Known {
+    /// The latest run: the last row from its build events, or one made from its action rows.
+    pub(crate) row: InvocationRow,
+    synthesised: bool,
+    /// The sums of the action rows of all runs.
+    pub(super) totals: ActionTotals,
+    /// The other runs, the earliest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier: Vec<InvocationRow>,
+}
+
+impl Known {
+    pub(crate) fn of_row(row: &InvocationRow) -> Self {
+        Self { row: row.clone(), ..Self::default() }
+    }
+
+    pub(crate) fn of_action(action: &ActionRow) -> Self {
+        let row = InvocationRow {
+            ts: action.ts,
+            started: action.started(),
+            instance: action.instance.clone(),
+            node: action.node.clone(),
+            invocation: action.invocation.clone(),
+            build_id: action.build_id.clone(),
+            tool: action.tool.clone(),
+            tool_version: action.tool_version.clone(),
+            ..InvocationRow::default()
+        };
+        Self { row, synthesised: true, totals: ActionTotals::of(action), earlier: Vec::new() }
+    }
+
+    pub(crate) fn add_action(&mut self, action: &ActionRow) {
+        if self.synthesised && self.row.tool.is_empty() && !action.tool.is_empty() {
+            return self.merge(Self::of_action(action));
+        }
+        self.totals.add(ActionTotals::of(action));
+        if self.synthesised {
+            self.row.ts = self.row.ts.max(action.ts);
+            self.row.started = self.row.started.min(action.started());
+        }
+    }
+
+    /// Adds what other rows say about the same invocation id.
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.totals.add(other.totals);
+        match (self.synthesised, other.synthesised) {
+            (true, true) => {
+                let ts = self.row.ts.max(other.row.ts);
+                let started = self.row.started.min(other.row.started);
+                // Please names itself only when it executes.
+                if self.row.tool.is_empty() {
+                    self.row = other.row;
+                }
+                self.row.ts = ts;
+                self.row.started = started;
+            }
+            (true, false) => *self = Self { totals: self.totals, ..other },
+            (false, true) => {}
+            (false, false) => {
+                other.earlier.into_iter().chain([other.row]).for_each(|row| self.add_run(row));
+            }
+        }
+    }
+
+    /// Whether rows of earlier days can add no run.
+    pub(super) fn is_full(&self) -> bool {
+        self.earlier.len() + 1 >= MAX_RUNS
+    }
+
+    /// A build for each run, the earliest first, each under its [`RunId`].
+    pub(super) fn into_builds(self) -> Vec<Build> {
+        let Self { row, synthesised, totals, earlier } = self;
+        if earlier.is_empty() {
+            return vec![Build { row: respelled(row), synthesised, totals }.completed()];
+        }
+        let renamed = earlier.into_iter().map(|row| {
+            let run = RunId { invocation: &row.invocation, start_ms: Some(start_ms(&row)) };
+            InvocationRow { invocation: run.to_string(), ..row }
+        });
+        let build = |row| Build { totals: reported_totals(&row), row: respelled(row), synthesised };
+        renamed.chain([row]).map(build).collect()
+    }
+
+    fn add_run(&mut self, new: InvocationRow) {
+        let mut runs = std::mem::take(&mut self.earlier);
+        runs.push(std::mem::take(&mut self.row));
+        match runs.iter_mut().rfind(|run| !are_different_runs(run, &new)) {
+            Some(run) if authority(&new) >= authority(run) => *run = new,
+            Some(_) => {}
+            None => runs.push(new),
+        }
+        runs.sort_by_key(|run| (latest_possible_start(run), run.started));
+        runs.drain(..runs.len().saturating_sub(MAX_RUNS));
+        self.row = runs.pop().unwrap_or_default();
+        self.earlier = runs;
+    }
+}
+
+/// The start of a run in the form of a [`RunId`].
+pub(super) fn start_ms(row: &InvocationRow) -> u64 {
+    (row.started.0 / 1000).try_into().unwrap_or(0)
+}
+
+/// The start of a run by the nodes' clocks, late by the time that its last event took to arrive.
+pub(super) fn latest_possible_start(row: &InvocationRow) -> Timestamp {
+    Timestamp(row.ts.0.saturating_sub_unsigned(row.wall_us))
+}
+
+/// Whether the client reported the end of the run.
+pub(super) fn has_ended(row: &InvocationRow) -> bool {
+    !matches!(row.status, BuildStatus::Running | BuildStatus::Disconnected)
+}
+
+/// A row that lacks the first event, or a time in it, has an estimate for its start.
+fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
+    let knows_start = |row: &InvocationRow| !row.command.is_empty() && row.started != row.ts;
+    knows_start(one) && knows_start(other) && one.started != other.started
+}
+
+/// An end that the client reported beats any other row, whatever the clocks say.
+fn authority(row: &InvocationRow) -> impl Ord + use<> {
+    (has_ended(row), row.ts, row.status)
+}
+
+/// The client's own counts. The sums of rows cannot be divided among runs without reading the rows.
+fn reported_totals(row: &InvocationRow) -> ActionTotals {
+    ActionTotals {
+        hits: row.remote_hits,
+        miss_rows: row.remote_runs.saturating_add(row.local_runs),
+        executed: row.remote_runs,
+        ..ActionTotals::default()
+    }
+}
+
+/// Earlier releases stored these columns as the client sent them.
+fn respelled(mut row: InvocationRow) -> InvocationRow {
+    let InvocationRow { user_name, host, repo, branch, pattern, flags, .. } = &mut row;
+    [user_name, host, repo, branch, pattern, flags].into_iter().for_each(spelling::repair_encoding);
+    row.repo = spelling::repository(&row.repo).into_owned();
+    row.branch = spelling::branch(&row.branch).to_owned();
+    row
+}

@@ -1,0 +1,258 @@
+//! Queries for builds.
+
+use std::collections::{HashMap, HashSet};
+
+use bbb_row_archive::{Key, invocation_of};
+use bbb_rows::{BuildStatus, Table, Timestamp, spelling};
+use rusqlite::{Connection, params_from_iter, types::Value};
+use serde::Serialize;
+
+use crate::{
+    build::{self, Build},
+    database::to_json,
+    error::{Error, Result},
+    index::{Index, Snapshot},
+    parts,
+};
+
+const MAX_PAGE_BUILDS: usize = 1000;
+
+/// How many builds and parts one page of a search by target examines. The cursor continues from there.
+const MAX_CANDIDATES: usize = 5000;
+const MAX_PARTS_READ: usize = 64;
+
+/// Which builds to list. Values are trimmed, empty ones are ignored, and only `target` is case-sensitive.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BuildFilter {
+    /// The user.
+    pub user: Option<String>,
+    /// The branch.
+    pub branch: Option<String>,
+    /// The start of the commit hash.
+    pub commit: Option<String>,
+    /// The repository.
+    pub repo: Option<String>,
+    /// The label of a top-level target, or of the target of any action.
+    pub target: Option<String>,
+    /// The command, such as `test`.
+    pub command: Option<String>,
+    /// All target patterns, separated by spaces.
+    pub pattern: Option<String>,
+    /// Whether the role is `CI`.
+    pub in_ci: Option<bool>,
+    /// The CI job or the client's build id.
+    pub group: Option<String>,
+    /// The name of the client.
+    pub tool: Option<String>,
+    /// The start of the invocation id. Of several runs with one id, the latest matches.
+    pub id_prefix: Option<String>,
+    /// A part of the user, host, repository, branch, commit, command, pattern or tool.
+    pub text: Option<String>,
+    /// The outcome.
+    pub status: Option<BuildStatus>,
+    /// Builds that started at or after this time.
+    pub since: Option<Timestamp>,
+    /// Builds that started before this time.
+    pub until: Option<Timestamp>,
+}
+
+/// Builds, the latest start first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct BuildPage {
+    /// The builds. A search by target can return fewer than asked for before its end.
+    pub builds: Vec<Build>,
+    /// The cursor of the next page; `None` at the end.
+    pub next: Option<String>,
+}
+
+impl Index {
+    /// The build with this [`RunId`](bbb_rows::RunId).
+    pub async fn build(&self, id: &str) -> Result<Option<Build>> {
+        let id = id.trim().to_owned();
+        self.read(move |db| match build::get(db, &id)? {
+            None => build::get(db, &id.to_ascii_lowercase()),
+            found => Ok(found),
+        })
+        .await
+    }
+
+    /// One page of the builds that match `filter`.
+    pub async fn builds(
+        &self,
+        filter: &BuildFilter,
+        cursor: Option<&str>,
+        limit: usize,
+    ) -> Result<BuildPage> {
+        let conditions = Conditions::of(filter, cursor)?;
+        let limit = limit.clamp(1, MAX_PAGE_BUILDS);
+        if let Some(label) = given(filter.target.as_deref()) {
+            let search = |snapshot| {
+                with_target(snapshot, conditions.clone(), Key::Target(label.into()), limit)
+            };
+            return self.with_snapshot(search).await;
+        }
+        self.read(move |db| {
+            let mut found = conditions.select(db, limit + 1)?;
+            let next = found.get(limit).map(Position::cursor);
+            found.truncate(limit);
+            page(db, &found, next)
+        })
+        .await
+    }
+}
+
+/// The filters only tell which parts may have the target, so the parts of each candidate are read to confirm it.
+async fn with_target(
+    snapshot: Snapshot,
+    mut conditions: Conditions,
+    target: Key,
+    limit: usize,
+) -> Result<BuildPage> {
+    let key = target.clone();
+    let select = move |db: &mut Connection| -> rusqlite::Result<_> {
+        let mut parts = HashMap::new();
+        for table in [Table::Targets, Table::Actions] {
+            parts.extend(
+                parts::find(db, table, Some(&key), None)?.into_iter().map(|part| (part.id, part)),
+            );
+        }
+        // The id of an earlier run has 14 more characters than its rows.
+        conditions.add(
+            "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
+                (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))
+                AND +part IN (SELECT value FROM json_each(?)))",
+            to_json(&parts.keys().collect::<Vec<_>>())?,
+        );
+        let with_parts = |build: Position| Ok((parts::of_build(db, &build.id)?, build));
+        let candidates = conditions.select(db, MAX_CANDIDATES + 1)?.into_iter().map(with_parts);
+        Ok((parts, candidates.collect::<rusqlite::Result<Vec<_>>>()?))
+    };
+    let (mut unread, candidates) = snapshot.session.run(select).await?;
+    let part_count = unread.len();
+    let mut confirmed = HashSet::new();
+    let mut found = Vec::new();
+    let mut next = None;
+    for (examined, (part_ids, build)) in candidates.into_iter().enumerate() {
+        if found.len() == limit
+            || examined == MAX_CANDIDATES
+            || part_count - unread.len() >= MAX_PARTS_READ
+        {
+            next = Some(build.cursor());
+            break;
+        }
+        for id in part_ids {
+            if !confirmed.contains(&build.id)
+                && let Some(part) = unread.remove(&id)
+            {
+                let rows = snapshot.rows(part, Some(target.clone())).await?;
+                confirmed.extend(rows.iter().filter_map(invocation_of).map(str::to_owned));
+            }
+        }
+        if confirmed.contains(&build.id) {
+            found.push(build);
+        }
+    }
+    snapshot.session.run(move |db| page(db, &found, next)).await
+}
+
+fn page(db: &Connection, found: &[Position], next: Option<String>) -> rusqlite::Result<BuildPage> {
+    let builds = found.iter().filter_map(|position| build::get(db, &position.id).transpose());
+    Ok(BuildPage { builds: builds.collect::<Result<_, _>>()?, next })
+}
+
+/// The place of a build in the listing.
+struct Position {
+    started: i64,
+    id: String,
+}
+
+impl Position {
+    fn cursor(&self) -> String {
+        format!("{}_{}", self.started, self.id)
+    }
+
+    fn parse(cursor: &str) -> Option<Self> {
+        let (started, id) = cursor.split_once('_')?;
+        Some(Self { started: started.parse().ok()?, id: id.to_owned() })
+    }
+}
+
+/// A `WHERE` clause with its parameters.
+#[derive(Clone, Default)]
+struct Conditions {
+    sql: String,
+    values: Vec<Value>,
+}
+
+impl Conditions {
+    fn of(filter: &BuildFilter, cursor: Option<&str>) -> Result<Self> {
+        let mut conditions = Self::default();
+        let branch = given(filter.branch.as_deref()).map(|text| match spelling::branch(text) {
+            "" => text.to_owned(),
+            name => name.to_owned(),
+        });
+        let repo =
+            given(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
+        for (value, sql) in [
+            (&filter.user, "user_name = ? COLLATE NOCASE"),
+            (&branch, "branch = ? COLLATE NOCASE"),
+            (&repo, "repo = ? COLLATE NOCASE"),
+            (&filter.command, "command = ? COLLATE NOCASE"),
+            (&filter.pattern, "pattern = ? COLLATE NOCASE"),
+            (&filter.tool, "tool = ? COLLATE NOCASE"),
+            (&filter.group, "build_group = ? COLLATE NOCASE OR build_id = ? COLLATE NOCASE"),
+            (&filter.commit, "instr(lower(commit_sha), lower(?)) = 1"),
+            (
+                &filter.id_prefix,
+                "instr(lower(invocation), lower(?)) = 1 AND invocation NOT GLOB '*~[0-9]*'",
+            ),
+            (
+                &filter.text,
+                "instr(lower(concat_ws(' ', user_name, host, repo, branch, commit_sha,
+                    tool, command, pattern)), lower(?))",
+            ),
+        ] {
+            if let Some(value) = given(value.as_deref()) {
+                conditions.add(sql, value.to_owned());
+            }
+        }
+        if let Some(status) = filter.status {
+            conditions.add("status = ?", status.to_string());
+        }
+        if let Some(in_ci) = filter.in_ci {
+            conditions.add("(role = 'CI' COLLATE NOCASE) = ?", in_ci);
+        }
+        for (time, sql) in [(filter.since, "started >= ?"), (filter.until, "started < ?")] {
+            if let Some(Timestamp(time)) = time {
+                conditions.add(sql, time);
+            }
+        }
+        if let Some(cursor) = given(cursor) {
+            let Position { started, id } = Position::parse(cursor).ok_or_else(|| {
+                Error::Query("the cursor does not come from a list of builds".into())
+            })?;
+            conditions.add(&format!("(started, invocation) <= ({started}, ?)"), id);
+        }
+        Ok(conditions)
+    }
+
+    /// Adds a condition in which each `?` stands for `value`.
+    fn add(&mut self, sql: &str, value: impl Into<Value>) {
+        self.values.push(value.into());
+        self.sql += &format!(" AND ({})", sql.replace('?', &format!("?{}", self.values.len())));
+    }
+
+    fn select(&self, db: &Connection, limit: usize) -> rusqlite::Result<Vec<Position>> {
+        let mut select = db.prepare(&format!(
+            "SELECT started, invocation FROM builds WHERE 1 {} ORDER BY started DESC, invocation DESC LIMIT {limit}",
+            self.sql
+        ))?;
+        let position =
+            |row: &rusqlite::Row<'_>| Ok(Position { started: row.get(0)?, id: row.get(1)? });
+        select.query_map(params_from_iter(&self.values), position)?.collect()
+    }
+}
+
+fn given(value: Option<&str>) -> Option<&str> {
+    value.map(str::trim).filter(|value| !value.is_empty())
+}

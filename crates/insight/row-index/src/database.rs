@@ -1,0 +1,198 @@
+//! The SQLite file: its schema, its connections, and rows of the recorded tables in it.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+use bbb_row_archive::blocking;
+use bbb_rows::{ColumnType, Row, Table, Value};
+use bbb_sync::lock;
+use rusqlite::{
+    Connection, OpenFlags, params_from_iter,
+    types::{Type, ValueRef},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    error::{Error, Result},
+    rollup,
+};
+
+/// The database and the two files that SQLite keeps beside it while it is open.
+const FILES: [&str; 3] = ["index.sqlite", "index.sqlite-wal", "index.sqlite-shm"];
+
+/// The columns of `builds` that sum up action rows, without their prefix `a_`.
+pub(crate) const TOTALS: [&str; 12] = [
+    "hits",
+    "miss_rows",
+    "executed",
+    "merged",
+    "uploaded",
+    "failed",
+    "queue_us",
+    "fetch_us",
+    "exec_us",
+    "upload_us",
+    "saved_us",
+    "cpu_us",
+];
+
+/// The folder of the index.
+#[derive(Clone, Debug)]
+pub(crate) struct Database(PathBuf);
+
+impl Database {
+    pub(crate) fn in_folder(folder: &Path) -> Self {
+        Self(folder.to_owned())
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.0.join(FILES[0]).exists()
+    }
+
+    /// Whether no file was deleted under the open writer.
+    pub(crate) fn is_whole(&self) -> bool {
+        FILES.iter().all(|name| self.0.join(name).exists())
+    }
+
+    /// Opens the file, or a new one if it is absent, damaged or from another release.
+    pub(crate) fn writer(&self) -> Result<Connection> {
+        let schema = schema();
+        let identity =
+            format!("{schema} {} {}", rollup::VERSION, bbb_row_archive::schema_version());
+        let identity = crc32fast::hash(identity.as_bytes()).cast_signed();
+        if self.exists()
+            && let Ok(db) = self.connect()
+            && db.pragma_query_value(None, "user_version", |row| row.get(0)).ok() == Some(identity)
+        {
+            return Ok(db);
+        }
+        self.clear()?;
+        let db = self.connect()?;
+        db.execute_batch(&format!("BEGIN; {schema} PRAGMA user_version = {identity}; COMMIT"))?;
+        Ok(db)
+    }
+
+    pub(crate) fn reader(&self) -> rusqlite::Result<Connection> {
+        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        Connection::open_with_flags(self.0.join(FILES[0]), flags)
+    }
+
+    /// Deletes the files. The writer must be closed.
+    pub(crate) fn clear(&self) -> Result<()> {
+        let remove = |name| match fs::remove_file(self.0.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        };
+        let cleared =
+            fs::create_dir_all(&self.0).and_then(|()| FILES.into_iter().try_for_each(remove));
+        cleared
+            .map_err(|error| Error::Unavailable(format!("cannot create the local index: {error}")))
+    }
+
+    fn connect(&self) -> rusqlite::Result<Connection> {
+        let db = Connection::open(self.0.join(FILES[0]))?;
+        db.pragma_update(None, "journal_mode", "wal")?;
+        db.pragma_update(None, "synchronous", "normal")?;
+        db.pragma_update(None, "journal_size_limit", 4 << 20)?;
+        db.set_prepared_statement_cache_capacity(64);
+        Ok(db)
+    }
+}
+
+/// A connection for async code. A transaction on it can span requests to the store.
+pub(crate) struct Session(Arc<Mutex<Connection>>);
+
+impl Session {
+    pub(crate) fn new(db: Connection) -> Self {
+        Self(Arc::new(Mutex::new(db)))
+    }
+
+    /// Runs `work` on a blocking thread.
+    pub(crate) async fn run<T, E>(
+        &self,
+        work: impl FnOnce(&mut Connection) -> Result<T, E> + Send + 'static,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        E: Into<Error>,
+    {
+        let db = Arc::clone(&self.0);
+        blocking(move || work(&mut lock(&db)).map_err(Into::into)).await
+    }
+}
+
+fn schema() -> String {
+    let totals = TOTALS.map(|name| format!("a_{name} INTEGER")).join(", ");
+    let invocations = column_definitions(Table::Invocations);
+    let rollups = rollup::SCHEMA;
+    format!(
+        "CREATE TABLE tombstones (checksum INTEGER);
+         CREATE TABLE days (day INTEGER PRIMARY KEY, sources TEXT);
+         CREATE TABLE parts (
+             id INTEGER PRIMARY KEY, day INTEGER, of_table TEXT, row_count INTEGER,
+             first_us INTEGER, last_us INTEGER, filter_pages INTEGER);
+         CREATE INDEX parts_by_day ON parts (day);
+         CREATE INDEX parts_by_time ON parts (of_table, last_us);
+         CREATE TABLE part_sources (part INTEGER PRIMARY KEY, row_group TEXT, segment BLOB);
+         CREATE TABLE part_builds (part INTEGER, invocation TEXT, PRIMARY KEY (part, invocation)) WITHOUT ROWID;
+         CREATE INDEX part_builds_by_invocation ON part_builds (invocation);
+         CREATE TABLE part_filters (part INTEGER, page INTEGER, bits BLOB, PRIMARY KEY (part, page));
+         CREATE TABLE build_days (invocation TEXT, day INTEGER, known TEXT, PRIMARY KEY (invocation, day));
+         CREATE INDEX build_days_by_day ON build_days (day);
+         CREATE TABLE builds (day INTEGER, synthesised INTEGER, {totals}, {invocations}, UNIQUE (invocation));
+         CREATE INDEX builds_by_day ON builds (day);
+         CREATE INDEX builds_by_end ON builds (
+             ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role);
+         CREATE INDEX builds_by_start ON builds (
+             started, invocation, user_name, branch, repo, command, tool, commit_sha, status);
+         CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
+         CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
+         {rollups}"
+    ) + &crate::build::schema()
+}
+
+pub(crate) fn column_definitions(table: Table) -> String {
+    let definitions = table.columns().iter().map(|column| {
+        let kind = if column.kind == ColumnType::Text { "TEXT" } else { "INTEGER" };
+        format!("\"{}\" {kind}", column.name)
+    });
+    definitions.collect::<Vec<_>>().join(", ")
+}
+
+/// Inserts or replaces a row with a value for every column.
+pub(crate) fn insert<'a>(
+    db: &Connection,
+    table: &str,
+    values: impl Iterator<Item = Value<'a>>,
+) -> rusqlite::Result<()> {
+    let to_sql = |value| match value {
+        Value::Null => ValueRef::Null,
+        Value::Bool(flag) => ValueRef::Integer(flag.into()),
+        Value::Int(number) => ValueRef::Integer(number),
+        Value::Text(text) => ValueRef::from(text),
+    };
+    let values: Vec<_> = values.map(to_sql).collect();
+    let text = format!("REPLACE INTO {table} VALUES (?{})", ",?".repeat(values.len() - 1));
+    db.prepare_cached(&text)?.execute(params_from_iter(values)).map(drop)
+}
+
+pub(crate) fn values_of<R: Row>(row: &R) -> impl Iterator<Item = Value<'_>> {
+    (0..R::COLUMNS.len()).map(|column| row.get(column))
+}
+
+pub(crate) fn to_json(value: &impl Serialize) -> rusqlite::Result<String> {
+    serde_json::to_string(value)
+        .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
+}
+
+pub(crate) fn json_column<T: DeserializeOwned>(
+    row: &rusqlite::Row<'_>,
+    column: usize,
+) -> rusqlite::Result<T> {
+    serde_json::from_str(&row.get::<_, String>(column)?).map_err(|error| {
+        rusqlite::Error::FromSqlConversionFailure(column, Type::Text, error.into())
+    })
+}

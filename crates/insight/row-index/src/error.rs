@@ -1,0 +1,34 @@
+//! The errors of this crate. Their messages are meant for users.
+
+use rusqlite::ErrorCode;
+
+/// The result of a query.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a query failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The question is wrong or too large. Asking again does not help.
+    #[error("{0}")]
+    Query(String),
+    /// The index cannot answer now. Try again later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// Rows could not be read from the store or written to it.
+    #[error(transparent)]
+    Store(#[from] bbb_row_archive::Error),
+    /// The local file failed.
+    #[error("the local index failed: {0}")]
+    Database(#[from] rusqlite::Error),
+}
+
+impl Error {
+    /// Whether only a new file helps.
+    pub(crate) fn is_corruption(&self) -> bool {
+        let Self::Database(error) = self else { return false };
+        matches!(
+            error.sqlite_error_code(),
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
+        )
+    }
+}

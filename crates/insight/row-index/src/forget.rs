@@ -1,0 +1,77 @@
+//! Forgetting a build or a user's name. The index knows which days must be rewritten.
+
+use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
+use bbb_rows::{RunId, Timestamp};
+
+use crate::{
+    database::to_json,
+    error::{Error, Result},
+    index::Index,
+    parts,
+    summary::Compactor,
+};
+
+/// How far the clock of a client may be ahead, for its stored builds to count as started.
+const MAX_CLOCK_LEAD_US: i64 = 86_400_000_000;
+
+impl Index {
+    /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
+    pub async fn builds_of(&self, subject: Subject) -> Result<Vec<String>> {
+        let synced = self.sync().await;
+        let (sql, subject_of): (_, fn(&str) -> Subject) = match subject {
+            Subject::Build(_) => {
+                ("SELECT DISTINCT invocation, invocation FROM part_builds", Subject::build)
+            }
+            Subject::User(_) => ("SELECT invocation, user_name FROM builds", Subject::user),
+        };
+        let ids = self.read(move |db| {
+            let mut select = db.prepare(sql)?;
+            let ids = select.query_map([], |row| {
+                let id = || Ok(RunId::parse(row.get_ref(0)?.as_str()?).invocation.to_owned());
+                (subject_of(&row.get::<_, String>(1)?) == subject).then(id).transpose()
+            })?;
+            ids.filter_map(Result::transpose).collect()
+        });
+        let ids: Vec<_> = ids.await?;
+        if ids.is_empty() || matches!(subject, Subject::User(_)) {
+            synced?;
+            if self.progress.borrow().first_day > Day::default() {
+                return Err(Error::Unavailable(self.status().error.unwrap_or_default()));
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
+    /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
+    pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
+        let now = Timestamp::now().0;
+        let ids = to_json(&builds)?;
+        let sql = "SELECT coalesce(max(started), 0) FROM builds WHERE invocation IN (SELECT value FROM json_each(?))";
+        let last_start: i64 =
+            self.read(move |db| db.query_row(sql, [ids], |row| row.get(0))).await?;
+        let written = Timestamp(last_start.clamp(now, now + MAX_CLOCK_LEAD_US));
+        let spans =
+            self.read(move |db| builds.iter().map(|id| parts::days_of_build(db, id)).collect());
+        let spans: Vec<_> = spans.await?;
+        let days = || spans.iter().flatten().flatten().copied();
+        let new = days().min().zip(days().max());
+        let new = new.map(|(first, last)| Tombstone {
+            subject,
+            written,
+            days: match subject {
+                Subject::Build(_) => first..=last,
+                // The name can also be in the branches of other users' builds.
+                Subject::User(_) => Day::default()..=last.max(Day::of(written)),
+            },
+        });
+        // The index hides what an earlier request has forgotten, but that request may have failed halfway.
+        let tombstones: Vec<_> =
+            Tombstones::list(&self.store).await?.of(subject).cloned().chain(new).collect();
+        for tombstone in &tombstones {
+            Compactor::new(self.store.clone()).forget(tombstone).await?;
+        }
+        self.relist().await?;
+        Ok(!tombstones.is_empty())
+    }
+}

@@ -1,0 +1,269 @@
+//! The handle of the index, and the snapshots on which queries run.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bbb_lifecycle::TaskGroup;
+use bbb_row_archive::{Day, Journal, Key, Store, blocking};
+use bbb_rows::{Fact, Recorder, Table};
+use object_store::memory::InMemory;
+use rusqlite::Connection;
+use serde::Serialize;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    build::runs::{self, Runs},
+    database::{Database, Session},
+    error::{Error, Result},
+    load::Loaded,
+    parts::{Part, Source},
+    updater::{Control, Progress, Status, Updater},
+};
+
+/// A query sees all that the store held this long before it.
+const MAX_STALENESS: Duration = Duration::from_millis(500);
+
+/// How long a round of the updater may hold up queries. They are then answered from what the index has.
+const MAX_UPDATE_WAIT: Duration = Duration::from_secs(5);
+
+const MAX_CONCURRENT_QUERIES: usize = 8;
+
+/// How long a query waits for its turn, and then for the store.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Where an index lies and how large it may grow.
+#[derive(Clone, Debug)]
+pub struct IndexSettings {
+    /// The folder of its files. It is created when needed.
+    pub folder: PathBuf,
+    /// Past this size, the oldest days are left out.
+    pub max_bytes: u64,
+}
+
+/// Answers questions about the rows in a store. Clones share one index.
+#[derive(Clone, Debug)]
+pub struct Index {
+    pub(crate) store: Store,
+    database: Database,
+    control: Arc<Control>,
+    pub(crate) progress: watch::Receiver<Progress>,
+    queries: Arc<Semaphore>,
+    pub(crate) sql_queries: Arc<Semaphore>,
+}
+
+/// The size of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct TableCount {
+    /// The table.
+    pub table: Table,
+    /// Its rows, in the day files and the journal.
+    pub rows: u64,
+    /// The size of its day files.
+    pub bytes: u64,
+}
+
+/// One state of the index.
+pub(crate) struct Snapshot {
+    pub(crate) session: Session,
+    store: Store,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Index {
+    /// Starts the index. It touches neither disk nor store before the first query, unless an earlier run left a file.
+    pub fn start(store: Store, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
+        let database = Database::in_folder(&settings.folder);
+        let control = Arc::default();
+        let (sender, progress) = watch::channel(Progress::default());
+        let updater =
+            Updater::new(store.clone(), database.clone(), settings.max_bytes, Arc::clone(&control));
+        let stop = tasks.stop();
+        tasks.spawn("index", async move {
+            stop.until_requested(updater.run(sender)).await;
+        });
+        let queries = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
+        Self {
+            store,
+            database,
+            control,
+            progress,
+            queries,
+            sql_queries: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// An index of `rows` in a store in memory, for tests and examples.
+    pub async fn with_rows(folder: &Path, rows: Vec<Fact>, tasks: &TaskGroup) -> Result<Self> {
+        let store = Store::new(Arc::new(InMemory::new()));
+        let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
+        journal.append(rows).await;
+        journal.flush().await?;
+        let index = Self::start(
+            store,
+            &IndexSettings { folder: folder.to_owned(), max_bytes: u64::MAX },
+            tasks,
+        );
+        index.sync().await?;
+        Ok(index)
+    }
+
+    /// Waits until the index has all that the store holds now.
+    pub async fn sync(&self) -> Result<()> {
+        self.relist().await?;
+        let is_over = |now: &Progress| now.status.days_to_load == 0 || now.status.error.is_some();
+        self.wait_for(is_over)
+            .await?
+            .status
+            .error
+            .map_or(Ok(()), |error| Err(Error::Unavailable(error)))
+    }
+
+    /// Whether answers are complete, as of the last query.
+    pub fn status(&self) -> Status {
+        let Progress { mut status, first_day, .. } = self.progress.borrow().clone();
+        if self.control.is_slow.load(Ordering::SeqCst) {
+            status.error.get_or_insert("the latest rows are still being read".into());
+        }
+        if first_day > Day::default() {
+            status.error.get_or_insert(format!(
+                "days before {first_day} do not fit into this node's index; raise --cache_size"
+            ));
+        }
+        status
+    }
+
+    /// Runs read-only statements on one state of the index, on a blocking thread.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let snapshot = self.snapshot().await?;
+        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.notice(error))
+    }
+
+    /// The size of each table.
+    pub async fn counts(&self) -> Result<Vec<TableCount>> {
+        self.read(|db| {
+            let days = Loaded::all(db)?;
+            let mut select =
+                db.prepare("SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?")?;
+            let count = |&table: &Table| {
+                let rows: i64 = select.query_row([table.name()], |row| row.get(0))?;
+                let files = days.values().filter_map(|day| day.files.get(&table));
+                Ok(TableCount {
+                    table,
+                    rows: rows.unsigned_abs(),
+                    bytes: files.map(|(file, _)| file.bytes).sum(),
+                })
+            };
+            Table::ALL.iter().map(count).collect()
+        })
+        .await
+    }
+
+    /// Runs a query that reads from the store, and once more if that fails: a day file may have been replaced.
+    pub(crate) async fn with_snapshot<T, F: Future<Output = Result<T>>>(
+        &self,
+        query: impl Fn(Snapshot) -> F,
+    ) -> Result<T> {
+        match query(self.snapshot().await?).await {
+            Err(error @ (Error::Store(_) | Error::Database(_))) => self.notice(&error),
+            answer => return answer,
+        }
+        let _ = timeout(QUERY_TIMEOUT, self.sync()).await;
+        query(self.snapshot().await?).await
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot> {
+        self.freshen().await;
+        let permit = timeout(QUERY_TIMEOUT, Arc::clone(&self.queries).acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else {
+            return Err(Error::Unavailable("too many queries are running".into()));
+        };
+        let session = match self.begin().await {
+            Ok(session) => session,
+            Err(error) => {
+                self.notice(&error);
+                let _ = timeout(QUERY_TIMEOUT, self.relist()).await;
+                self.begin().await?
+            }
+        };
+        Ok(Snapshot { session, store: self.store.clone(), _permit: permit })
+    }
+
+    async fn begin(&self) -> Result<Session> {
+        let database = self.database.clone();
+        blocking(move || {
+            // A reader would recreate a deleted log, and hide its loss from the updater.
+            if !database.is_whole() {
+                return Err(Error::Unavailable("the local index could not be created".into()));
+            }
+            let db = database.reader()?;
+            db.execute_batch("BEGIN")?;
+            db.query_row("SELECT count(*) FROM tombstones", [], |_| Ok(()))?;
+            Ok(Session::new(db))
+        })
+        .await
+    }
+
+    /// Waits for a recent round, unless days are still to be loaded or the store is slow.
+    async fn freshen(&self) {
+        let asked = Instant::now();
+        let is_fresh =
+            |now: &Progress| now.started.is_some_and(|started| started + MAX_STALENESS >= asked);
+        let last = self.progress.borrow().clone();
+        if is_fresh(&last) {
+            return;
+        }
+        self.control.wanted.notify_one();
+        if last.status.days_to_load > 0 || self.control.is_slow.load(Ordering::SeqCst) {
+            return;
+        }
+        if timeout(MAX_UPDATE_WAIT, self.wait_for(is_fresh)).await.is_err() {
+            self.control.is_slow.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// Waits for a round that lists everything.
+    pub(crate) async fn relist(&self) -> Result<Progress> {
+        let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
+        self.control.wanted.notify_one();
+        self.wait_for(|now| now.relistings > earlier).await
+    }
+
+    async fn wait_for(&self, is_met: impl FnMut(&Progress) -> bool) -> Result<Progress> {
+        let mut progress = self.progress.clone();
+        let met = progress.wait_for(is_met).await.map(|met| met.clone());
+        met.map_err(|_| Error::Unavailable("the node is stopping".into()))
+    }
+
+    fn notice(&self, error: &Error) {
+        self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
+    }
+}
+
+impl Snapshot {
+    /// The rows of a part, or those that match `key`. Each names its run.
+    pub(crate) async fn rows(&self, part: Part, key: Option<Key>) -> Result<Vec<Fact>> {
+        let find = move |db: &mut Connection| -> rusqlite::Result<_> {
+            Ok((Source::of(db, part)?, Runs::in_part(db, part)?))
+        };
+        let (source, runs) = self.session.run(find).await?;
+        let read = source.rows(&self.store, part.table, key.as_ref().map(runs::stored_key));
+        let rows = timeout(QUERY_TIMEOUT, read).await;
+        let mut rows =
+            rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;
+        blocking(move || {
+            runs.assign(&mut rows, key.as_ref());
+            runs::respell(&mut rows);
+            Ok(rows)
+        })
+        .await
+    }
+}

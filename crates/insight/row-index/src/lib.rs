@@ -1,0 +1,35 @@
+//! The local, rebuildable index that answers questions about recorded rows.
+//!
+//! One SQLite file holds the builds, the [`rollup`]s, and which part of the tables may hold which key. Other rows are
+//! read from the store when asked for. The file is a cache: the first query creates it, and so does the next one
+//! after it was deleted.
+
+mod action_search;
+mod build;
+mod build_search;
+mod database;
+mod error;
+mod forget;
+mod index;
+mod load;
+mod lookup;
+mod parts;
+pub mod rollup;
+mod sql;
+mod suggestions;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod updater;
+
+pub use action_search::{ActionSearch, FoundActions};
+pub use bbb_row_archive::Key;
+pub use build::{ActionTotals, Attempts, Build};
+pub use build_search::{BuildFilter, BuildPage};
+pub use error::{Error, Result};
+pub use index::{Index, IndexSettings, TableCount};
+pub use lookup::MAX_ROWS_OF_BUILD;
+pub use sql::SqlAnswer;
+pub use suggestions::{FilterValues, LabelMatches};
+pub use summary::{Compactor, IndexSummary};
+pub use updater::Status;

@@ -1,0 +1,302 @@
+//! Queries for rows. Those with a `limit` return the latest rows from before the time `before`, latest first.
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use bbb_row_archive::{Key, blocking};
+use bbb_rows::{
+    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, NodeRow, Table, TargetRow, TestRow,
+    Timestamp, TransferRow,
+};
+use bbb_sync::lock;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::{
+    error::Result,
+    index::{Index, Snapshot},
+    parts,
+};
+
+/// The most rows of one table that are returned for a build. A larger build loses its earliest rows.
+pub const MAX_ROWS_OF_BUILD: usize = 250_000;
+
+const CONCURRENT_PARTS: usize = 4;
+
+/// A row type that can be looked up.
+trait Stored: Sized + Send {
+    const TABLE: Table;
+    fn of(fact: Fact) -> Option<Self>;
+}
+
+macro_rules! stored {
+    ($($table:ident: $variant:ident($row:ident),)+) => {$(
+        impl Stored for $row {
+            const TABLE: Table = Table::$table;
+            fn of(fact: Fact) -> Option<Self> {
+                if let Fact::$variant(row) = fact { Some(row) } else { None }
+            }
+        }
+    )+};
+}
+
+stored! {
+    Actions: Action(ActionRow),
+    Conflicts: Conflict(ConflictRow),
+    Evictions: Eviction(EvictionRow),
+    Misses: Miss(MissRow),
+    Nodes: Node(NodeRow),
+    Targets: Target(TargetRow),
+    Tests: Test(TestRow),
+    Transfers: Transfer(TransferRow),
+}
+
+impl Index {
+    /// The action rows of an invocation, earliest first.
+    pub async fn actions_of(&self, id: &str) -> Result<Vec<ActionRow>> {
+        self.of_build(id).await
+    }
+
+    /// What `map` keeps of all action rows of an invocation, in any order. Only a few parts are in memory at once.
+    /// After a failed read, `map` sees the rows again and its earlier results are dropped.
+    pub async fn map_actions_of<T: Send + 'static>(
+        &self,
+        id: &str,
+        map: impl FnMut(ActionRow) -> Option<T> + Send + 'static,
+    ) -> Result<Vec<T>> {
+        let map = Arc::new(Mutex::new(map));
+        self.with_snapshot(|snapshot| {
+            map_actions(snapshot, Key::Invocation(id.into()), Arc::clone(&map))
+        })
+        .await
+    }
+
+    /// The target rows of an invocation, earliest first.
+    pub async fn targets_of(&self, id: &str) -> Result<Vec<TargetRow>> {
+        self.of_build(id).await
+    }
+
+    /// The test rows of an invocation, earliest first.
+    pub async fn tests_of(&self, id: &str) -> Result<Vec<TestRow>> {
+        self.of_build(id).await
+    }
+
+    /// The transfer rows of an invocation, earliest first.
+    pub async fn transfers_of(&self, id: &str) -> Result<Vec<TransferRow>> {
+        self.of_build(id).await
+    }
+
+    /// The conflict rows of an invocation, earliest first.
+    pub async fn conflicts_of(&self, id: &str) -> Result<Vec<ConflictRow>> {
+        self.of_build(id).await
+    }
+
+    /// The rows that explain the misses of an invocation, earliest first.
+    pub async fn misses_of(&self, id: &str) -> Result<Vec<MissRow>> {
+        self.of_build(id).await
+    }
+
+    /// The rows that explain the misses of all invocations.
+    pub async fn latest_misses(
+        &self,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<MissRow>> {
+        self.latest(None, before, limit).await
+    }
+
+    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with their final miss reasons.
+    pub async fn runs(
+        &self,
+        digest: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        self.with_final_reasons(Some(hash_key(digest)), before, limit).await
+    }
+
+    /// The actions of a shape.
+    pub async fn of_shape(
+        &self,
+        shape: u64,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        self.latest(Some(Key::Shape(shape.cast_signed())), before, limit).await
+    }
+
+    /// The actions of a target, with their final miss reasons.
+    pub async fn target_actions(
+        &self,
+        label: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        self.with_final_reasons(Some(Key::Target(label.trim().into())), before, limit).await
+    }
+
+    /// The builds of a top-level target.
+    pub async fn target_history(
+        &self,
+        label: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<TargetRow>> {
+        self.latest(Some(Key::Target(label.trim().into())), before, limit).await
+    }
+
+    /// The results of a test.
+    pub async fn test_history(
+        &self,
+        label: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<TestRow>> {
+        self.latest(Some(Key::Target(label.trim().into())), before, limit).await
+    }
+
+    /// The recorded removals of a blob or result.
+    pub async fn evictions(
+        &self,
+        digest: &str,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<EvictionRow>> {
+        self.latest(Some(hash_key(digest)), before, limit).await
+    }
+
+    /// The conflicts of one action, or of all.
+    pub async fn conflicts(
+        &self,
+        action: Option<&str>,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ConflictRow>> {
+        self.latest(action.map(hash_key), before, limit).await
+    }
+
+    /// The action rows of all invocations, with their final miss reasons.
+    pub async fn latest_actions(
+        &self,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        self.with_final_reasons(None, before, limit).await
+    }
+
+    /// The load samples of all nodes.
+    pub async fn node_samples(
+        &self,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<NodeRow>> {
+        self.latest(None, before, limit).await
+    }
+
+    /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.
+    async fn with_final_reasons(
+        &self,
+        key: Option<Key>,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<ActionRow>> {
+        let mut rows: Vec<ActionRow> = self.latest(key.clone(), before, limit).await?;
+        let runs = rows.iter().filter(|row| row.outcome.ran()).count();
+        if runs > 0 {
+            let misses: Vec<MissRow> = self.latest(key, before, runs).await?;
+            let reasons: HashMap<_, _> =
+                misses.iter().map(|miss| ((miss.ts.0, &*miss.action), miss.reason)).collect();
+            for row in rows.iter_mut().filter(|row| row.outcome.ran()) {
+                let reason = reasons.get(&(row.ts.0, &*row.action)).copied();
+                row.miss_reason = reason.unwrap_or(row.miss_reason);
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn of_build<R: Stored>(&self, id: &str) -> Result<Vec<R>> {
+        let mut rows =
+            self.latest(Some(Key::Invocation(id.into())), None, MAX_ROWS_OF_BUILD).await?;
+        rows.reverse();
+        Ok(rows)
+    }
+
+    async fn latest<R: Stored>(
+        &self,
+        key: Option<Key>,
+        before: Option<Timestamp>,
+        limit: usize,
+    ) -> Result<Vec<R>> {
+        let limit = limit.min(MAX_ROWS_OF_BUILD);
+        let rows = self
+            .with_snapshot(|snapshot| latest(snapshot, R::TABLE, key.clone(), before, limit))
+            .await?;
+        Ok(rows.into_iter().filter_map(R::of).collect())
+    }
+}
+
+/// Reads parts, latest first, until no further one can hold one of the `limit` latest rows.
+async fn latest(
+    snapshot: Snapshot,
+    table: Table,
+    key: Option<Key>,
+    before: Option<Timestamp>,
+    limit: usize,
+) -> Result<Vec<Fact>> {
+    let wanted = key.clone();
+    let parts =
+        snapshot.session.run(move |db| parts::find(db, table, wanted.as_ref(), before)).await?;
+    // Without a key, each read yields a whole part, and the first is usually enough.
+    let concurrency = if key.is_some() { CONCURRENT_PARTS } else { 1 };
+    let mut reads = stream::iter(parts.clone())
+        .map(|part| snapshot.rows(part, key.clone()))
+        .buffered(concurrency);
+    let mut rows = Vec::new();
+    for part in parts {
+        if rows.len() >= limit {
+            rows = keep_latest(rows, limit).await?;
+            if rows.last().is_none_or(|oldest| oldest.ts() >= part.last) {
+                return Ok(rows);
+            }
+        }
+        let found = reads.try_next().await?.unwrap_or_default();
+        rows.extend(
+            found.into_iter().rev().filter(|row| before.is_none_or(|before| row.ts() < before)),
+        );
+    }
+    keep_latest(rows, limit).await
+}
+
+async fn map_actions<T: Send + 'static>(
+    snapshot: Snapshot,
+    key: Key,
+    map: Arc<Mutex<impl FnMut(ActionRow) -> Option<T> + Send + 'static>>,
+) -> Result<Vec<T>> {
+    let wanted = key.clone();
+    let parts =
+        snapshot.session.run(move |db| parts::find(db, Table::Actions, Some(&wanted), None));
+    let reads = stream::iter(parts.await?).map(|part| snapshot.rows(part, Some(key.clone())));
+    let keep = |mut kept: Vec<T>, rows: Vec<Fact>| {
+        let map = Arc::clone(&map);
+        blocking(move || {
+            kept.extend(rows.into_iter().filter_map(ActionRow::of).filter_map(&mut *lock(&map)));
+            Ok(kept)
+        })
+    };
+    reads.buffered(CONCURRENT_PARTS).try_fold(Vec::new(), keep).await
+}
+
+async fn keep_latest(mut rows: Vec<Fact>, limit: usize) -> Result<Vec<Fact>> {
+    blocking(move || {
+        rows.sort_by_cached_key(|row| Reverse(row.ts()));
+        rows.truncate(limit);
+        Ok(rows)
+    })
+    .await
+}
+
+fn hash_key(digest: &str) -> Key {
+    Key::Hash(digest.split('/').next().unwrap_or_default().trim().to_ascii_lowercase())
+}

@@ -1,0 +1,139 @@
+//! The catalog of parts: which row groups and segments may hold a key, and where they are.
+
+use bbb_row_archive::{
+    Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, Key, PartKeys, Store, blocking, decode_rows,
+};
+use bbb_rows::{Fact, RunId, Table, Timestamp};
+use bytes::Bytes;
+use rusqlite::{Connection, OptionalExtension as _};
+
+use crate::database::{json_column, to_json};
+
+/// A part that may hold the rows of a query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Part {
+    /// Valid within the transaction that found it.
+    pub(crate) id: i64,
+    pub(crate) table: Table,
+    /// The time of its latest row.
+    pub(crate) last: Timestamp,
+}
+
+/// Where the rows of a part are.
+pub(crate) enum Source {
+    /// In the store.
+    RowGroup(DayFile, GroupLayout),
+    /// In the index, in the form of a segment: a build can span thousands of small ones.
+    Segment(Bytes),
+}
+
+impl Source {
+    pub(crate) fn of(db: &Connection, part: Part) -> rusqlite::Result<Self> {
+        let mut select =
+            db.prepare_cached("SELECT row_group, segment FROM part_sources WHERE part = ?")?;
+        select.query_row([part.id], |row| match row.get::<_, Option<Vec<u8>>>(1)? {
+            Some(content) => Ok(Self::Segment(content.into())),
+            None => json_column(row, 0).map(|(file, layout)| Self::RowGroup(file, layout)),
+        })
+    }
+
+    pub(crate) async fn rows(
+        self,
+        store: &Store,
+        table: Table,
+        key: Option<Key>,
+    ) -> bbb_row_archive::Result<Vec<Fact>> {
+        match self {
+            Self::RowGroup(file, layout) => {
+                let bytes = file.fetch(store, layout.range.clone()).await?;
+                blocking(move || layout.decode(&bytes, key.as_ref())).await
+            }
+            Self::Segment(content) => {
+                blocking(move || decode_rows(&content, table, key.as_ref())).await
+            }
+        }
+    }
+}
+
+/// The parts that may hold rows with `key` from before a time, latest first.
+pub(crate) fn find(
+    db: &Connection,
+    table: Table,
+    key: Option<&Key>,
+    before: Option<Timestamp>,
+) -> rusqlite::Result<Vec<Part>> {
+    let (source, argument): (_, rusqlite::types::Value) = match key {
+        None => ("NULL FROM parts WHERE ?3", 1.into()),
+        Some(Key::Invocation(id)) => (
+            "NULL FROM part_builds CROSS JOIN parts ON part = id WHERE invocation = ?3",
+            RunId::parse(id).invocation.to_owned().into(),
+        ),
+        Some(key) => (
+            "bits FROM parts CROSS JOIN part_filters ON part = id WHERE page = ?3 % filter_pages",
+            key.page_selector().into(),
+        ),
+    };
+    let mut select = db.prepare_cached(&format!(
+        "SELECT id, last_us, {source} AND of_table = ?1 AND first_us < ?2 ORDER BY last_us DESC"
+    ))?;
+    let mut rows =
+        select.query((table.name(), before.map_or(i64::MAX, |time| time.0), argument))?;
+    let mut parts = Vec::new();
+    while let Some(row) = rows.next()? {
+        let page: Option<Vec<u8>> = row.get(2)?;
+        if key.zip(page).is_none_or(|(key, page)| key.may_be_in(&page)) {
+            parts.push(Part { id: row.get(0)?, table, last: Timestamp(row.get(1)?) });
+        }
+    }
+    Ok(parts)
+}
+
+/// The ids of all parts with rows of an invocation.
+pub(crate) fn of_build(db: &Connection, id: &str) -> rusqlite::Result<Vec<i64>> {
+    let mut select = db.prepare_cached("SELECT part FROM part_builds WHERE invocation = ?")?;
+    select.query_map([RunId::parse(id).invocation], |row| row.get(0))?.collect()
+}
+
+/// The first and last day with rows of an invocation.
+pub(crate) fn days_of_build(db: &Connection, id: &str) -> rusqlite::Result<Option<[Day; 2]>> {
+    let mut select = db.prepare_cached(
+        "SELECT min(day), max(day) FROM part_builds JOIN parts ON part = id WHERE invocation = ? GROUP BY invocation",
+    )?;
+    select.query_row([id], |row| Ok([Day(row.get(0)?), Day(row.get(1)?)])).optional()
+}
+
+pub(crate) fn add(
+    db: &Connection,
+    table: Table,
+    day: Day,
+    keys: &PartKeys,
+    source: &Source,
+) -> rusqlite::Result<()> {
+    let pages = keys.filter.chunks(FILTER_PAGE_BYTES);
+    let values = (day.0, table.name(), keys.rows, keys.first_us, keys.last_us, pages.len() as i64);
+    let id =
+        db.prepare_cached("INSERT INTO parts VALUES (NULL, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
+    let mut insert = db.prepare_cached("INSERT INTO part_sources VALUES (?, ?, ?)")?;
+    insert.execute(match source {
+        Source::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
+        Source::Segment(content) => (id, None, Some(&content[..])),
+    })?;
+    let mut insert = db.prepare_cached("INSERT INTO part_builds VALUES (?, ?)")?;
+    for invocation in &keys.invocations {
+        insert.execute((id, invocation))?;
+    }
+    let mut insert = db.prepare_cached("INSERT INTO part_filters VALUES (?, ?, ?)")?;
+    for (page, bits) in (0..).zip(pages) {
+        insert.execute((id, page, bits))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
+    for table in ["part_sources", "part_builds", "part_filters"] {
+        let delete =
+            format!("DELETE FROM {table} WHERE part IN (SELECT id FROM parts WHERE day = ?)");
+        db.execute(&delete, [day.0])?;
+    }
+    db.execute("DELETE FROM parts WHERE day = ?", [day.0]).map(drop)
+}

@@ -1,0 +1,198 @@
+//! Sums of one day's rows, from which the analytics pages are computed.
+//!
+//! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
+//! They hold no user names: what belongs to a user is keyed by invocation.
+
+mod arrivals;
+mod causes;
+mod histogram;
+mod merge;
+mod pools;
+mod series;
+mod storage;
+mod test_runs;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod workers;
+
+use bbb_rows::{ActionRow, Fact, MissRow, Outcome, Peer, TransferRow};
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+pub use arrivals::{Arrival, Arrivals};
+pub use causes::CauseUsage;
+pub use histogram::Histogram;
+pub use merge::{Max, Merge, Tally};
+pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
+pub use series::Series;
+pub use storage::{Conflict, Conflicts, Evictions};
+pub use test_runs::{Flake, MAX_FAILURES, Same, TestRun, TestTotals, flakes, flakes_of, log_of};
+pub use usage::{BuildUsage, Usage};
+pub use workers::{Work, WorkerTimes};
+
+use series::Sums;
+use test_runs::TestRuns;
+
+/// Changes whenever the serialized form of a [`Rollup`] or the meaning of a sum does.
+pub const VERSION: u32 = 2;
+
+/// The tables that [`Rollup::apply`] fills.
+pub const SCHEMA: &str = "
+    CREATE TABLE rollups (
+        series TEXT, day INTEGER, shard INTEGER, entries BLOB, PRIMARY KEY (day, series, shard));
+    CREATE TABLE test_passes (
+        day INTEGER, inputs INTEGER, variant INTEGER, ts INTEGER, invocation TEXT, log TEXT,
+        PRIMARY KEY (day, inputs, variant)) WITHOUT ROWID;
+    CREATE TABLE test_failures (
+        day INTEGER, inputs INTEGER, variant INTEGER, ts INTEGER, invocation TEXT, log TEXT,
+        target TEXT, runs INTEGER, duration_us INTEGER, retries INTEGER,
+        PRIMARY KEY (day, inputs, variant, invocation)) WITHOUT ROWID;";
+
+/// Actions by target, or by their first output if the client names no target.
+pub const TARGETS: Series<Usage> = Series::new("targets", 256);
+/// Actions by mnemonic.
+pub const MNEMONICS: Series<Usage> = Series::new("mnemonics", 4);
+/// Actions and transfers by invocation.
+pub const BUILDS: Series<BuildUsage> = Series::new("builds", 32);
+/// Executions by worker.
+pub const WORKERS: Series<WorkerTimes> = Series::new("workers", 8);
+/// Demand, waits and slots by pool.
+pub const POOLS: Series<PoolLoad> = Series::new("pools", 32);
+/// Executions by [pool and hour](Arrivals::name).
+pub const ARRIVALS: Series<Arrivals> = Series::new("arrivals", 1024);
+/// Test results by target.
+pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
+/// Differing outputs by target.
+pub const CONFLICTS: Series<Conflicts> = Series::new("conflicts", 16);
+/// Misses by root cause. The name is the line of [`Cause::any_change`](bbb_rows::Cause::any_change).
+pub const CAUSES: Series<CauseUsage> = Series::new("causes", 16);
+/// Removed entries by tier.
+pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);
+/// Requests to the bucket by operation.
+pub const BUCKET_REQUESTS: Series<u64> = Series::new("bucket_requests", 1);
+/// Bytes exchanged with clients, by `read` and `write`.
+pub const CLIENT_BYTES: Series<u64> = Series::new("client_bytes", 1);
+
+/// The sums of some rows of one day.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Rollup {
+    targets: Sums<Usage>,
+    mnemonics: Sums<Usage>,
+    builds: Sums<BuildUsage>,
+    workers: Sums<WorkerTimes>,
+    pools: Sums<PoolLoad>,
+    arrivals: Sums<Arrivals>,
+    tests: Sums<TestTotals>,
+    conflicts: Sums<Conflicts>,
+    causes: Sums<CauseUsage>,
+    evictions: Sums<Evictions>,
+    bucket_requests: Sums<u64>,
+    client_bytes: Sums<u64>,
+    test_runs: TestRuns,
+}
+
+impl Rollup {
+    /// Counts a row.
+    pub fn add(&mut self, fact: &Fact) {
+        match fact {
+            Fact::Action(row) => self.add_action(row),
+            Fact::Transfer(row) => self.add_transfer(row),
+            Fact::Test(row) => {
+                self.tests.add(&row.target, &row.into());
+                self.test_runs.add_result(row);
+            }
+            Fact::Conflict(row) => {
+                let first_output = row.paths.lines().next().unwrap_or_default();
+                self.conflicts.add(target_or(&row.target, first_output), &row.into());
+            }
+            Fact::Miss(row) => self.add_miss(row),
+            Fact::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
+            Fact::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
+            Fact::Invocation(_) | Fact::Target(_) | Fact::Node(_) => {}
+        }
+    }
+
+    /// An estimate of the memory in use, from the typical size of each kind of value.
+    pub fn heap_bytes(&self) -> usize {
+        self.targets.heap_bytes(300)
+            + self.mnemonics.heap_bytes(500)
+            + self.builds.heap_bytes(500)
+            + self.workers.heap_bytes(2 << 10)
+            + self.pools.heap_bytes(256 << 10)
+            + self.arrivals.values().map(|hour| size_of_val(&*hour.sample)).sum::<usize>()
+            + self.tests.heap_bytes(200)
+            + self.causes.heap_bytes(100)
+            + self.conflicts.heap_bytes(4 << 10)
+            + self.test_runs.heap_bytes()
+    }
+
+    /// Adds the sums to those of `day`, counted from 1970 in UTC. The caller holds a transaction.
+    pub fn apply(&self, db: &Connection, day: i64) -> rusqlite::Result<()> {
+        TARGETS.add(db, day, &self.targets)?;
+        MNEMONICS.add(db, day, &self.mnemonics)?;
+        BUILDS.add(db, day, &self.builds)?;
+        WORKERS.add(db, day, &self.workers)?;
+        POOLS.add(db, day, &self.pools)?;
+        ARRIVALS.add(db, day, &self.arrivals)?;
+        TESTS.add(db, day, &self.tests)?;
+        CONFLICTS.add(db, day, &self.conflicts)?;
+        CAUSES.add(db, day, &self.causes)?;
+        EVICTIONS.add(db, day, &self.evictions)?;
+        BUCKET_REQUESTS.add(db, day, &self.bucket_requests)?;
+        CLIENT_BYTES.add(db, day, &self.client_bytes)?;
+        self.test_runs.apply(db, day)
+    }
+
+    fn add_action(&mut self, row: &ActionRow) {
+        let target = target_or(&row.target, &row.output);
+        let usage = Usage::from(row);
+        self.targets.add(target, &usage);
+        self.mnemonics.add(&row.mnemonic, &usage);
+        self.builds.update(&row.invocation, |build| build.add_action(row, target, &usage));
+        if row.outcome == Outcome::Executed {
+            self.pools.update(&row.pool, |load| load.add_action(row));
+            self.arrivals.update(&Arrivals::name_of(row), |hour| hour.add(row));
+            self.test_runs.add_action(row);
+            if !row.worker.is_empty() {
+                self.workers.add(&row.worker, &workers::times_of(row, usage.work_us()));
+            }
+        }
+    }
+
+    fn add_miss(&mut self, row: &MissRow) {
+        let usage = CauseUsage::from(row);
+        row.causes().for_each(|cause| self.causes.add(&cause.any_change().to_string(), &usage));
+        if row.reason != row.first_reason {
+            let correction = Usage::from(row);
+            self.targets.add(target_or(&row.target, &row.output), &correction);
+            self.mnemonics.add(&row.mnemonic, &correction);
+            self.builds.update(&row.invocation, |build| build.usage.merge(&correction));
+        }
+    }
+
+    fn add_transfer(&mut self, row: &TransferRow) {
+        match row.peer {
+            Peer::Bucket => self.bucket_requests.add(&row.op, &row.requests),
+            Peer::Client => {
+                self.client_bytes.add(&row.op, &row.bytes);
+                if row.op == "read" {
+                    self.builds.update(&row.invocation, |it| it.downloaded_bytes.merge(&row.bytes));
+                }
+            }
+            Peer::Unknown => {}
+        }
+    }
+}
+
+/// Removes all sums of `day`.
+pub fn delete_day(db: &Connection, day: i64) -> rusqlite::Result<()> {
+    for table in ["rollups", "test_passes", "test_failures"] {
+        db.execute(&format!("DELETE FROM {table} WHERE day = ?1"), [day])?;
+    }
+    Ok(())
+}
+
+fn target_or<'a>(target: &'a str, output: &'a str) -> &'a str {
+    if target.is_empty() { output } else { target }
+}

@@ -1,0 +1,266 @@
+//! Test results by target, and by inputs to find the flaky ones.
+//!
+//! Two runs have the same inputs if they belong to one invocation, if the client's fingerprints
+//! are equal, or if the cluster executed the same action. A run is stored under each key that it has.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bbb_rows::{ActionRow, TestRow, TestStatus};
+use rusqlite::{Connection, OptionalExtension, Result, Row};
+use serde::{Deserialize, Serialize};
+
+use super::merge::{MAX_DURATION_US, Max, Merge, Tally, mergeable};
+
+/// The most failures that [`flakes`] examines, newest first.
+pub const MAX_FAILURES: u32 = 50_000;
+/// The days after a failure on which a pass is looked for. A retry can wait over a weekend.
+const PASS_DAYS: [i64; 5] = [0, 1, -1, 2, 3];
+/// The gRPC status of an action that timed out.
+const DEADLINE_EXCEEDED: u64 = 4;
+
+mergeable! {
+    /// The results of one test. Each attempt of each shard counts.
+    TestTotals {
+        /// Runs that passed, and their time in microseconds.
+        pub passed: Tally,
+        /// Runs that failed or timed out, likewise.
+        pub failed: Tally,
+        /// Runs that timed out.
+        pub timeouts: u64,
+        /// Results that came from a cache.
+        pub cached: u64,
+        /// The longest run that passed.
+        pub longest_us: Max<u64>,
+        /// The time of the latest run, and its timeout in microseconds.
+        pub latest_timeout: Max<(i64, u64)>,
+    }
+}
+
+impl From<&TestRow> for TestTotals {
+    fn from(row: &TestRow) -> Self {
+        let run = Tally::one(row.duration_us.min(MAX_DURATION_US));
+        let ran = Self { latest_timeout: Max((row.ts.0, row.timeout_us)), ..Self::default() };
+        match passed(row) {
+            None => Self { cached: row.cached.into(), ..Self::default() },
+            Some(true) => Self { passed: run, longest_us: Max(run.sum), ..ran },
+            Some(false) => {
+                Self { failed: run, timeouts: (row.status == TestStatus::Timeout).into(), ..ran }
+            }
+        }
+    }
+}
+
+/// One run of a test.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TestRun {
+    /// Microseconds since 1970.
+    pub ts: i64,
+    /// The id of the invocation.
+    pub invocation: String,
+    /// The log as `function/hash/size/instance`; empty if not known.
+    pub log: String,
+}
+
+/// Failures of a test in one invocation, with a pass on the same inputs.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Flake {
+    /// The label of the test.
+    pub target: String,
+    /// The failed runs and their time in microseconds.
+    pub failures: Tally,
+    /// How many of them the client answered with another attempt. Only build events say so.
+    pub retries: u64,
+    /// The last of them.
+    pub failed: TestRun,
+    /// The pass.
+    pub passed: TestRun,
+    /// Why the inputs are known to be equal.
+    pub same: Same,
+}
+
+/// What two runs on equal inputs have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Same {
+    /// The digest of the action.
+    Action,
+    /// The invocation.
+    Invocation,
+    /// The column `inputs_hash`.
+    InputsHash,
+}
+
+/// Visits the flakes of `days`, and returns whether all failures were examined.
+///
+/// One failure is visited once for each of its keys under which a pass is found.
+pub fn flakes(db: &Connection, days: Range<i64>, visit: impl FnMut(Flake)) -> Result<bool> {
+    flakes_of(db, days, None, visit)
+}
+
+/// Like [`flakes`], for one test if a `label` is given.
+pub fn flakes_of(
+    db: &Connection,
+    days: Range<i64>,
+    label: Option<&str>,
+    mut visit: impl FnMut(Flake),
+) -> Result<bool> {
+    let mut failures = db.prepare_cached(
+        "SELECT ts, invocation, log, day, inputs, variant, target, runs, duration_us, retries
+         FROM test_failures WHERE day >= ?1 AND day < ?2 AND runs > 0 AND target = coalesce(?4, target)
+         ORDER BY day DESC LIMIT ?3",
+    )?;
+    let mut pass = db.prepare_cached(
+        "SELECT ts, invocation, log FROM test_passes WHERE day = ?1 AND inputs = ?2 AND variant = ?3",
+    )?;
+    let mut rows = failures.query((days.start, days.end, MAX_FAILURES, label))?;
+    let mut examined = 0;
+    while let Some(row) = rows.next()? {
+        examined += 1;
+        let day: i64 = row.get(3)?;
+        let key: Key = (row.get(4)?, row.get(5)?);
+        for offset in PASS_DAYS {
+            if let Some(passed) = pass.query_row((day + offset, key.0, key.1), run_of).optional()? {
+                let number = |column: usize| row.get(column).map(i64::unsigned_abs);
+                let failures = Tally { count: number(7)?, sum: number(8)? };
+                let target: String = row.get(6)?;
+                let failed = run_of(row)?;
+                let same = match key {
+                    (_, NO_VARIANT) => Same::Action,
+                    (inputs, _) if inputs == fingerprint(&target, &failed.invocation) => {
+                        Same::Invocation
+                    }
+                    _ => Same::InputsHash,
+                };
+                visit(Flake { target, failures, retries: number(9)?, failed, passed, same });
+                break;
+            }
+        }
+    }
+    Ok(examined < MAX_FAILURES)
+}
+
+/// The log of `run`. The row of an action may lack it; then the build events of its invocation supply it.
+pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<String> {
+    if !run.log.is_empty() {
+        return Ok(run.log.clone());
+    }
+    let table = if passed { "test_passes" } else { "test_failures" };
+    let select = format!(
+        "SELECT log FROM {table} WHERE day IN (?1 / 86400000000, ?1 / 86400000000 + 1) AND inputs = ?2
+         ORDER BY abs(ts - ?1)"
+    );
+    let log =
+        db.query_row(&select, (run.ts, fingerprint(target, &run.invocation)), |row| row.get(0));
+    Ok(log.optional()?.unwrap_or_default())
+}
+
+/// Fingerprints of target and inputs, and of configuration and shard.
+type Key = (i64, i64);
+/// The digest of an action covers configuration and shard.
+const NO_VARIANT: i64 = 0;
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct TestRuns {
+    passes: BTreeMap<Key, Max<TestRun>>,
+    /// By key, invocation and target.
+    failures: BTreeMap<(Key, String, String), Failures>,
+}
+
+/// The failed runs under one key in one invocation.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Failures {
+    latest: Max<TestRun>,
+    runs: Tally,
+    retries: u64,
+}
+
+impl TestRuns {
+    pub(super) fn add_result(&mut self, row: &TestRow) {
+        let Some(passed) = passed(row) else { return };
+        let log = log_name(&row.digest_function, &row.log, &row.instance);
+        let run = Max(TestRun { ts: row.ts.0, invocation: row.invocation.clone(), log });
+        let variant = fingerprint(&row.config, &row.shard.to_string());
+        let known_inputs = (row.inputs_hash != 0).then(|| row.inputs_hash.to_string());
+        for inputs in known_inputs.iter().chain([&row.invocation]) {
+            // Runs that were given the same invocation id can have different inputs.
+            let run_start = if *inputs == row.invocation { row.build_started.0 } else { 0 };
+            let key = (fingerprint(&row.target, inputs), variant ^ run_start);
+            self.add(key, &row.target, &run, passed, row.duration_us);
+            if row.attempt > 1 {
+                let key = (key, row.invocation.clone(), row.target.clone());
+                self.failures.entry(key).or_default().retries += 1;
+            }
+        }
+    }
+
+    pub(super) fn add_action(&mut self, row: &ActionRow) {
+        if row.mnemonic == "TestRunner" && matches!(row.status, 0 | DEADLINE_EXCEEDED) {
+            let log = log_name(&row.digest_function, &row.stdout, &row.instance);
+            let run = Max(TestRun { ts: row.ts.0, invocation: row.invocation.clone(), log });
+            let key = (fingerprint(&row.target, &row.action), NO_VARIANT);
+            self.add(key, &row.target, &run, !row.failed(), row.exec_us);
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.passes.len() * 250 + self.failures.len() * 500
+    }
+
+    pub(super) fn apply(&self, db: &Connection, day: i64) -> Result<()> {
+        let mut pass = db.prepare_cached(
+            "INSERT INTO test_passes VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT DO UPDATE
+             SET ts = ?4, invocation = ?5, log = ?6 WHERE (?4, ?5, ?6) > (ts, invocation, log)",
+        )?;
+        for (key, Max(run)) in &self.passes {
+            pass.execute((day, key.0, key.1, run.ts, &run.invocation, &run.log))?;
+        }
+        let mut failure = db.prepare_cached(
+            "INSERT INTO test_failures VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10) ON CONFLICT DO UPDATE
+             SET ts = max(ts, ?4), log = iif((?4, ?6) > (ts, log), ?6, log),
+                 runs = runs + ?8, duration_us = duration_us + ?9, retries = retries + ?10",
+        )?;
+        for ((key, id, target), Failures { latest: Max(run), runs, retries }) in &self.failures {
+            let [runs, time, retries] = [runs.count, runs.sum, *retries].map(u64::cast_signed);
+            failure
+                .execute((day, key.0, key.1, run.ts, id, &run.log, target, runs, time, retries))?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, key: Key, target: &str, run: &Max<TestRun>, passed: bool, time_us: u64) {
+        if passed {
+            self.passes.entry(key).or_default().merge(run);
+        } else {
+            let key = (key, run.0.invocation.clone(), target.to_owned());
+            let failures = self.failures.entry(key).or_default();
+            failures.latest.merge(run);
+            failures.runs.merge(&Tally::one(time_us.min(MAX_DURATION_US)));
+        }
+    }
+}
+
+/// Whether the test passed; `None` if it was cached or did not run to its end.
+fn passed(row: &TestRow) -> Option<bool> {
+    match row.status {
+        _ if row.cached => None,
+        TestStatus::Passed | TestStatus::Flaky => Some(true),
+        TestStatus::Failed | TestStatus::Timeout => Some(false),
+        _ => None,
+    }
+}
+
+fn run_of(row: &Row<'_>) -> Result<TestRun> {
+    Ok(TestRun { ts: row.get(0)?, invocation: row.get(1)?, log: row.get(2)? })
+}
+
+fn log_name(function: &str, digest: &str, instance: &str) -> String {
+    if digest.is_empty() { String::new() } else { format!("{function}/{digest}/{instance}") }
+}
+
+fn fingerprint(first: &str, second: &str) -> i64 {
+    let mut hasher = blake3::Hasher::new();
+    let mut bytes = [0; 8];
+    hasher.update(first.as_bytes()).update(&[0xff]).update(second.as_bytes());
+    hasher.finalize_xof().fill(&mut bytes);
+    i64::from_le_bytes(bytes)
+}

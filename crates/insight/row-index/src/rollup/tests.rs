@@ -1,0 +1,97 @@
+use bbb_rows::{ActionRow, Fact, MissReason, Outcome, TestRow, TestStatus, Timestamp};
+use proptest::prelude::*;
+use rusqlite::Connection;
+use rusqlite::types::Value;
+
+use super::{Histogram, Rollup, SCHEMA, delete_day};
+
+fn fact() -> impl Strategy<Value = Fact> {
+    let time = prop_oneof![60 => 0..20_000_000_u64, 1 => Just(u64::MAX)];
+    (0..3_i64, 0..2_u8, 0..2_u8, 0..7_usize, time).prop_map(|(ts, build, target, kind, time)| {
+        let ts = Timestamp(100_000_000 + ts);
+        let invocation = build.to_string();
+        let target = target.to_string();
+        let Some(&outcome) = Outcome::ALL.get(kind) else {
+            let status = if kind == 5 { TestStatus::Passed } else { TestStatus::Failed };
+            let log = time.to_string();
+            return TestRow {
+                ts,
+                invocation,
+                target,
+                status,
+                log,
+                attempt: time % 3,
+                duration_us: time,
+                ..TestRow::default()
+            }
+            .into();
+        };
+        Fact::Action(ActionRow {
+            ts,
+            invocation,
+            target,
+            outcome,
+            mnemonic: "TestRunner".into(),
+            worker: "worker".into(),
+            miss_reason: MissReason::ALL[(time % 3) as usize],
+            exit_code: Some((time % 2) as i64),
+            queue_us: time,
+            exec_us: time,
+            total_us: time,
+            output_bytes: time,
+            ..ActionRow::default()
+        })
+    })
+}
+
+fn stored(facts: &[Fact], rows_per_rollup: usize) -> Connection {
+    let db = Connection::open_in_memory().unwrap();
+    db.execute_batch(SCHEMA).unwrap();
+    for chunk in facts.chunks(rows_per_rollup) {
+        let mut rollup = Rollup::default();
+        chunk.iter().for_each(|fact| rollup.add(fact));
+        let bytes = postcard::to_stdvec(&rollup).unwrap();
+        postcard::from_bytes::<Rollup>(&bytes).unwrap().apply(&db, 0).unwrap();
+    }
+    db
+}
+
+fn contents(db: &Connection) -> Vec<Value> {
+    let mut values = Vec::new();
+    for table in ["rollups", "test_passes", "test_failures"] {
+        let mut select = db.prepare(&format!("SELECT * FROM {table} ORDER BY 1, 2, 3, 4")).unwrap();
+        let columns = select.column_count();
+        let mut rows = select.query([]).unwrap();
+        while let Some(row) = rows.next().unwrap() {
+            values.extend((0..columns).map(|column| row.get_unwrap::<_, Value>(column)));
+        }
+    }
+    values
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn sums_do_not_depend_on_order_or_split(mut facts in prop::collection::vec(fact(), 1..60), split in 1..9_usize) {
+        let whole = contents(&stored(&facts, usize::MAX));
+        facts.reverse();
+        let db = stored(&facts, split);
+        prop_assert!(!whole.is_empty());
+        prop_assert_eq!(contents(&db), whole);
+        delete_day(&db, 0).unwrap();
+        prop_assert!(contents(&db).is_empty());
+    }
+
+    #[test]
+    fn percentiles_are_within_a_32nd(values in prop::collection::vec((any::<u64>(), 24..64_u32), 1..2000)) {
+        let mut values: Vec<_> = values.iter().map(|(value, shift)| value >> shift).collect();
+        let mut histogram = Histogram::default();
+        values.iter().for_each(|value| histogram.add(*value));
+        values.sort_unstable();
+        for percent in [1, 50, 95, 100] {
+            let exact = values[(values.len() * percent).div_ceil(100) - 1];
+            prop_assert!(histogram.percentile(percent as u64).abs_diff(exact) <= exact / 32);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! What actions used and saved.
+
+use std::cmp::Reverse;
+
+use bbb_rows::{ActionRow, MissReason, MissRow, Outcome};
+
+use super::merge::{MAX_DURATION_US, Max, Merge, Tallies, Tally, mergeable};
+
+mergeable! {
+    /// The sums of some rows of `actions`.
+    Usage {
+        /// Rows with the outcome `hit`.
+        pub hits: u64,
+        /// Rows with the outcome `miss`.
+        pub failed_lookups: u64,
+        /// Rows of actions that ran, here or on the client.
+        pub ran: u64,
+        /// Run time on the cluster's workers.
+        pub slot_us: u64,
+        /// Time in the queue.
+        pub queue_us: u64,
+        /// Time spent fetching inputs.
+        pub fetch_us: u64,
+        /// Run time, here or on the client.
+        pub exec_us: u64,
+        /// Time spent storing outputs.
+        pub upload_us: u64,
+        /// Run time of the results that were reused.
+        pub saved_us: u64,
+        /// The size of all outputs, new or reused.
+        pub output_bytes: u64,
+        /// The size of new outputs.
+        pub written_bytes: u64,
+        /// The number of new outputs and results.
+        pub written_entries: u64,
+        /// Run time by 1 + the position in `MissReason::ALL`; 0 is `Unknown`.
+        reasons: Tallies,
+        /// The part of `reasons` that rows of `misses` have moved to another reason.
+        retracted: Tallies,
+    }
+}
+
+impl Usage {
+    /// The number of cache misses.
+    pub fn misses(&self) -> u64 {
+        bbb_rows::misses(self.failed_lookups, self.ran)
+    }
+
+    /// Hits and misses.
+    pub fn actions(&self) -> u64 {
+        self.hits + self.misses()
+    }
+
+    /// Time spent fetching, running and uploading.
+    pub fn work_us(&self) -> u64 {
+        self.fetch_us.saturating_add(self.exec_us).saturating_add(self.upload_us)
+    }
+
+    /// The actions that ran and their run time in microseconds, by cause.
+    pub fn reasons(&self) -> impl Iterator<Item = (MissReason, Tally)> {
+        self.reasons.0.iter().filter_map(|&(code, tally)| {
+            let retracted = self.retracted.0.iter().find(|it| it.0 == code);
+            let Tally { count, sum } = retracted.map(|it| it.1).unwrap_or_default();
+            let tally = Tally {
+                count: tally.count.saturating_sub(count),
+                sum: tally.sum.saturating_sub(sum),
+            };
+            let known = usize::from(code).checked_sub(1).and_then(|at| MissReason::ALL.get(at));
+            (tally.count > 0).then_some((known.copied().unwrap_or_default(), tally))
+        })
+    }
+
+    /// The sum of [`Usage::reasons`] over some causes.
+    pub fn missed_for(&self, causes: &[MissReason]) -> Tally {
+        let mut sum = Tally::default();
+        self.reasons().filter(|it| causes.contains(&it.0)).for_each(|it| sum.merge(&it.1));
+        sum
+    }
+}
+
+impl From<&ActionRow> for Usage {
+    fn from(row: &ActionRow) -> Self {
+        let mut usage = Self {
+            hits: u64::from(row.outcome == Outcome::Hit),
+            failed_lookups: u64::from(row.outcome == Outcome::Miss),
+            saved_us: row.saved_us.min(MAX_DURATION_US),
+            output_bytes: row.output_bytes,
+            ..Self::default()
+        };
+        if matches!(row.outcome, Outcome::Executed | Outcome::Uploaded) {
+            usage.queue_us = row.queue_us.min(MAX_DURATION_US);
+            usage.fetch_us = row.fetch_us.min(MAX_DURATION_US);
+            usage.exec_us = row.exec_us.min(MAX_DURATION_US);
+            usage.upload_us = row.upload_us.min(MAX_DURATION_US);
+            usage.written_bytes = row.output_bytes;
+            usage.written_entries = row.output_files.saturating_add(1);
+        }
+        if row.outcome == Outcome::Executed {
+            usage.slot_us = usage.exec_us;
+        }
+        if row.outcome.ran() {
+            usage.ran = 1;
+            usage.reasons.add(code(row.miss_reason), Tally::one(usage.exec_us));
+        }
+        usage
+    }
+}
+
+/// Moves one action from its first reason to its final one.
+impl From<&MissRow> for Usage {
+    fn from(row: &MissRow) -> Self {
+        let ran = Tally::one(row.exec_us.min(MAX_DURATION_US));
+        let mut usage = Self::default();
+        usage.retracted.add(code(row.first_reason), ran);
+        usage.reasons.add(code(row.reason), ran);
+        usage
+    }
+}
+
+fn code(reason: MissReason) -> u16 {
+    MissReason::ALL.iter().position(|known| *known == reason).map_or(0, |at| at as u16 + 1)
+}
+
+mergeable! {
+    /// What one invocation did in the cluster.
+    BuildUsage {
+        /// Its actions.
+        pub usage: Usage,
+        /// What the client downloaded.
+        pub downloaded_bytes: u64,
+        /// The run time in microseconds and the target of its longest action.
+        pub longest: Max<(u64, String)>,
+        first_start: Max<Option<Reverse<i64>>>,
+        last_end: Max<i64>,
+    }
+}
+
+impl BuildUsage {
+    /// The time from the start of the first action that ran to the end of the last.
+    pub fn span_us(&self) -> u64 {
+        self.first_start.0.map_or(0, |Reverse(start)| self.last_end.0.abs_diff(start))
+    }
+
+    pub(super) fn add_action(&mut self, row: &ActionRow, target: &str, usage: &Usage) {
+        self.usage.merge(usage);
+        if usage.work_us() + usage.queue_us > 0 {
+            // The request of an uploaded result begins only after the action ran.
+            let start = row.ts.0.saturating_sub_unsigned(usage.work_us() + usage.queue_us);
+            self.first_start.merge(&Max(Some(Reverse(start))));
+            self.last_end.merge(&Max(row.ts.0));
+            self.longest.merge(&Max((usage.exec_us, target.to_owned())));
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The query box: one `SELECT` from a user, bounded in time and memory.
+//!
+//! `builds` is complete. Of each recorded table that the statement reads, the latest rows are
+//! first copied into a temporary table.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use bbb_rows::{Fact, Table};
+use bbb_sync::lock;
+use rusqlite::{
+    Connection, ErrorCode,
+    hooks::{AuthAction, AuthContext, Authorization},
+    limits::Limit,
+    types::ValueRef,
+};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{
+    database::{column_definitions, insert},
+    error::{Error, Result},
+    index::{Index, Snapshot},
+    parts,
+};
+
+const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// SQLite has one limit for all connections of a process. The others need a few MiB each.
+const HEAP_LIMIT_BYTES: i64 = 128 << 20;
+
+/// How much of the recorded tables one statement gets, by [`Fact::memory_bytes`]. SQLite needs about half of that.
+const MAX_COPIED_BYTES: usize = 64 << 20;
+
+const MAX_STATEMENT_BYTES: usize = 16 << 10;
+const MAX_VALUE_BYTES: i32 = 128 << 10;
+const MAX_PATTERN_BYTES: i32 = 200;
+const MAX_ANSWER_ROWS: usize = 1000;
+const MAX_ANSWER_BYTES: usize = 4 << 20;
+
+/// How many steps of SQLite's virtual machine lie between looks at the clock.
+const STEPS_PER_CHECK: i32 = 50;
+
+/// The result of a statement.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct SqlAnswer {
+    /// The names of the columns.
+    pub columns: Vec<String>,
+    /// The rows.
+    pub rows: Vec<Vec<Value>>,
+    /// Whether there are more rows.
+    pub truncated: bool,
+    /// A sentence for each table of which the statement saw only a part.
+    pub notes: Vec<String>,
+}
+
+impl Index {
+    /// Runs a statement from a user, in SQLite's dialect. One runs at a time.
+    pub async fn sql(&self, text: &str) -> Result<SqlAnswer> {
+        self.sql_within(text, TIME_LIMIT).await
+    }
+
+    pub(crate) async fn sql_within(&self, text: &str, limit: Duration) -> Result<SqlAnswer> {
+        if text.len() > MAX_STATEMENT_BYTES {
+            return Err(Error::Query(format!(
+                "the query is longer than {MAX_STATEMENT_BYTES} bytes"
+            )));
+        }
+        let turn = tokio::time::timeout(TIME_LIMIT, Arc::clone(&self.sql_queries).acquire_owned());
+        let Ok(Ok(turn)) = turn.await else {
+            return Err(Error::Unavailable("another query is running; try again".into()));
+        };
+        let turn = Arc::new(turn);
+        self.with_snapshot(|snapshot| run(snapshot, text.to_owned(), limit, Arc::clone(&turn)))
+            .await
+    }
+}
+
+async fn run(
+    snapshot: Snapshot,
+    text: String,
+    limit: Duration,
+    turn: Arc<OwnedSemaphorePermit>,
+) -> Result<SqlAnswer> {
+    let statement = text.clone();
+    let tables = snapshot.session.run(move |db| check(db, &statement)).await?;
+    let mut notes = Vec::new();
+    for &table in &tables {
+        notes.extend(copy_latest(&snapshot, table, MAX_COPIED_BYTES / tables.len(), limit).await?);
+    }
+    let answer = snapshot.session.run(move |db| {
+        // The statement keeps running if the client goes away.
+        let _turn = turn;
+        execute(db, &text, limit).map_err(explain)
+    });
+    Ok(SqlAnswer { notes, ..answer.await? })
+}
+
+/// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
+fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
+    db.pragma_update(None, "hard_heap_limit", HEAP_LIMIT_BYTES)?;
+    db.pragma_update(None, "temp_store", "memory")?;
+    for &table in Table::ALL {
+        db.execute_batch(&format!(
+            "CREATE TEMP TABLE {} ({})",
+            table.name(),
+            column_definitions(table)
+        ))?;
+    }
+    let read = Arc::new(Mutex::new(BTreeSet::new()));
+    let seen = Arc::clone(&read);
+    db.authorizer(Some(move |context: AuthContext<'_>| {
+        if let AuthAction::Read { table_name, .. } = context.action {
+            lock(&seen).extend(Table::parse(&table_name.to_ascii_lowercase()));
+        }
+        only_reads(context)
+    }))?;
+    let is_select =
+        db.prepare(text).map(|it| it.column_count() > 0 && it.readonly()).map_err(explain)?;
+    if !is_select {
+        return Err(not_a_select());
+    }
+    db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
+    let mut read = lock(&read).clone();
+    // SQLite does not report a table that only supplies the columns of `USING` or `NATURAL`.
+    let lower = text.to_ascii_lowercase();
+    let words = || lower.split(|c: char| !c.is_alphanumeric() && c != '_');
+    if words().any(|word| matches!(word, "using" | "natural")) {
+        read.extend(words().filter_map(Table::parse));
+    }
+    Ok(read)
+}
+
+fn only_reads(context: AuthContext<'_>) -> Authorization {
+    use AuthAction::{Function, Read, Recursive, Select};
+    match context.action {
+        Select | Recursive | Read { .. } | Function { .. } => Authorization::Allow,
+        _ => Authorization::Deny,
+    }
+}
+
+/// Fills a temporary table. Returns a note if not all rows fit.
+async fn copy_latest(
+    snapshot: &Snapshot,
+    table: Table,
+    max_bytes: usize,
+    limit: Duration,
+) -> Result<Option<String>> {
+    let started = Instant::now();
+    let name = table.name();
+    let mut bytes = 0;
+    let mut count = 0;
+    for part in snapshot.session.run(move |db| parts::find(db, table, None, None)).await? {
+        if bytes >= max_bytes || started.elapsed() > limit {
+            return Ok(Some(format!(
+                "The query saw only the latest {count} rows of {name}. Use DuckDB on the Parquet files for all of them."
+            )));
+        }
+        let rows = snapshot.rows(part, None).await?;
+        bytes += rows.iter().map(Fact::memory_bytes).sum::<usize>();
+        count += rows.len();
+        let copy = move |db: &mut Connection| {
+            let columns = 0..table.columns().len();
+            rows.iter()
+                .try_for_each(|row| insert(db, name, columns.clone().map(|column| row.get(column))))
+        };
+        snapshot.session.run(copy).await?;
+    }
+    Ok(None)
+}
+
+fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result<SqlAnswer> {
+    let started = Instant::now();
+    db.authorizer(Some(only_reads))?;
+    db.progress_handler(STEPS_PER_CHECK, Some(move || started.elapsed() > limit))?;
+    db.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
+    db.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, MAX_PATTERN_BYTES)?;
+    let mut statement = db.prepare(text)?;
+    let columns = statement.column_names().map(str::to_owned).collect();
+    let mut answer = SqlAnswer { columns, ..SqlAnswer::default() };
+    let mut rows = statement.query([])?;
+    let mut bytes = 0;
+    while let Some(row) = rows.next()? {
+        let mut values = Vec::new();
+        for column in 0..answer.columns.len() {
+            let value = to_json(row.get_ref(column)?);
+            bytes += size_of::<Value>() + value.as_str().map_or(0, str::len);
+            if bytes > MAX_ANSWER_BYTES || answer.rows.len() == MAX_ANSWER_ROWS {
+                return Ok(SqlAnswer { truncated: true, ..answer });
+            }
+            values.push(value);
+        }
+        answer.rows.push(values);
+    }
+    Ok(answer)
+}
+
+fn to_json(value: ValueRef<'_>) -> Value {
+    match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(number) => number.into(),
+        ValueRef::Real(number) => number.into(),
+        ValueRef::Text(text) => String::from_utf8_lossy(text).into(),
+        ValueRef::Blob(bytes) => format!("({} bytes)", bytes.len()).into(),
+    }
+}
+
+fn explain(error: rusqlite::Error) -> Error {
+    Error::Query(match (error.sqlite_error_code(), error) {
+        (Some(ErrorCode::AuthorizationForStatementDenied), _)
+        | (_, rusqlite::Error::MultipleStatement) => {
+            return not_a_select();
+        }
+        (Some(ErrorCode::OperationInterrupted), _) => {
+            format!("the query took longer than {} s", TIME_LIMIT.as_secs())
+        }
+        (Some(ErrorCode::OutOfMemory), _) => {
+            format!("the query needs more than {} MiB of memory", HEAP_LIMIT_BYTES >> 20)
+        }
+        (Some(ErrorCode::TooBig), _) => {
+            format!("a value is larger than {} KiB", MAX_VALUE_BYTES >> 10)
+        }
+        (_, rusqlite::Error::SqlInputError { msg, .. }) => msg,
+        (_, other) => other.to_string(),
+    })
+}
+
+fn not_a_select() -> Error {
+    Error::Query("the query must be one SELECT statement".into())
+}

@@ -1,0 +1,79 @@
+//! What the index keeps of rows, apart from their keys.
+
+use std::collections::BTreeMap;
+
+use bbb_row_archive::{Day, Error, Summary, invocation_of};
+use bbb_rows::Fact;
+use rusqlite::Connection;
+
+use crate::{
+    build::{self, Known},
+    rollup::{self, Rollup},
+};
+
+/// Changes whenever a release would misread the serialized form of [`Known`].
+const BUILDS_VERSION: u32 = 1;
+
+/// The compactor whose files an [`Index`](crate::Index) loads without reading their rows.
+pub type Compactor = bbb_row_archive::Compactor<IndexSummary>;
+
+/// The rollup and the builds of some rows of one day.
+#[derive(Debug, Default)]
+pub struct IndexSummary {
+    rollup: Rollup,
+    builds: BTreeMap<String, Known>,
+    row_bytes: usize,
+}
+
+impl Summary for IndexSummary {
+    const VERSION: u32 = BUILDS_VERSION + rollup::VERSION;
+
+    fn add(&mut self, fact: &Fact) {
+        self.rollup.add(fact);
+        let build = match fact {
+            _ if invocation_of(fact).is_none() => return,
+            Fact::Invocation(row) => Known::of_row(row),
+            Fact::Action(row) => match self.builds.get_mut(&row.invocation) {
+                Some(known) => return known.add_action(row),
+                None => Known::of_action(row),
+            },
+            _ => return,
+        };
+        self.row_bytes += fact.memory_bytes();
+        match self.builds.get_mut(&build.row.invocation) {
+            Some(known) => known.merge(build),
+            None => _ = self.builds.insert(build.row.invocation.clone(), build),
+        }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.rollup.heap_bytes() + self.row_bytes
+    }
+
+    /// Builds are JSON, so that a new column does not change the version.
+    fn encode(self) -> Result<Vec<u8>, Error> {
+        let rows = serde_json::to_string(&self.builds).map_err(Error::damaged)?;
+        postcard::to_stdvec(&(self.rollup, rows, self.row_bytes)).map_err(Error::damaged)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Error> {
+        let (rollup, rows, row_bytes) =
+            postcard::from_bytes::<(_, &str, _)>(bytes).map_err(Error::damaged)?;
+        let builds = serde_json::from_str(rows).map_err(Error::damaged)?;
+        Ok(Self { rollup, builds, row_bytes })
+    }
+}
+
+impl IndexSummary {
+    /// Adds the summary to what the index knows about `day`.
+    pub(crate) fn apply(self, db: &Connection, day: Day) -> rusqlite::Result<()> {
+        self.builds.into_values().try_for_each(|known| build::add(db, day, known))?;
+        self.rollup.apply(db, day.0)
+    }
+
+    /// Undoes all summaries of `day`.
+    pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
+        build::delete_day(db, day)?;
+        rollup::delete_day(db, day.0)
+    }
+}

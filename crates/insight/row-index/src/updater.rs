@@ -1,0 +1,312 @@
+//! The task that keeps the index equal to the store. It works in rounds, which queries ask for and wait for.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bbb_row_archive::{Day, DayFile, Segment, Store, Tombstones, blocking};
+use bbb_rows::Timestamp;
+use rusqlite::{Connection, OptionalExtension as _};
+use serde::Serialize;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    database::{Database, Session},
+    error::{Error, Result},
+    load::{DayLoad, Listed, Loaded, delete_day},
+};
+
+/// The time between rounds without queries. It bounds how long an index keeps what was forgotten.
+const IDLE_ROUND_EVERY: Duration = Duration::from_secs(5 * 60);
+
+/// A round starts on no further day after this long, so that queries are answered during a rebuild.
+const ROUND_BUDGET: Duration = Duration::from_secs(1);
+
+/// How long a listing of everything is reused, for each page that it had. Rounds in between list only new segments.
+const REUSE_LISTING_PER_PAGE: Duration = Duration::from_secs(5);
+const KEYS_PER_PAGE: usize = 1000;
+
+/// How far back such a round looks, for slow writes and clocks. Segments that are later still wait for a full listing.
+const TAIL_OVERLAP_US: i64 = 30_000_000;
+
+/// How often days that did not fit are tried again. Compaction makes the index smaller.
+const RETRY_OLD_DAYS_EVERY: Duration = Duration::from_secs(3600);
+
+/// What pages should tell their readers about the index.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Status {
+    /// Days that are still to be loaded. The latest are loaded first.
+    pub days_to_load: usize,
+    /// Why answers may lack rows.
+    pub error: Option<String>,
+}
+
+/// The outcome of the last round.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) started: Option<Instant>,
+    /// The number of requests for a full listing that came before the round.
+    pub(crate) relistings: u64,
+    pub(crate) status: Status,
+    /// Earlier days do not fit on the disk.
+    pub(crate) first_day: Day,
+}
+
+/// Connects queries with the updater.
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    pub(crate) wanted: Notify,
+    pub(crate) relistings: AtomicU64,
+    pub(crate) is_corrupt: AtomicBool,
+    /// Whether a query has given up waiting for the running round.
+    pub(crate) is_slow: AtomicBool,
+}
+
+pub(crate) struct Updater {
+    store: Store,
+    database: Database,
+    max_bytes: u64,
+    control: Arc<Control>,
+    session: Option<Session>,
+    loaded: BTreeMap<Day, Loaded>,
+    listed: BTreeMap<Day, Listed>,
+    /// Days that are not tried again before the next full listing.
+    damaged: BTreeMap<Day, String>,
+    tombstones: Arc<Tombstones>,
+    listing_expires: Instant,
+    tail_listed: Timestamp,
+    first_day: Day,
+    shrunk: Instant,
+}
+
+impl Updater {
+    pub(crate) fn new(
+        store: Store,
+        database: Database,
+        max_bytes: u64,
+        control: Arc<Control>,
+    ) -> Self {
+        Self {
+            store,
+            database,
+            max_bytes,
+            control,
+            session: None,
+            loaded: BTreeMap::new(),
+            listed: BTreeMap::new(),
+            damaged: BTreeMap::new(),
+            tombstones: Arc::default(),
+            listing_expires: Instant::now(),
+            tail_listed: Timestamp::default(),
+            first_day: Day::default(),
+            shrunk: Instant::now(),
+        }
+    }
+
+    pub(crate) async fn run(mut self, progress: watch::Sender<Progress>) {
+        loop {
+            let is_wanted = timeout(IDLE_ROUND_EVERY, self.control.wanted.notified()).await.is_ok();
+            if !is_wanted && !self.database.exists() {
+                continue;
+            }
+            let started = Instant::now();
+            let relistings = self.control.relistings.load(Ordering::SeqCst);
+            if relistings != progress.borrow().relistings {
+                self.listing_expires = started;
+            }
+            let mut outcome = self.round().await;
+            if outcome.as_ref().is_err_and(|error| self.recover(error)) {
+                outcome = self.round().await;
+            }
+            let days_to_load = self.outdated_days().len();
+            if outcome.is_ok() && days_to_load > 0 {
+                self.control.wanted.notify_one();
+            }
+            let error = outcome.err().map(|error| error.to_string());
+            let status = Status {
+                days_to_load,
+                error: error.or_else(|| self.damaged.values().next().cloned()),
+            };
+            self.control.is_slow.store(false, Ordering::SeqCst);
+            progress.send_replace(Progress {
+                started: Some(started),
+                relistings,
+                status,
+                first_day: self.first_day,
+            });
+        }
+    }
+
+    /// Prepares the round after a failed one. Returns whether it can succeed at once.
+    fn recover(&mut self, error: &Error) -> bool {
+        tracing::debug!(%error, "Failed to update the index");
+        self.listing_expires = Instant::now();
+        self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
+        !matches!(error, Error::Store(bbb_row_archive::Error::Unavailable(_)))
+    }
+
+    async fn round(&mut self) -> Result<()> {
+        let is_lost = self.control.is_corrupt.swap(false, Ordering::SeqCst)
+            || (self.session.is_some() && !self.database.is_whole());
+        if is_lost || self.session.is_none() {
+            self.open(is_lost).await?;
+        }
+        if Instant::now() < self.listing_expires {
+            self.list_tail().await?;
+        } else {
+            self.list_all().await?;
+        }
+        let checksum = self.tombstones.checksum();
+        // Only a new file is sure to keep no trace of forgotten rows.
+        while !self.session()?.run(move |db| is_built_with(db, checksum)).await? {
+            self.open(true).await?;
+        }
+        while let Some(&day) = self.loaded.keys().find(|day| !self.listed.contains_key(day)) {
+            self.unload(day).await?;
+        }
+        let started = Instant::now();
+        for day in self.outdated_days().into_iter().rev() {
+            if day < self.first_day {
+                break;
+            }
+            self.load(day).await?;
+            self.shrink().await?;
+            if started.elapsed() > ROUND_BUDGET {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self, from_nothing: bool) -> Result<()> {
+        let old = self.session.take();
+        let database = self.database.clone();
+        let opening = blocking(move || -> Result<_> {
+            drop(old);
+            if from_nothing {
+                database.clear()?;
+            }
+            let db = database.writer()?;
+            Ok((Loaded::all(&db)?, Some(Session::new(db))))
+        });
+        (self.loaded, self.session) = opening.await?;
+        Ok(())
+    }
+
+    async fn list_all(&mut self) -> Result<()> {
+        let now = Timestamp::now();
+        // The journal comes first: a segment that it no longer has is in the files that are listed afterwards.
+        let (segments, tombstones) =
+            tokio::try_join!(Segment::list(&self.store, None), Tombstones::list(&self.store))?;
+        let files = DayFile::list(&self.store).await?;
+        let pages = 1 + (segments.len() + files.len()) / KEYS_PER_PAGE;
+        self.listing_expires =
+            Instant::now() + IDLE_ROUND_EVERY.min(REUSE_LISTING_PER_PAGE * pages as u32);
+        self.tombstones = Arc::new(tombstones);
+        if self.shrunk.elapsed() > RETRY_OLD_DAYS_EVERY {
+            self.first_day = Day::default();
+        }
+        self.damaged.clear();
+        self.listed.clear();
+        for file in files {
+            self.listed.entry(file.day).or_default().files.push(file);
+        }
+        self.add_listed(segments, now);
+        Ok(())
+    }
+
+    async fn list_tail(&mut self) -> Result<()> {
+        let now = Timestamp::now();
+        let after = Timestamp(self.tail_listed.0 - TAIL_OVERLAP_US);
+        self.add_listed(Segment::list(&self.store, Some(after)).await?, now);
+        Ok(())
+    }
+
+    fn add_listed(&mut self, segments: Vec<Segment>, now: Timestamp) {
+        self.tail_listed = now;
+        for segment in segments {
+            let known = &mut self.listed.entry(segment.day).or_default().segments;
+            if let Err(position) = known.binary_search(&segment) {
+                known.insert(position, segment);
+            }
+        }
+    }
+
+    fn outdated_days(&self) -> Vec<Day> {
+        let outdated = self.listed.range(self.first_day..).filter(|(day, listed)| {
+            !self.damaged.contains_key(day)
+                && self.loaded.get(day).is_none_or(|loaded| !loaded.is_current(listed))
+        });
+        outdated.map(|(&day, _)| day).collect()
+    }
+
+    async fn load(&mut self, day: Day) -> Result<()> {
+        let load = DayLoad {
+            session: self.session()?,
+            store: &self.store,
+            tombstones: &self.tombstones,
+            day,
+        };
+        match load.run(self.loaded.get(&day).cloned().unwrap_or_default(), &self.listed[&day]).await
+        {
+            Ok(loaded) => _ = self.loaded.insert(day, loaded),
+            Err(Error::Store(error @ bbb_row_archive::Error::Damaged(_))) => {
+                self.damaged.insert(day, format!("{day}: {error}"));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Gives up the oldest days while the index is too large, but never today.
+    async fn shrink(&mut self) -> Result<()> {
+        while self.session()?.run(|db| used_bytes(db)).await? > self.max_bytes
+            && let Some((&oldest, _)) = self.loaded.range(..Day::of(Timestamp::now())).next()
+        {
+            self.unload(oldest).await?;
+            self.first_day = Day(oldest.0 + 1);
+            self.shrunk = Instant::now();
+        }
+        Ok(())
+    }
+
+    async fn unload(&mut self, day: Day) -> Result<()> {
+        let delete = move |db: &mut Connection| {
+            let transaction = db.transaction()?;
+            delete_day(&transaction, day)?;
+            transaction.commit()
+        };
+        self.session()?.run(delete).await?;
+        self.loaded.remove(&day);
+        Ok(())
+    }
+
+    fn session(&self) -> Result<&Session> {
+        self.session.as_ref().ok_or_else(|| Error::Unavailable("the local index is closed".into()))
+    }
+}
+
+/// Whether the index has left out exactly the tombstones with this checksum. A new index adopts them.
+fn is_built_with(db: &Connection, checksum: u32) -> rusqlite::Result<bool> {
+    match db
+        .query_row("SELECT checksum FROM tombstones", [], |row| row.get::<_, u32>(0))
+        .optional()?
+    {
+        Some(stored) => Ok(stored == checksum),
+        None => db.execute("INSERT INTO tombstones VALUES (?)", [checksum]).map(|_| true),
+    }
+}
+
+fn used_bytes(db: &Connection) -> rusqlite::Result<u64> {
+    let pragma =
+        |name| db.pragma_query_value(None, name, |row| row.get::<_, u32>(0)).map(u64::from);
+    Ok((pragma("page_count")? - pragma("freelist_count")?) * pragma("page_size")?)
+}

@@ -1,0 +1,115 @@
+use bbb_build_events::Profile;
+use bbb_rows::{ActionRow, Outcome};
+
+use super::action_of;
+use crate::rig::{SECOND, ran, set, span};
+use crate::{Converter, Progress, Summary, Timeline};
+
+fn seconds(name: &str, start: i64, end: i64) -> ActionRow {
+    ran(name, start * SECOND, end * SECOND)
+}
+
+fn path(timeline: &Timeline) -> Vec<&str> {
+    let actions = timeline.critical_path.iter().map(|step| step.action.as_ref());
+    actions.map(|action| action.map_or("", |action| &action.target)).collect()
+}
+
+/// Descriptions as the rule sets write them, with the target, the source and the first output.
+const STEPS: [(&str, &str, &str, &str); 13] = [
+    ("Compiling a/util.cc", "//a:a", "a/util.cc", "bin/a/_objs/a/util.pic.d"),
+    ("Compiling b/util.cc", "//b:b", "b/util.cc", "bin/b/_objs/b/util.pic.d"),
+    ("Compiling c/old.cc [for tool]", "//c:c", "", "bin/c/_objs/c/old.d"),
+    ("Linking a/server", "//a:server", "", "bin/a/server"),
+    ("Building j/libcart.jar (2 source files)", "//j:cart", "", "bin/j/libcart-native-header.jar"),
+    ("Building j/libtax.jar (1 source file)", "//j:tax", "", "bin/j/libtax-gensrc.jar"),
+    (
+        "Compiling Java headers j/libfee-hjar.jar (1 source file)",
+        "//j:fee",
+        "",
+        "bin/j/libfee-hjar.jar",
+    ),
+    ("Compiling Rust rlib parser v0.1.0 (3 files)", "//r:parser", "", "bin/r/libparser-1234.rlib"),
+    ("GoCompilePkg g/store.a", "//g:lib", "", "bin/g/store.a"),
+    ("KotlinCompile //k:ui { kt: 2, java: 0, srcjars: 0 } for k8", "//k:ui", "", "bin/k/ui-kt.jar"),
+    (
+        "Transpiling & type-checking TypeScript project @@//w:app [tsc -p w]",
+        "//w:app",
+        "",
+        "bin/w/x.js",
+    ),
+    ("Generating C++ proto_library //p:api", "//p:api", "p/order.proto", "bin/p/order.pb.cc"),
+    ("Executing genrule //:version [for tool]", "//:version", "", "bin/stamp.h"),
+];
+
+#[test]
+fn links_the_steps_of_common_rule_sets_among_actions_of_the_same_time() {
+    let actions = set(STEPS.map(|(name, target, source, output)| ActionRow {
+        target: target.into(),
+        source: source.into(),
+        output: output.into(),
+        ..seconds(name, 0, 2)
+    }));
+    let found = |name| action_of(&span("", name, 0, 2 * SECOND), 0, &actions);
+    for (name, target, ..) in STEPS {
+        assert_eq!(found(name).map(|action| &*action.target), Some(target), "{name}");
+    }
+    for local in ["Compiling d/util.cc", "Building j/libcar.jar", "Executing genrule //d:parser"] {
+        assert!(found(local).is_none(), "{local}");
+    }
+}
+
+#[test]
+fn a_short_neighbour_with_the_same_stem_does_not_take_a_step() {
+    let javac = ActionRow { output: "j/liba-native-header.jar".into(), ..seconds("javac", 0, 2) };
+    let next = ActionRow { output: "j/liba.txt".into(), ..ran("next", 2 * SECOND, 2_100_000) };
+    let actions = set([javac, next]);
+    let found = action_of(&span("", "Building j/liba.jar", 0, 2 * SECOND), 0, &actions);
+    assert_eq!(&*found.unwrap().target, "//:javac");
+}
+
+#[test]
+fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
+    let actions = set([seconds("a", 100, 103), seconds("x", 100, 103), seconds("b", 103, 105)]);
+    let steps =
+        [("Compiling src/a.cc", 0, 3), ("Writing a manifest", 3, 3), ("Testing //:b", 3, 5)];
+    let steps = steps.map(|(name, start, end)| span("", name, start * SECOND, end * SECOND));
+    let profile = Profile { critical_path: steps.into(), ..Profile::default() };
+    for (start_ms, notes) in [(100_000, 0), (160_000, 1), (40_000, 1)] {
+        let build = Summary { start_ms, duration_ms: 5000, ..Summary::default() };
+        let timeline = Timeline::new(&build, &actions, &profile, 0).unwrap();
+        assert_eq!(path(&timeline), ["//:a", "", "//:b"], "start at {start_ms}");
+        assert_eq!(timeline.notes.len(), notes);
+        assert_eq!(timeline.workers[0].slots, 2);
+    }
+}
+
+#[test]
+fn estimates_the_critical_path_without_a_profile() {
+    let lookup = ActionRow { outcome: Outcome::Miss, ..seconds("e", 10, 10) };
+    let runs = [seconds("a", 0, 2), seconds("b", 0, 4), seconds("c", 2, 5), seconds("d", 4, 9)];
+    let actions = set(runs.into_iter().chain([lookup]));
+    let timeline = Timeline::new(&Summary::default(), &actions, &Profile::default(), 0).unwrap();
+    assert!(timeline.critical_path_estimated);
+    assert_eq!(path(&timeline), ["//:b", "//:d"]);
+}
+
+#[test]
+fn the_path_of_a_running_build_ends_in_its_oldest_unfinished_action() {
+    let lookup = ActionRow {
+        outcome: Outcome::Miss,
+        ts: bbb_rows::Timestamp(2 * SECOND),
+        ..seconds("slow", 2, 2)
+    };
+    let finished = set([seconds("before", 0, 2), seconds("quick", 2, 3), lookup]);
+    let unfinished = [seconds("slow", 2, 30), seconds("young", 20, 30)].map(|row| {
+        let action = Converter::new(1).convert(ActionRow { exec_us: 0, ..row }).unwrap();
+        crate::Action { progress: Some(Progress::Running), ..action }
+    });
+    let actions = finished.with_unfinished(&unfinished);
+    assert_eq!(actions.all.len(), 4);
+    let build = Summary { duration_ms: 29_000, ..Summary::default() };
+    let timeline = Timeline::new(&build, &actions, &Profile::default(), 0).unwrap();
+    assert_eq!(path(&timeline), ["//:before", "//:slow"]);
+    assert_eq!((timeline.bars, &timeline.notes[..]), (6, &[][..]));
+    assert!(timeline.time_spent.is_none());
+}

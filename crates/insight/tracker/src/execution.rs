@@ -1,0 +1,396 @@
+//! Follows each `Execute` request to the end of its operation, and records one row for it.
+//!
+//! The response stream reports the states. If the client leaves, the operation is polled instead, because a watch
+//! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bbb_build_events::Redaction;
+use bbb_reapi::{Action, Command, proto::reapi::ExecuteResponse, status::Code};
+use bbb_rows::{ActionRow, MissReason, Outcome, Timestamp};
+use bbb_scheduler::{
+    ActionKey, Description, Dispatch, End, Failure, Filter, OperationId, OperationState, Page,
+    Progress, Stage,
+};
+use bbb_store::{ActionResult, Totals};
+use bbb_sync::lock;
+use bbb_telemetry::Client;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::comparison::PartHashes;
+use crate::history::Cause;
+use crate::queue_cause::{QueueObserver, Share};
+use crate::request::{ActionRequest, bounded};
+use crate::result;
+use crate::rows::ActionRows;
+use crate::shape::{hash, shape};
+
+/// The most executions that are followed without a client. Further ones are recorded as cancelled.
+const MAX_DETACHED: usize = 10_000;
+const POLLS_PER_ROUND: usize = 200;
+/// How long an operation may be unknown to the scheduler, which may be a new one.
+const MAX_UNKNOWN: Duration = Duration::from_secs(30);
+
+/// What `Execute` has learned about an action that it is about to submit.
+#[derive(Clone, Copy, Debug)]
+pub struct Admitted<'a> {
+    /// The action.
+    pub action: &'a Action,
+    /// Its command.
+    pub command: &'a Command,
+    /// The result of [`describe`](crate::describe).
+    pub description: &'a Description,
+    /// The size of its input tree.
+    pub inputs: Totals,
+    /// Whether the request skipped the cache.
+    pub skip_cache_lookup: bool,
+}
+
+/// An execution that is not submitted yet. Nothing is recorded if this is dropped.
+#[must_use]
+pub struct PendingExecution {
+    executions: Arc<Executions>,
+    execution: Box<Execution>,
+}
+
+/// A submitted execution. If this is dropped before the end, the tracker follows the operation by itself.
+pub struct TrackedExecution {
+    executions: Arc<Executions>,
+    id: RequestId,
+    execution: Option<Box<Execution>>,
+}
+
+pub(crate) struct Executions {
+    rows: Arc<ActionRows>,
+    /// For the messages of failures, which quote the action.
+    redaction: Arc<Redaction>,
+    unfinished: Mutex<Unfinished>,
+}
+
+/// An operation and the hash of an invocation that asked for it.
+type RequestId = (OperationId, u64);
+
+#[derive(Default)]
+struct Unfinished {
+    all: Counts,
+    /// Has only invocations with unfinished executions.
+    by_invocation: HashMap<u64, Counts>,
+    /// The operations that a request at this node has created.
+    created: HashSet<OperationId>,
+    /// Executions without a client, and when each was last seen.
+    detached: BTreeMap<RequestId, (Instant, Box<Execution>)>,
+    last_polled: Option<RequestId>,
+}
+
+#[derive(Default)]
+struct Counts {
+    started: u64,
+    ended: u64,
+}
+
+struct Execution {
+    key: ActionKey,
+    row: ActionRow,
+    client: Client,
+    parts: Option<PartHashes>,
+    cause: Cause,
+    queue: QueueObserver,
+    /// The executions that had ended when this one started.
+    ended_before: Share,
+    created_operation: bool,
+    /// Whether the scheduler runs the action under the id of another node's operation.
+    runs_as_other: bool,
+    /// When the command was first seen running.
+    attempt_started: Option<Timestamp>,
+}
+
+impl PendingExecution {
+    /// Starts to follow the operation whose first state this is.
+    pub fn submitted(self, state: &OperationState) -> TrackedExecution {
+        let Self { executions, mut execution } = self;
+        let id = (state.id, hash(&execution.row.invocation));
+        let mut unfinished = lock(&executions.unfinished);
+        if let Some((_, detached)) = unfinished.detached.remove(&id) {
+            // The client repeats `Execute` after a broken connection.
+            execution = detached;
+        } else {
+            let own = unfinished.by_invocation.entry(id.1).or_default();
+            own.started += 1;
+            execution.ended_before = Share { own: own.ended, all: unfinished.all.ended };
+            unfinished.all.started += 1;
+            // The creator of an operation that has ended may have left `created` already.
+            let joined_late =
+                state.stage.is_completed() && Timestamp::from(state.queued_at) < execution.row.ts;
+            execution.created_operation = *state.invocation == execution.row.invocation
+                && !joined_late
+                && unfinished.created.insert(state.id);
+        }
+        drop(unfinished);
+        execution.observe(state);
+        TrackedExecution { executions, id, execution: Some(execution) }
+    }
+}
+
+impl TrackedExecution {
+    /// Takes note of a state, and records the row if it is the last.
+    pub fn observe(&mut self, state: &OperationState) {
+        let Some(execution) = &mut self.execution else { return };
+        execution.observe(state);
+        if let Stage::Completed { end, .. } = &state.stage
+            && let Some(execution) = self.execution.take()
+        {
+            self.executions.finish(self.id, *execution, Timestamp::now(), Ending::of(end));
+        }
+    }
+}
+
+impl Drop for TrackedExecution {
+    fn drop(&mut self) {
+        if let Some(execution) = self.execution.take() {
+            self.executions.detach(self.id, execution);
+        }
+    }
+}
+
+impl Executions {
+    pub(crate) fn new(rows: Arc<ActionRows>, redaction: Arc<Redaction>) -> Self {
+        Self { rows, redaction, unfinished: Mutex::default() }
+    }
+
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        request: ActionRequest,
+        admitted: Admitted<'_>,
+    ) -> PendingExecution {
+        let Admitted { action, command, description, inputs, skip_cache_lookup } = admitted;
+        let (key, mut row, client) = request.into_row(Outcome::Executed);
+        let mut paths: Vec<_> = command.outputs.iter().map(|output| &*output.declared).collect();
+        paths.sort_unstable();
+        row.shape = shape(&row, paths.into_iter());
+        row.output.clone_from(&description.output);
+        row.pool.clone_from(&description.pool);
+        row.source.clone_from(&description.source);
+        row.timeout_us = action.timeout.map_or(0, |timeout| timeout.as_micros() as u64);
+        row.input_files = inputs.files;
+        row.input_bytes = inputs.bytes;
+        let parts = (!action.do_not_cache).then(|| PartHashes::of(action, command));
+        let cause = match parts {
+            Some(_) => self.rows.cause(&key, &row, parts, !skip_cache_lookup),
+            None => MissReason::NotCacheable.into(),
+        };
+        if cause.reason == MissReason::Skipped {
+            self.rows.will_replace(&key);
+        }
+        row.miss_reason = cause.reason;
+        let execution = Execution {
+            key,
+            row,
+            client,
+            parts,
+            cause,
+            queue: QueueObserver::default(),
+            ended_before: Share::default(),
+            created_operation: false,
+            runs_as_other: false,
+            attempt_started: None,
+        };
+        PendingExecution { executions: Arc::clone(self), execution: Box::new(execution) }
+    }
+
+    /// Asks the scheduler about the next executions without a client.
+    pub(crate) async fn poll_detached(&self, dispatch: &dyn Dispatch) {
+        for id in self.next_to_poll() {
+            let (OperationId(operation), _) = id;
+            let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
+            let Ok(listing) = dispatch.list(Filter { instance: None, stage: None }, page).await
+            else {
+                return;
+            };
+            self.polled(
+                id,
+                listing.operations.first().map(Arc::as_ref).filter(|state| state.id == id.0),
+            );
+        }
+    }
+
+    /// Records the executions whose end this node will not see. They get no status and no exit code,
+    /// because their clients may resume them at other nodes.
+    pub(crate) fn abandon_detached(&self) {
+        let detached = std::mem::take(&mut lock(&self.unfinished).detached);
+        for (id, (_, execution)) in detached {
+            self.finish(id, *execution, Timestamp::now(), Ending::without_result(0));
+        }
+    }
+
+    fn next_to_poll(&self) -> Vec<RequestId> {
+        let mut unfinished = lock(&self.unfinished);
+        let later = unfinished.detached.keys().filter(|id| Some(**id) > unfinished.last_polled);
+        let next: Vec<_> = later.take(POLLS_PER_ROUND).copied().collect();
+        unfinished.last_polled = next.get(POLLS_PER_ROUND - 1).copied();
+        next
+    }
+
+    fn polled(&self, id: RequestId, state: Option<&OperationState>) {
+        let mut unfinished = lock(&self.unfinished);
+        // The client may have come back meanwhile.
+        let Some((seen, execution)) = unfinished.detached.get_mut(&id) else { return };
+        let (at, ending) = match state {
+            Some(state) => {
+                *seen = Instant::now();
+                execution.observe(state);
+                let Stage::Completed { at, end } = &state.stage else { return };
+                (Timestamp::from(*at), Some(end))
+            }
+            None if seen.elapsed() < MAX_UNKNOWN => return,
+            None => (Timestamp::now(), None),
+        };
+        if let Some((_, execution)) = unfinished.detached.remove(&id) {
+            drop(unfinished);
+            self.finish(id, *execution, at, ending.map_or_else(Ending::cancelled, Ending::of));
+        }
+    }
+
+    fn detach(&self, id: RequestId, execution: Box<Execution>) {
+        let mut unfinished = lock(&self.unfinished);
+        let is_duplicate = !execution.created_operation && unfinished.detached.contains_key(&id);
+        let unfollowed = if is_duplicate || unfinished.detached.len() >= MAX_DETACHED {
+            Some(execution)
+        } else {
+            unfinished
+                .detached
+                .insert(id, (Instant::now(), execution))
+                .map(|(_, duplicate)| duplicate)
+        };
+        drop(unfinished);
+        if let Some(execution) = unfollowed {
+            self.finish(id, *execution, Timestamp::now(), Ending::cancelled());
+        }
+    }
+
+    fn finish(&self, id: RequestId, execution: Execution, at: Timestamp, ending: Ending) {
+        let overlapping = lock(&self.unfinished).remove(id, &execution);
+        let Execution { key, mut row, client, parts, mut cause, queue, attempt_started, .. } =
+            execution;
+        let arrived = row.started();
+        row.ts = at.max(arrived);
+        row.total_us = at.micros_since(arrived);
+        row.status = ending.status.unsigned_abs().into();
+        if ending.is_cached {
+            row.outcome = Outcome::Merged;
+        }
+        let outputs =
+            ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
+        if row.failed() {
+            row.message = bounded(&self.redaction.text(&ending.message).unwrap_or(ending.message));
+        }
+        if row.outcome == Outcome::Merged {
+            row.attempts = 0;
+            return self.rows.record_run(key, row, &client, MissReason::Concurrent.into());
+        }
+        if outputs.is_none() {
+            row.queue_us = attempt_started.unwrap_or(at).micros_since(arrived);
+            row.exec_us = row.total_us.saturating_sub(row.queue_us);
+        }
+        row.attempts = row.attempts.max(outputs.is_some().into());
+        row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
+        if let Some(outputs) = outputs.filter(|_| parts.is_some()) {
+            if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
+                // A cache hit shows only the outputs that were written. Tests declare more than those.
+                let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
+                let output = bounded(&first.name);
+                let history = self.rows.history();
+                cause = history
+                    .and_then(|history| history.change(key.action, written, &output, parts))
+                    .unwrap_or(cause);
+            }
+            self.rows.remember(&key, &row, parts, outputs);
+        }
+        self.rows.record_run(key, row, &client, cause);
+    }
+}
+
+impl Unfinished {
+    /// Ends an execution, and counts the others that overlapped with it.
+    fn remove(&mut self, (operation, invocation): RequestId, execution: &Execution) -> Share {
+        if execution.created_operation {
+            self.created.remove(&operation);
+        }
+        let own = self.by_invocation.entry(invocation).or_default();
+        own.ended += 1;
+        self.all.ended += 1;
+        let before = execution.ended_before;
+        let overlapping =
+            Share { own: own.started - before.own - 1, all: self.all.started - before.all - 1 };
+        if own.ended == own.started {
+            self.by_invocation.remove(&invocation);
+        }
+        overlapping
+    }
+}
+
+impl Execution {
+    fn observe(&mut self, state: &OperationState) {
+        let now = Timestamp::now();
+        self.queue.observe(now, &state.stage, state.drains);
+        match &state.stage {
+            Stage::Queued(_) => self.attempt_started = None,
+            Stage::Executing { worker, attempt, attempt_id, progress, .. } => {
+                if *progress >= Progress::Running {
+                    self.attempt_started.get_or_insert(now);
+                }
+                self.row.attempts = (*attempt).into();
+                (**worker).clone_into(&mut self.row.worker);
+                if let Some(attempt_id) = attempt_id {
+                    self.runs_as_other = !attempt_id.belongs_to(state.id);
+                }
+            }
+            Stage::Completed { .. } => {}
+        }
+        let is_own = self.created_operation
+            && !self.runs_as_other
+            && *state.invocation == self.row.invocation;
+        self.row.outcome = if is_own { Outcome::Executed } else { Outcome::Merged };
+    }
+}
+
+/// How an operation ended.
+struct Ending {
+    status: i32,
+    /// The cause of a failure, for people.
+    message: String,
+    result: Option<ActionResult>,
+    /// A retry found the result of another operation in the action cache.
+    is_cached: bool,
+}
+
+impl Ending {
+    fn of(end: &End) -> Self {
+        let code = match end {
+            End::Decided(response) => match ExecuteResponse::decode(&**response) {
+                Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
+                    let status = status.unwrap_or_default();
+                    let message = result::explanation(status.message, message);
+                    return Self { status: status.code, message, result, is_cached: cached_result };
+                }
+                Err(_) => Code::Internal,
+            },
+            End::Failed(Failure::Unsatisfiable(_)) => Code::FailedPrecondition,
+            End::Failed(Failure::Attempts(_)) => Code::Internal,
+            End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
+            End::Failed(Failure::Starved(_)) => Code::Unavailable,
+        };
+        let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
+        Self { message, ..Self::without_result(code as i32) }
+    }
+
+    fn cancelled() -> Self {
+        Self::without_result(Code::Cancelled as i32)
+    }
+
+    fn without_result(status: i32) -> Self {
+        Self { status, message: String::new(), result: None, is_cached: false }
+    }
+}

@@ -1,0 +1,58 @@
+//! The columns that a request determines.
+
+use bbb_digest::Digest;
+use bbb_reapi::RequestMetadata;
+use bbb_rows::{ActionRow, Outcome, Timestamp};
+use bbb_scheduler::ActionKey;
+use bbb_telemetry::Client;
+
+/// Paths and worker names come from clients, and are cut to this length.
+const MAX_TEXT_BYTES: usize = 512;
+
+/// A client's request about one action.
+#[derive(Clone, Debug)]
+pub struct ActionRequest {
+    pub(crate) key: ActionKey,
+    pub(crate) metadata: RequestMetadata,
+    pub(crate) client: Client,
+    pub(crate) arrived: Timestamp,
+}
+
+impl ActionRequest {
+    /// What the client said about the request.
+    pub fn metadata(&self) -> &RequestMetadata {
+        &self.metadata
+    }
+
+    /// The row of the request if it ends now.
+    pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
+        let Self { key, metadata, client, arrived } = self;
+        let (tool, version) = metadata.tool.split_once(' ').unwrap_or((&metadata.tool, ""));
+        let ts = Timestamp::now();
+        let row = ActionRow {
+            ts,
+            instance: key.instance.as_str().to_owned(),
+            invocation: metadata.invocation,
+            build_id: metadata.correlated_invocations,
+            tool: tool.to_owned(),
+            tool_version: version.to_owned(),
+            target: metadata.target,
+            mnemonic: metadata.mnemonic,
+            config: metadata.configuration,
+            digest_function: key.action.function().name().to_owned(),
+            action: digest_text(key.action),
+            outcome,
+            total_us: ts.micros_since(arrived),
+            ..ActionRow::default()
+        };
+        (key, row, client)
+    }
+}
+
+pub(crate) fn digest_text(digest: Digest) -> String {
+    [digest.hex().as_str(), "/", &digest.size_bytes().to_string()].concat()
+}
+
+pub(crate) fn bounded(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
+}

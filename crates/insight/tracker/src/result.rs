@@ -1,0 +1,123 @@
+//! The columns that a result determines.
+
+use bbb_action_diff::{TreeEntry, TreeNode};
+use bbb_digest::Function;
+use bbb_reapi::proto::{protobuf, reapi};
+use bbb_rows::{ActionRow, MissReason, Outcome};
+use bbb_store::ActionResult;
+use prost::Message as _;
+use prost_types::{Struct, value::Kind};
+
+use crate::request::{bounded, digest_text};
+use crate::shape::Fingerprint;
+
+/// A longer phase comes from a wrong clock, and would distort every sum.
+const MAX_PHASE_US: u64 = 7 * 24 * 3600 * 1_000_000;
+
+/// Fills in the columns, and returns the outputs sorted by path.
+pub(crate) fn fill(
+    row: &mut ActionRow,
+    function: Function,
+    result: &ActionResult,
+) -> Vec<TreeEntry> {
+    row.exit_code = Some(result.exit_code.into());
+    let is_cached = !row.failed() && row.miss_reason != MissReason::NotCacheable;
+    let stream = |digest: &Option<reapi::Digest>, raw: &[u8]| {
+        let digest = digest.as_ref().filter(|digest| digest.size_bytes > 0);
+        let digest = digest.and_then(|digest| bbb_reapi::digest(function, digest).ok());
+        let text = digest.filter(|_| !is_cached).map(digest_text).unwrap_or_default();
+        (text, digest.map_or(raw.len() as u64, |digest| digest.size_bytes()))
+    };
+    (row.stdout, row.stdout_bytes) = stream(&result.stdout_digest, &result.stdout_raw);
+    (row.stderr, row.stderr_bytes) = stream(&result.stderr_digest, &result.stderr_raw);
+    if let Some(metadata) = &result.execution_metadata {
+        fill_phases(row, metadata);
+    }
+    let outputs = bbb_action_diff::outputs(function, result);
+    fill_outputs(row, &outputs);
+    outputs
+}
+
+/// Joins the message of a response's status with the response's notes, which may repeat it.
+pub(crate) fn explanation(status: String, notes: String) -> String {
+    if notes.contains(&status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
+}
+
+fn fill_outputs(row: &mut ActionRow, outputs: &[TreeEntry]) {
+    let mut all = Fingerprint::default();
+    for TreeEntry { name, node } in outputs {
+        all.add(name);
+        match node {
+            TreeNode::File { digest, .. } => {
+                row.output_bytes += digest.size_bytes();
+                all.add(digest.hash());
+            }
+            TreeNode::Directory { digest } | TreeNode::Tree { digest } => all.add(digest.hash()),
+            TreeNode::Symlink { target } => all.add(target),
+        }
+    }
+    row.outputs_hash = all.finish();
+    row.output_files = outputs.len() as u64;
+    if let Some(first) = outputs.first().filter(|_| row.output.is_empty()) {
+        row.output = bounded(&first.name);
+    }
+}
+
+fn fill_phases(row: &mut ActionRow, times: &reapi::ExecutedActionMetadata) {
+    row.worker = bounded(&times.worker);
+    let exec_us = between(&times.execution_start_timestamp, &times.execution_completed_timestamp);
+    if matches!(row.outcome, Outcome::Hit | Outcome::Merged) {
+        row.saved_us = exec_us;
+        fill_source(row, &times.auxiliary_metadata);
+        return;
+    }
+    row.exec_us = exec_us;
+    row.fetch_us =
+        between(&times.input_fetch_start_timestamp, &times.input_fetch_completed_timestamp);
+    row.upload_us =
+        between(&times.output_upload_start_timestamp, &times.output_upload_completed_timestamp);
+    if row.outcome == Outcome::Executed {
+        // Workers fetch inputs before a slot is free, so an action can wait again after that.
+        let waited_us = between(&times.queued_timestamp, &times.execution_start_timestamp)
+            .saturating_sub(row.fetch_us);
+        // The worker's clock may be ahead of this node's.
+        row.queue_us =
+            waited_us.min(row.total_us.saturating_sub(row.fetch_us + exec_us + row.upload_us));
+        row.exec_started = times
+            .execution_start_timestamp
+            .as_ref()
+            .map(|time| bbb_reapi::to_system_time(time).into())
+            .unwrap_or_default();
+        fill_usage(row, &times.auxiliary_metadata);
+    }
+}
+
+/// Reads the numbers that `bbb-worker` attaches to its results.
+fn fill_usage(row: &mut ActionRow, entries: &[protobuf::Any]) {
+    let Some(usage) = worker_fields(entries) else { return };
+    let number = |name| match usage.fields.get(name).and_then(|value| value.kind.as_ref()) {
+        Some(Kind::NumberValue(number)) => *number,
+        _ => 0.0,
+    };
+    row.cpu_us = ((number("user_cpu_ms") + number("system_cpu_ms")) * 1e3) as u64;
+    row.max_rss_bytes = number("max_rss_bytes") as u64;
+}
+
+/// Reads the source file that `bbb-worker` names in its results.
+fn fill_source(row: &mut ActionRow, entries: &[protobuf::Any]) {
+    let source = worker_fields(entries).and_then(|mut all| all.fields.remove("source")?.kind);
+    if let Some(Kind::StringValue(path)) = source {
+        row.source = bounded(&path);
+    }
+}
+
+fn worker_fields(entries: &[protobuf::Any]) -> Option<Struct> {
+    let entry = entries.iter().find(|entry| entry.type_url.ends_with("/google.protobuf.Struct"))?;
+    Struct::decode(&*entry.value).ok()
+}
+
+fn between(start: &Option<protobuf::Timestamp>, end: &Option<protobuf::Timestamp>) -> u64 {
+    let time = |time: &Option<protobuf::Timestamp>| bbb_reapi::timestamp(time.as_ref()?).ok();
+    let micros = || u64::try_from(time(end)?.duration_since(time(start)?).ok()?.as_micros()).ok();
+    micros().filter(|micros| *micros <= MAX_PHASE_US).unwrap_or(0)
+}

@@ -1,0 +1,246 @@
+//! Completes action rows from the history, and hands them to the recorder and to the telemetry.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bbb_action_diff::{Error, TreeEntry};
+use bbb_digest::Digest;
+use bbb_lifecycle::Stop;
+use bbb_rows::{ActionRow, MissReason, Outcome, Recorder};
+use bbb_scheduler::ActionKey;
+use bbb_store::{ActionResult, Instances};
+use bbb_sync::lock;
+use bbb_telemetry::{Client, Telemetry};
+use futures::{StreamExt as _, stream};
+use quick_cache::sync::Cache;
+use tokio::{sync::Notify, time};
+
+use crate::comparison::{PartHashes, compare_stored};
+use crate::history::{Cause, History};
+use crate::request::{ActionRequest, digest_text};
+use crate::result;
+use crate::shape::shape;
+
+/// The most rows that wait for a comparison. Further rows are recorded without a miss reason.
+const MAX_UNEXPLAINED: usize = 1024;
+const CONCURRENT_COMPARISONS: usize = 16;
+/// How long a batch of comparisons may delay its rows.
+const COMPARE_WITHIN: Duration = Duration::from_secs(10);
+/// The most actions whose cached result is yet to be read. Further ones are not compared with it.
+const MAX_UNSEEN: usize = 1024;
+const MAX_OPAQUE_SHAPES: usize = 1024;
+/// The most invocations with new runs that are noted until someone takes them.
+const MAX_ACTIVE: usize = 1024;
+
+pub(crate) struct ActionRows {
+    pub(crate) recorder: Recorder,
+    telemetry: Arc<Telemetry>,
+    /// `None` if rows are not recorded.
+    history: Option<Mutex<History>>,
+    unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
+    /// Actions that skipped the cache, and whose earlier result this node has not seen.
+    unseen: Mutex<Vec<ActionKey>>,
+    has_unseen: Notify,
+    /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
+    opaque: Cache<u64, ()>,
+    /// The invocations with new runs.
+    pub(crate) active: Mutex<HashSet<String>>,
+}
+
+/// A result that a client uploads. Nothing is recorded if this is dropped.
+#[must_use]
+pub struct PendingUpload {
+    rows: Arc<ActionRows>,
+    key: ActionKey,
+    row: ActionRow,
+    client: Client,
+    outputs: Vec<TreeEntry>,
+    cause: Cause,
+}
+
+impl PendingUpload {
+    /// Records the upload.
+    pub fn stored(self) {
+        self.rows.remember(&self.key, &self.row, None, self.outputs);
+        self.rows.record_run(self.key, self.row, &self.client, self.cause);
+    }
+}
+
+impl ActionRows {
+    pub(crate) fn new(recorder: Recorder, telemetry: Arc<Telemetry>, memory_bytes: usize) -> Self {
+        Self {
+            history: recorder.is_on().then(|| Mutex::new(History::new(memory_bytes))),
+            recorder,
+            telemetry,
+            unexplained: Mutex::default(),
+            unseen: Mutex::default(),
+            has_unseen: Notify::new(),
+            opaque: Cache::new(MAX_OPAQUE_SHAPES),
+            active: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn history(&self) -> Option<MutexGuard<'_, History>> {
+        self.history.as_ref().map(lock)
+    }
+
+    pub(crate) fn hit(&self, request: ActionRequest, result: &ActionResult) {
+        let (key, mut row, client) = request.into_row(Outcome::Hit);
+        let outputs = fill(&key, &mut row, result);
+        self.telemetry.report(&row, &client);
+        self.remember(&key, &row, None, outputs);
+        self.recorder.record(row);
+    }
+
+    pub(crate) fn miss(&self, request: ActionRequest) {
+        let (key, row, client) = request.into_row(Outcome::Miss);
+        self.telemetry.report(&row, &client);
+        if let Some(mut history) = self.history() {
+            history.lookup_failed(&key, &row.invocation);
+        }
+        self.recorder.record(row);
+    }
+
+    pub(crate) fn upload(
+        self: &Arc<Self>,
+        request: ActionRequest,
+        result: &ActionResult,
+    ) -> PendingUpload {
+        let (key, mut row, client) = request.into_row(Outcome::Uploaded);
+        let outputs = fill(&key, &mut row, result);
+        let cause = self.cause(&key, &row, None, false);
+        PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
+    }
+
+    /// Why an action that is about to run was not cached; see [`History::cause`].
+    pub(crate) fn cause(
+        &self,
+        key: &ActionKey,
+        row: &ActionRow,
+        parts: Option<PartHashes>,
+        was_looked_up: bool,
+    ) -> Cause {
+        match self.history() {
+            Some(mut history) => history.cause(key, row, parts, was_looked_up),
+            None => MissReason::Unknown.into(),
+        }
+    }
+
+    pub(crate) fn remember(
+        &self,
+        key: &ActionKey,
+        row: &ActionRow,
+        parts: Option<PartHashes>,
+        outputs: Vec<TreeEntry>,
+    ) {
+        let conflict =
+            self.history().and_then(|mut history| history.remember(key, row, parts, outputs));
+        if let Some(conflict) = conflict {
+            self.recorder.record(conflict);
+        }
+    }
+
+    /// Has the cached result of an action read in the background, so that the run that is about to replace it can be
+    /// compared with it. Another node, or an earlier process, may have stored it.
+    pub(crate) fn will_replace(&self, key: &ActionKey) {
+        if self.history().is_some_and(|history| !history.knows(key)) {
+            let mut unseen = lock(&self.unseen);
+            if unseen.len() < MAX_UNSEEN {
+                unseen.push(key.clone());
+                self.has_unseen.notify_one();
+            }
+        }
+    }
+
+    /// Reads the results for [`Self::will_replace`]. Never returns. A read that comes too late finds the new result,
+    /// and only misses a conflict.
+    pub(crate) async fn read_unseen(&self, instances: &Instances) {
+        let read = |key: ActionKey| async move {
+            let results = instances.get(&key.instance).action_cache;
+            if let Ok(Some(result)) = results.get(key.action).await {
+                let mut row = ActionRow { outcome: Outcome::Hit, ..ActionRow::default() };
+                let outputs = result::fill(&mut row, key.action.function(), &result);
+                self.remember(&key, &row, None, outputs);
+            }
+        };
+        loop {
+            self.has_unseen.notified().await;
+            let unseen = std::mem::take(&mut *lock(&self.unseen));
+            stream::iter(unseen).for_each_concurrent(CONCURRENT_COMPARISONS, read).await;
+        }
+    }
+
+    /// Records the row of an action that ran, at once or after a comparison.
+    pub(crate) fn record_run(
+        &self,
+        key: ActionKey,
+        mut row: ActionRow,
+        client: &Client,
+        cause: Cause,
+    ) {
+        self.telemetry.report(&row, client);
+        self.note_active(&row.invocation);
+        row.miss_reason = cause.reason;
+        row.previous = cause.previous.map(digest_text).unwrap_or_default();
+        // A client that names neither itself nor a target seldom uploads the action with its result.
+        let is_readable =
+            row.outcome == Outcome::Executed || !row.tool.is_empty() || !row.target.is_empty();
+        if let (MissReason::Unknown, Some(previous)) = (cause.reason, cause.previous)
+            && is_readable
+        {
+            let mut unexplained = lock(&self.unexplained);
+            if unexplained.len() < MAX_UNEXPLAINED {
+                return unexplained.push((key, previous, row));
+            }
+        }
+        self.recorder.record(row);
+    }
+
+    fn note_active(&self, invocation: &str) {
+        let mut active = lock(&self.active);
+        if active.len() < MAX_ACTIVE && !active.contains(invocation) {
+            active.insert(invocation.to_owned());
+        }
+    }
+
+    /// Records the rows that wait for a comparison. After `stop` it reads nothing.
+    pub(crate) async fn compare_waiting(&self, instances: &Instances, stop: &Stop) {
+        let mut waiting = std::mem::take(&mut *lock(&self.unexplained));
+        let all = stream::iter(&mut waiting)
+            .for_each_concurrent(CONCURRENT_COMPARISONS, |(key, previous, row)| {
+                self.compare(instances, key, *previous, row)
+            });
+        stop.until_requested(time::timeout(COMPARE_WITHIN, all)).await;
+        for (_, _, row) in waiting {
+            self.recorder.record(row);
+        }
+    }
+
+    async fn compare(
+        &self,
+        instances: &Instances,
+        key: &ActionKey,
+        previous: Digest,
+        row: &mut ActionRow,
+    ) {
+        if self.opaque.get(&row.shape).is_some() {
+            return;
+        }
+        match compare_stored(&*instances.get(&key.instance).cas, previous, key.action).await {
+            Ok(reason) => row.miss_reason = reason,
+            Err(Error::Missing(digest)) if digest == key.action => {
+                self.opaque.insert(row.shape, ());
+            }
+            // The row keeps the reason "not known".
+            Err(_) => {}
+        }
+    }
+}
+
+/// Fills in the columns that a result determines, and returns its outputs.
+fn fill(key: &ActionKey, row: &mut ActionRow, result: &ActionResult) -> Vec<TreeEntry> {
+    let outputs = result::fill(row, key.action.function(), result);
+    row.shape = shape(row, outputs.iter().map(|output| output.name.as_str()));
+    outputs
+}

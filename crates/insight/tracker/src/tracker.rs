@@ -1,0 +1,188 @@
+//! The entry point for the gRPC services and the pages.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bbb_build_events::Redaction;
+use bbb_digest::{Digest, InstanceName};
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_reapi::RequestMetadata;
+use bbb_rows::{Recorder, Timestamp};
+use bbb_scheduler::{ActionKey, Dispatch};
+use bbb_store::{ActionResult, Instances};
+use bbb_telemetry::{Client, Telemetry};
+
+use crate::anonymous::AnonymousInvocations;
+use crate::execution::{Admitted, Executions, PendingExecution};
+use crate::live::{self, LiveAction};
+use crate::request::ActionRequest;
+use crate::rows::{ActionRows, PendingUpload};
+use crate::transfers::{Meter, Transfer, Transfers};
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for the scheduler's last answers.
+const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
+
+/// Records what clients do. Clones share their state. The default records nothing and knows no scheduler.
+#[derive(Clone, Default)]
+pub struct Tracker {
+    dispatch: Option<Arc<dyn Dispatch>>,
+    recording: Option<Arc<Recording>>,
+}
+
+struct Recording {
+    rows: Arc<ActionRows>,
+    executions: Arc<Executions>,
+    transfers: Transfers,
+    anonymous: AnonymousInvocations,
+}
+
+impl Tracker {
+    /// A tracker that remembers recent actions in about `memory_bytes`. It reports to `telemetry` even if `recorder`
+    /// is off. Call [`Tracker::spawn`] next.
+    pub fn new(
+        recorder: Recorder,
+        telemetry: Arc<Telemetry>,
+        dispatch: Arc<dyn Dispatch>,
+        redaction: Arc<Redaction>,
+        memory_bytes: usize,
+    ) -> Self {
+        let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
+        let recording = Recording {
+            executions: Arc::new(Executions::new(Arc::clone(&rows), redaction)),
+            rows,
+            transfers: Transfers::default(),
+            anonymous: AnonymousInvocations::default(),
+        };
+        Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
+    }
+
+    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the journal.
+    pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
+        if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
+            let rows = Arc::clone(&recording.rows);
+            let stores = Arc::clone(&instances);
+            let stop = tasks.stop();
+            tasks.spawn("earlier results", async move {
+                stop.until_requested(rows.read_unseen(&stores)).await;
+            });
+            tasks.spawn(
+                "tracker",
+                Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),
+            );
+        }
+    }
+
+    /// Whether anything is recorded or reported.
+    pub fn is_on(&self) -> bool {
+        self.recording.is_some()
+    }
+
+    /// A request that arrives now. If it is recorded and has no invocation id, it gets one that ends in `-auto`.
+    pub fn request(
+        &self,
+        instance: InstanceName,
+        action: Digest,
+        mut metadata: RequestMetadata,
+        client: Client,
+    ) -> ActionRequest {
+        if let Some(recording) = &self.recording
+            && metadata.invocation.is_empty()
+        {
+            recording.anonymous.complete(instance.as_str(), &mut metadata, &client, Instant::now());
+        }
+        ActionRequest {
+            key: ActionKey { instance, action },
+            metadata,
+            client,
+            arrived: Timestamp::now(),
+        }
+    }
+
+    /// Records a cache hit, or a miss if there is no result.
+    pub fn looked_up(&self, request: ActionRequest, result: Option<&ActionResult>) {
+        let Some(recording) = &self.recording else { return };
+        match result {
+            Some(result) => recording.rows.hit(request, result),
+            None => recording.rows.miss(request),
+        }
+    }
+
+    /// Notes that a cached result was not served because an output is missing.
+    pub fn found_incomplete(&self, instance: InstanceName, action: Digest) {
+        if let Some(mut history) = self.recording.as_ref().and_then(|it| it.rows.history()) {
+            history.found_incomplete(&ActionKey { instance, action });
+        }
+    }
+
+    /// Prepares the row of a result that a client uploads.
+    pub fn upload(&self, request: ActionRequest, result: &ActionResult) -> Option<PendingUpload> {
+        Some(self.recording.as_ref()?.rows.upload(request, result))
+    }
+
+    /// Prepares the row of an execution.
+    pub fn execute(
+        &self,
+        request: ActionRequest,
+        admitted: Admitted<'_>,
+    ) -> Option<PendingExecution> {
+        Some(self.recording.as_ref()?.executions.admit(request, admitted))
+    }
+
+    /// The invocations for which an action has run since the last call.
+    pub fn take_active_invocations(&self) -> Vec<String> {
+        let active = self.recording.iter().map(|recording| &recording.rows.active);
+        active.flat_map(|ids| std::mem::take(&mut *bbb_sync::lock(ids))).collect()
+    }
+
+    /// A meter for one call of an invocation.
+    pub fn meter(&self, invocation: String) -> Meter<'_> {
+        Meter(self.recording.as_ref().map(|recording| (&recording.transfers, invocation)))
+    }
+
+    /// How many blobs clients have read, written or asked about since the start, and their size in bytes.
+    pub fn transferred(&self, transfer: Transfer) -> (u64, u64) {
+        self.recording.as_ref().map_or((0, 0), |recording| recording.transfers.total(transfer))
+    }
+
+    /// Up to `limit` actions of the whole cluster: running before queued ones, older before newer ones. With more
+    /// than a thousand in a stage they are a sample. Empty while no scheduler answers.
+    pub async fn live(
+        &self,
+        instance: Option<&InstanceName>,
+        invocation: Option<&str>,
+        limit: usize,
+    ) -> Vec<LiveAction> {
+        match &self.dispatch {
+            Some(dispatch) => live::list(&**dispatch, instance, invocation, limit).await,
+            None => Vec::new(),
+        }
+    }
+}
+
+impl Recording {
+    async fn run(
+        self: Arc<Self>,
+        instances: Arc<Instances>,
+        dispatch: Arc<dyn Dispatch>,
+        stop: Stop,
+    ) {
+        while stop.until_requested(tokio::time::sleep(TICK)).await.is_some() {
+            self.transfers.tick(&self.rows.recorder, false);
+            stop.until_requested(self.executions.poll_detached(&*dispatch)).await;
+            self.rows.compare_waiting(&instances, &stop).await;
+        }
+        self.transfers.tick(&self.rows.recorder, true);
+        let _ =
+            tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
+        self.executions.abandon_detached();
+        self.rows.compare_waiting(&instances, &stop).await;
+    }
+}
+
+impl fmt::Debug for Tracker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tracker").field("is_on", &self.is_on()).finish_non_exhaustive()
+    }
+}

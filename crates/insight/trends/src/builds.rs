@@ -1,0 +1,204 @@
+//! Reads builds together with what they did in the cluster.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
+
+use bbb_row_index::rollup::{BUILDS, BuildUsage, Merge};
+use bbb_rows::BuildStatus;
+use rusqlite::{Connection, Result};
+use serde::Serialize;
+
+use crate::period::DAY_US;
+use crate::top::scaled;
+
+/// The longest time that one build counts for. Clients report it.
+pub(crate) const MAX_WALL_US: i64 = 7 * DAY_US;
+
+/// A property by which builds are selected and grouped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Dimension {
+    /// The command, such as `test`.
+    Command,
+    /// The branch.
+    Branch,
+    /// The repository.
+    Repo,
+    /// The user.
+    User,
+    /// `ci` or `local`.
+    Role,
+    /// The target patterns.
+    Pattern,
+}
+
+/// The builds that have all of these values, ignoring ASCII case.
+#[derive(Clone, Debug, Default)]
+pub struct Selection(pub Vec<(Dimension, String)>);
+
+impl Selection {
+    /// Whether the build is selected, and ran to its end so that its time means something.
+    pub(crate) fn admits(&self, build: &Build<'_>) -> bool {
+        matches!(build.status, BuildStatus::Passed | BuildStatus::Failed | BuildStatus::Unknown)
+            && self.0.iter().all(|(by, wanted)| build.get(*by).eq_ignore_ascii_case(wanted))
+    }
+}
+
+/// Wall time, split by what the user waited for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Waits {
+    /// A free slot.
+    pub queue_us: u64,
+    /// Workers fetching inputs.
+    pub fetch_us: u64,
+    /// Commands running.
+    pub run_us: u64,
+    /// Workers storing outputs.
+    pub upload_us: u64,
+    /// The client loading and analysing.
+    pub analysis_us: u64,
+    /// The rest, such as downloads and actions that the cluster did not see.
+    pub other_us: u64,
+}
+
+impl Waits {
+    /// The fields in their order.
+    pub fn parts(self) -> [u64; 6] {
+        [self.queue_us, self.fetch_us, self.run_us, self.upload_us, self.analysis_us, self.other_us]
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        *self = Self::from_parts(std::array::from_fn(|at| self.parts()[at] + other.parts()[at]));
+    }
+
+    pub(crate) fn per(self, builds: u64) -> Self {
+        Self::from_parts(self.parts().map(|part| part / builds.max(1)))
+    }
+
+    fn from_parts(
+        [queue_us, fetch_us, run_us, upload_us, analysis_us, other_us]: [u64; 6],
+    ) -> Self {
+        Self { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
+    }
+}
+
+pub(crate) struct Build<'a> {
+    /// The day on which it ended.
+    pub(crate) day: i64,
+    pub(crate) command: &'a str,
+    pub(crate) branch: &'a str,
+    pub(crate) repo: &'a str,
+    pub(crate) user: &'a str,
+    pub(crate) pattern: &'a str,
+    role: &'a str,
+    pub(crate) status: BuildStatus,
+    pub(crate) wall_us: u64,
+    analysis_us: u64,
+    pub(crate) commit: &'a str,
+    pub(crate) tool_version: &'a str,
+    pub(crate) flags: &'a str,
+    pub(crate) cluster: BuildUsage,
+}
+
+impl Build<'_> {
+    pub(crate) fn get(&self, dimension: Dimension) -> &str {
+        match dimension {
+            Dimension::Command => self.command,
+            Dimension::Branch => self.branch,
+            Dimension::Repo => self.repo,
+            Dimension::User => self.user,
+            Dimension::Role if self.role.eq_ignore_ascii_case("ci") => "ci",
+            Dimension::Role => "local",
+            Dimension::Pattern => self.pattern,
+        }
+    }
+
+    /// Equal for builds whose times can be compared. A build that fails may end early.
+    pub(crate) fn kind(&self) -> u64 {
+        let failed = self.status == BuildStatus::Failed;
+        let kind = (self.repo, self.command, self.pattern, self.get(Dimension::Role), failed);
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(kind)
+    }
+
+    /// Actions overlap, so the time in which they were under way is divided in the ratio of their phases.
+    pub(crate) fn waits(&self) -> Waits {
+        let usage = &self.cluster.usage;
+        let analysis_us = self.analysis_us.min(self.wall_us);
+        let rest = self.wall_us - analysis_us;
+        let all_phases = usage.work_us().saturating_add(usage.queue_us);
+        let under_way = rest.min(self.cluster.span_us()).min(all_phases);
+        let phases = [usage.queue_us, usage.fetch_us, usage.exec_us, usage.upload_us]
+            .map(|phase| scaled(under_way, phase, all_phases));
+        let other_us = rest.saturating_sub(phases.iter().sum());
+        let [queue_us, fetch_us, run_us, upload_us] = phases;
+        Waits { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
+    }
+}
+
+/// What a scan is for, which decides what it reads.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Purpose {
+    /// Only the usage on the scanned days, so that it adds up to their total.
+    Cost,
+    /// Also what a build did before the first midnight.
+    Times,
+    /// Also commit, version and flags, which are most of a row's bytes.
+    Causes,
+}
+
+/// Visits the builds that ended on `days`, oldest first. Holds the sums of two days at a time.
+pub(crate) fn scan(
+    db: &Connection,
+    days: Range<i64>,
+    purpose: Purpose,
+    mut visit: impl FnMut(&Build<'_>),
+) -> Result<()> {
+    let more = if purpose == Purpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
+    let mut select = db.prepare_cached(&format!(
+        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {more}
+         FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
+    ))?;
+    let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
+    if purpose != Purpose::Cost {
+        BUILDS.on_day(db, days.start - 1, |id, usage| {
+            day_before.insert(id.to_owned(), usage);
+        })?;
+    }
+    for day in days {
+        let mut this_day = HashMap::with_capacity(day_before.capacity());
+        BUILDS.on_day(db, day, |id, usage| drop(this_day.insert(id.to_owned(), usage)))?;
+        let mut rows = select.query([day * DAY_US, (day + 1) * DAY_US])?;
+        while let Some(row) = rows.next()? {
+            let text = |at: usize| -> Result<&str> {
+                Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or(""))
+            };
+            let input = |at| if purpose == Purpose::Causes { text(at) } else { Ok("") };
+            let time =
+                |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
+            let id = text(0)?;
+            let mut cluster = this_day.remove(id).unwrap_or_default();
+            if let Some(earlier) = day_before.get(id) {
+                cluster.merge(earlier);
+            }
+            visit(&Build {
+                day,
+                command: text(1)?,
+                branch: text(2)?,
+                repo: text(3)?,
+                user: text(4)?,
+                pattern: text(5)?,
+                status: BuildStatus::parse(text(6)?),
+                wall_us: time(7)?,
+                analysis_us: time(8)?,
+                role: text(9)?,
+                commit: input(10)?,
+                tool_version: input(11)?,
+                flags: input(12)?,
+                cluster,
+            });
+        }
+        day_before = this_day;
+    }
+    Ok(())
+}

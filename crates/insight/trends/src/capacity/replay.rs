@@ -1,0 +1,77 @@
+//! Replays recorded executions on a number of slots, first come, first served.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use bbb_row_index::rollup::{Arrivals, HOUR_US};
+
+use super::Wait;
+
+const HOUR_MS: u64 = HOUR_US / 1000;
+/// One action in so many may wait too long.
+const LATE_ONE_IN: usize = 20;
+
+/// Executions in the order of their arrival.
+pub(super) struct Replay {
+    /// Arrival and run time in milliseconds.
+    actions: Vec<(u64, u64)>,
+    /// Each action stands for `2^halvings` actions, and each slot for as many slots.
+    halvings: u32,
+}
+
+impl Replay {
+    /// `hours` are in order, with their numbers since 1970.
+    pub(super) fn of<'a>(hours: impl Iterator<Item = (&'a u64, &'a Arrivals)> + Clone) -> Self {
+        let halvings = hours.clone().map(|(_, hour)| hour.halvings).max().unwrap_or(0);
+        let mut actions = Vec::new();
+        for (number, hour) in hours {
+            let sample = hour.sample.iter().filter(|arrival| arrival.survives(halvings));
+            actions.extend(
+                sample.map(|it| (number * HOUR_MS + u64::from(it.at_ms), it.run_ms.into())),
+            );
+        }
+        Self { actions, halvings }
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.actions.len() as u64
+    }
+
+    /// The fewest slots with which 95% of the actions start within `wait`. The search begins at `guess`.
+    pub(super) fn slots_needed(&self, wait: Wait, guess: u64) -> u64 {
+        if self.actions.is_empty() {
+            return 0;
+        }
+        let mut too_few = 0;
+        let mut enough = (guess >> self.halvings).clamp(1, self.len());
+        while !self.suffice(enough, wait) {
+            too_few = enough;
+            enough *= 2;
+        }
+        while too_few + 1 < enough {
+            let slots = enough.midpoint(too_few);
+            if self.suffice(slots, wait) {
+                enough = slots;
+            } else {
+                too_few = slots;
+            }
+        }
+        enough << self.halvings
+    }
+
+    /// An action holds one slot from its start to its end, however many others are free.
+    fn suffice(&self, slots: u64, Wait(wait_us): Wait) -> bool {
+        let mut free_at = BinaryHeap::from(vec![Reverse(0); slots as usize]);
+        let mut late = 0;
+        for &(arrival, run) in &self.actions {
+            let Some(mut first_free) = free_at.peek_mut() else { return false };
+            let start = first_free.0.max(arrival);
+            first_free.0 = start + run;
+            late += usize::from(start - arrival > wait_us / 1000);
+            if late * LATE_ONE_IN > self.actions.len() {
+                return false;
+            }
+        }
+        true
+    }
+}

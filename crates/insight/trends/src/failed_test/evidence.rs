@@ -1,0 +1,152 @@
+//! Reads the earlier results and the flakes of a test, within the repository of a build.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bbb_row_index::rollup;
+use bbb_rows::{BuildStatus, TestRow, TestStatus, Timestamp};
+use rusqlite::{Connection, OptionalExtension as _, Result};
+
+use super::{FailedTest, is_default_branch};
+use crate::period::DAY_US;
+
+/// The days up to a build in which flakes are counted.
+pub const FLAKY_DAYS: i64 = 30;
+
+/// Who built which sources, and when.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Build {
+    /// The invocation id.
+    pub id: String,
+    /// When it began.
+    pub started: Timestamp,
+    /// The repository; empty if not known, like the next three.
+    pub repo: String,
+    /// The branch.
+    pub branch: String,
+    /// The commit.
+    pub commit: String,
+    /// The user.
+    pub user: String,
+    /// Whether its role is CI, so that it has no changes beyond the commit.
+    pub is_ci: bool,
+}
+
+/// The result of a test in one build, over all its runs, shards and attempts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// The build.
+    pub build: Build,
+    /// The id of the configuration.
+    pub config: String,
+    /// Whether it passed in the end.
+    pub passed: bool,
+    /// Whether all results came from a cache.
+    pub cached: bool,
+}
+
+/// The failed runs of a test on inputs on which it also passed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Flakes {
+    /// Their number in [`FLAKY_DAYS`].
+    pub times: u64,
+    /// Whether all were on the branch of the failed build, and that is not a default branch.
+    pub only_on_branch: bool,
+}
+
+impl Build {
+    /// Whether CI built a default branch.
+    pub fn is_default_ci(&self) -> bool {
+        self.is_ci && is_default_branch(&self.branch)
+    }
+
+    fn read(db: &Connection, id: &str) -> Result<Option<(Self, BuildStatus)>> {
+        let mut select = db.prepare_cached(
+            "SELECT started, repo, branch, commit_sha, user_name, role, status FROM builds WHERE invocation = ?1",
+        )?;
+        let read = |row: &rusqlite::Row<'_>| {
+            let build = Self {
+                id: id.to_owned(),
+                started: Timestamp(row.get::<_, Option<i64>>(0)?.unwrap_or(0)),
+                repo: row.get(1)?,
+                branch: row.get(2)?,
+                commit: row.get(3)?,
+                user: row.get(4)?,
+                is_ci: row.get::<_, String>(5)?.eq_ignore_ascii_case("CI"),
+            };
+            Ok((build, BuildStatus::parse(&row.get::<_, String>(6)?)))
+        };
+        select.query_row([id], read).optional()
+    }
+}
+
+/// The verdicts of the builds that began before `this`, oldest first.
+pub(super) fn earlier_verdicts(
+    db: &Connection,
+    this: &Build,
+    rows: &[TestRow],
+) -> Result<Vec<Verdict>> {
+    let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for row in rows.iter().filter(|row| row.invocation != this.id) {
+        by_build.entry((&row.invocation, &row.config)).or_default().push(row);
+    }
+    let mut verdicts = Vec::new();
+    for ((id, config), rows) in by_build {
+        // An interrupted build may lack the shard that fails, or the retry that passes.
+        if let Some(passed) = passed(&rows)
+            && let Some((build, BuildStatus::Passed | BuildStatus::Failed)) = Build::read(db, id)?
+            && build.repo.eq_ignore_ascii_case(&this.repo)
+            && build.started < this.started
+        {
+            let cached = rows.iter().all(|row| row.cached);
+            verdicts.push(Verdict { build, config: config.clone(), passed, cached });
+        }
+    }
+    verdicts.sort_by_key(|verdict| verdict.build.started);
+    Ok(verdicts)
+}
+
+/// Whether the last attempt of every run and shard passed. `None` if one did not end and none failed.
+pub fn passed(rows: &[&TestRow]) -> Option<bool> {
+    let mut last = HashMap::new();
+    for row in rows {
+        let attempt = last.entry((row.run, row.shard)).or_insert((row.attempt, row.status));
+        *attempt = (row.attempt, row.status).max(*attempt);
+    }
+    let statuses = || last.values().map(|attempt| attempt.1);
+    if statuses().any(|status| matches!(status, TestStatus::Failed | TestStatus::Timeout)) {
+        return Some(false);
+    }
+    statuses()
+        .all(|status| matches!(status, TestStatus::Passed | TestStatus::Flaky))
+        .then_some(true)
+}
+
+/// The flakes before the build of `test`, and a build that passed on the inputs of its own failure.
+pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(Flakes, Option<String>)> {
+    let this = &test.build;
+    let day = this.started.0.div_euclid(DAY_US);
+    // Several kinds of proof can cover one failure.
+    let mut by_build: HashMap<String, [u64; 3]> = HashMap::new();
+    let mut same_inputs = None;
+    // The build can end on the next day.
+    rollup::flakes_of(db, day + 1 - FLAKY_DAYS..day + 2, Some(&test.label), |flake| {
+        if flake.failed.invocation != this.id {
+            by_build.entry(flake.failed.invocation).or_default()[flake.same as usize] +=
+                flake.failures.count;
+        } else if flake.passed.invocation != this.id {
+            same_inputs = Some(flake.passed.invocation);
+        }
+    })?;
+    let has_own_branch = !this.branch.is_empty() && !is_default_branch(&this.branch);
+    let mut flakes = Flakes { times: 0, only_on_branch: has_own_branch };
+    for (id, counts) in by_build {
+        if let Some((build, _)) = Build::read(db, &id)?
+            && build.repo.eq_ignore_ascii_case(&this.repo)
+            && build.started < this.started
+        {
+            flakes.times += counts.into_iter().max().unwrap_or(0);
+            flakes.only_on_branch &= build.branch == this.branch;
+        }
+    }
+    Ok((flakes, same_inputs))
+}

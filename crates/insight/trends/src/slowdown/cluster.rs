@@ -1,0 +1,218 @@
+//! Causes that show in actions: a worker, a pool, a target, the cache, a phase.
+//!
+//! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all
+//! builds, because the selected builds share them with the others.
+
+use bbb_row_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
+use bbb_rows::MissReason;
+use rusqlite::{Connection, Result};
+
+use super::cause::{Cause, CauseKind, Unit};
+use super::detect::Window;
+use super::evidence::Evidence;
+use super::statistics::{shift, slowdown};
+use super::workers::{SLOW_WORKER, SlowWorker, slow_workers};
+use crate::top::{Top, scaled};
+
+/// The percentage of the added time that a phase or the cache must account for.
+const MIN_SHARE: u64 = 40;
+/// Likewise for a worker or a target. These must also stand out from their peers.
+const MIN_OUTLIER_SHARE: u64 = 25;
+/// A target stands out if it grew by this percentage of the factor by which the others grew.
+const OUTGROWS: u64 = 150;
+/// The fewest runs by which a target is judged.
+const MIN_TARGET_RUNS: u64 = 5;
+/// The standard deviations by which the runs of a target must exceed their expected number.
+const MIN_Z: f64 = 5.0;
+
+pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> Result<Vec<Cause>> {
+    let mut causes = Vec::new();
+    let wall_us = evidence.per_build(evidence.wall_us.each_ref().map(Histogram::sum));
+    let phases = {
+        use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
+        [Queue, Fetching, Running, Uploading, Analysis, Client]
+    };
+    for (part, kind) in phases.into_iter().enumerate() {
+        let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
+        if accounts_for(waited_us, wall_us, MIN_SHARE) {
+            let cause = kind.shown_by("", "Wait per build", Unit::Us, waited_us);
+            causes.push(if kind == CauseKind::Queue {
+                name_pool(db, window, cause)?
+            } else {
+                cause
+            });
+        }
+    }
+    let all = [MNEMONICS.total(db, window[0].clone())?, MNEMONICS.total(db, window[1].clone())?];
+    causes.extend(workers(db, window, &all)?);
+    causes.extend(match longest_target(db, window, &all, evidence, wall_us)? {
+        // This reads all targets, which is not worth it if the cluster is at fault.
+        None if !causes.iter().any(|cause| cause.kind.is_infrastructure()) => {
+            busiest_target(db, window, &all, evidence)?
+        }
+        found => found,
+    });
+    causes.extend(misses(evidence));
+    Ok(causes)
+}
+
+fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cause>> {
+    let slow_before = slow_workers(db, window[0].clone())?;
+    let slowness = |worker: &SlowWorker| scaled(100, worker.work_us[1], worker.work_us[0]);
+    let mut slow = slow_workers(db, window[1].clone())?;
+    slow.retain(|worker| {
+        let before = slow_before.iter().find(|it| it.name == worker.name).map_or(100, slowness);
+        slowness(worker) >= scaled(before, SLOW_WORKER, 100)
+    });
+    let excess_us = slow.iter().map(|worker| growth(worker.work_us)).sum();
+    let work_us = at_equal_load(all, all.each_ref().map(Usage::work_us));
+    if !accounts_for([0, excess_us], work_us, MIN_OUTLIER_SHARE) {
+        return Ok(Vec::new());
+    }
+    let measure = "Mean action on other workers and on this one";
+    let cause = |it: &SlowWorker| {
+        CauseKind::Node.shown_by(&it.name, measure, Unit::Us, it.work_us.map(|us| us / it.actions))
+    };
+    Ok(slow.iter().map(cause).collect())
+}
+
+/// Completes a longer wait in the queue with the pool, or replaces it by that pool's loss of slots.
+fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
+    // For each side, the waits of the actions and the slots that they found.
+    let add = |sides: &mut [[Tally; 2]; 2], day, load: PoolLoad| {
+        let Some(side) = side_of(window, day) else { return };
+        let [waits, slots] = &mut sides[side];
+        for hour in load.hours.values() {
+            let count = hour.queue_ms.count();
+            waits.merge(&Tally { count, sum: hour.queue_ms.sum() });
+            if hour.supply_us > 0 {
+                slots.merge(&Tally { count, sum: count * hour.slots.0 });
+            }
+        }
+    };
+    let mut worst = Top::new(1);
+    POOLS.fold(db, window[0].start..window[1].end, add, |name, sides| {
+        let waits = sides.map(|side| side[0]);
+        let added_ms = growth(waits.map(Tally::mean)) * waits[1].count;
+        worst.offer(added_ms, &name, || (name.clone(), sides.map(|side| side[1].mean())));
+    })?;
+    let (name, slots) = worst.into_vec().pop().unwrap_or_default();
+    if slots[1] > 0 && slots[1] * 10 < slots[0] * 9 {
+        return Ok(CauseKind::Slots.shown_by(&name, "Slots", Unit::Count, slots));
+    }
+    Ok(Cause { name, ..cause })
+}
+
+/// One long action delays a build even if it is a small part of all work.
+fn longest_target(
+    db: &Connection,
+    window: &Window,
+    all: &[Usage; 2],
+    evidence: &Evidence,
+    wall_us: [u64; 2],
+) -> Result<Option<Cause>> {
+    let mut best = Top::new(1);
+    for (name, sums) in evidence.longest_us.iter().filter(|it| !it.0.is_empty()) {
+        let own_us = evidence.per_build(*sums);
+        if accounts_for(own_us, wall_us, MIN_OUTLIER_SHARE) {
+            let usage = [
+                TARGETS.get(db, window[0].clone(), name)?,
+                TARGETS.get(db, window[1].clone(), name)?,
+            ];
+            if stands_out(&usage, all) {
+                let measure = "Time per build as the longest action";
+                best.offer(growth(own_us), name, || {
+                    CauseKind::Target.shown_by(name, measure, Unit::Us, own_us)
+                });
+            }
+        }
+    }
+    Ok(best.into_vec().pop())
+}
+
+/// Many short actions of one target.
+fn busiest_target(
+    db: &Connection,
+    window: &Window,
+    all: &[Usage; 2],
+    evidence: &Evidence,
+) -> Result<Option<Cause>> {
+    let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
+    if growth(selected_us) * 10 <= selected_us[0] {
+        return Ok(None);
+    }
+    let add = |sides: &mut [Usage; 2], day, usage: Usage| {
+        if let Some(side) = side_of(window, day) {
+            sides[side].merge(&usage);
+        }
+    };
+    let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
+    let mut best = Top::new(1);
+    TARGETS.fold(db, window[0].start..window[1].end, add, |name, usage| {
+        let sums = usage.each_ref().map(|side| side.exec_us);
+        let own_us = at_equal_load(all, sums);
+        if !name.is_empty()
+            && accounts_for(own_us, run_us, MIN_OUTLIER_SHARE)
+            && stands_out(&usage, all)
+        {
+            let daily_us =
+                [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
+            best.offer(growth(own_us), &name, || {
+                CauseKind::Target.shown_by(&name, "Run time per day", Unit::Us, daily_us)
+            });
+        }
+    })?;
+    Ok(best.into_vec().pop())
+}
+
+/// Whether the actions of a target became longer or more numerous, and much more so than all others.
+fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
+    let runs = |usage: &Usage| Tally { count: usage.ran, sum: usage.exec_us };
+    let own = own.each_ref().map(runs);
+    let rest = [0, 1].map(|side| Tally {
+        count: all[side].ran.saturating_sub(own[side].count),
+        sum: all[side].exec_us.saturating_sub(own[side].sum),
+    });
+    let expected = |of: fn(Tally) -> u64| scaled(of(own[0]), of(rest[1]), of(rest[0]));
+    let outgrows = |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), OUTGROWS, 100);
+    let expected_runs = expected(|runs| runs.count) as f64;
+    let noise = (expected_runs + expected_runs * expected_runs / own[0].count.max(1) as f64).sqrt();
+    let runs_more =
+        outgrows(|runs| runs.count) && own[1].count as f64 >= expected_runs + MIN_Z * noise;
+    own[1].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
+}
+
+fn misses(evidence: &Evidence) -> Option<Cause> {
+    let usage = evidence.usage.each_ref();
+    let count = |of: &dyn Fn(&Usage) -> u64| at_equal_load(&evidence.usage, usage.map(of));
+    let hit_rates = usage.map(|side| scaled(100, side.hits, side.actions()));
+    let more_misses = slowdown(evidence.miss_rates)?;
+    if more_misses * 100.0 < shift(evidence.adjusted) * MIN_SHARE as f64
+        || hit_rates[1] >= hit_rates[0]
+    {
+        return None;
+    }
+    let reasons = MissReason::ALL.iter().chain([&MissReason::Unknown]);
+    let reason =
+        reasons.max_by_key(|&&reason| growth(count(&|side| side.missed_for(&[reason]).count)))?;
+    Some(CauseKind::CacheMisses.shown_by(reason.as_str(), "Hit rate", Unit::Percent, hit_rates))
+}
+
+/// The sides of a gradual change have days between them.
+fn side_of(window: &Window, day: i64) -> Option<usize> {
+    window.iter().position(|days| days.contains(&day))
+}
+
+/// Scales the earlier sum to the number of actions on the later days.
+fn at_equal_load(usage: &[Usage; 2], [before, after]: [u64; 2]) -> [u64; 2] {
+    [scaled(before, usage[1].actions(), usage[0].actions()), after]
+}
+
+fn growth([before, after]: [u64; 2]) -> u64 {
+    after.saturating_sub(before)
+}
+
+/// Whether `whole` grew by more than a twentieth, and `part` by `percent` of that.
+fn accounts_for(part: [u64; 2], whole: [u64; 2], percent: u64) -> bool {
+    growth(whole) > whole[0] / 20 && growth(part) >= scaled(growth(whole), percent, 100)
+}

@@ -1,0 +1,323 @@
+//! Finds the steps up and the gradual rise in build times, and whether each has ended.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+
+use bbb_row_index::rollup::{Histogram, Merge};
+
+use super::Shape;
+use super::fit::{self, Level};
+use super::split::{Sample, Split, line_error};
+use super::statistics::{Baseline, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
+use crate::builds::Build;
+
+/// The most days with builds on each side of a comparison.
+const MAX_SIDE_DAYS: usize = 7;
+/// Fewer days before a step could be a weekend.
+const MIN_SIDE_DAYS: usize = 3;
+/// The days after a step are extended until they have so many builds.
+const ENOUGH_BUILDS: f64 = 200.0;
+/// The kinds of builds that one day tells apart.
+const MAX_KINDS_PER_DAY: usize = 512;
+/// The standard errors by which the days after a rise must be slower than those before it.
+const MIN_Z: f64 = 3.5;
+/// How many variances more than one step a slope must explain, to be called gradual.
+const MIN_SLOPE_EVIDENCE: f64 = 4.0;
+/// How many variances more than a slope a step must explain, to be given its own day.
+const MIN_STEP_EVIDENCE: f64 = 2.0;
+/// By how many days on each side the day of any other step is uncertain.
+const SLOPE_MARGIN_DAYS: usize = 3;
+/// A day with less than this share of the usual builds is quiet.
+const QUIET_SHARE: f64 = 0.5;
+/// Levels this close are equal, for finding where a gradual rise begins and ends.
+const SAME_LEVEL: f64 = 0.0001;
+
+/// The days before and after a change.
+pub(super) type Window = [Range<i64>; 2];
+
+/// A slowdown.
+#[derive(Debug)]
+pub(super) struct Rise {
+    pub(super) shape: Shape,
+    pub(super) day: i64,
+    pub(super) possible_days: [i64; 2],
+    pub(super) window: Window,
+    /// The logarithm of the factor.
+    pub(super) size: f64,
+    pub(super) like_for_like: bool,
+    pub(super) ended: Option<i64>,
+}
+
+/// Collects the times of builds by day and kind.
+#[derive(Default)]
+pub(crate) struct Detector {
+    days: BTreeMap<i64, DayTimes>,
+}
+
+#[derive(Default)]
+struct DayTimes {
+    wall_us: Histogram,
+    by_kind: HashMap<u64, Moments>,
+}
+
+impl Detector {
+    pub(crate) fn add(&mut self, build: &Build<'_>) {
+        let day = self.days.entry(build.day).or_default();
+        let kind = build.kind();
+        let has_space = day.by_kind.len() < MAX_KINDS_PER_DAY || day.by_kind.contains_key(&kind);
+        day.by_kind
+            .entry(if has_space { kind } else { 0 })
+            .or_default()
+            .add(log_time(build.wall_us));
+        day.wall_us.add(build.wall_us);
+    }
+
+    /// Whether there are enough days to find a slowdown.
+    pub(crate) fn has_trend(&self) -> bool {
+        self.days.len() > MIN_SIDE_DAYS
+    }
+
+    /// Those that last by size, then those that ended, the latest first.
+    pub(super) fn rises(&self) -> Vec<Rise> {
+        let cells =
+            self.days.values().map(|day| day.by_kind.iter().map(|(kind, times)| (*kind, *times)));
+        let baseline = Baseline::of(cells);
+        let adjusted = self.course(|kind| baseline.offset(kind));
+        let mut rises = adjusted.rises();
+        // A rise of all builds together is a change of their mix, unless comparable builds account for it.
+        let mut of_mix = self.course(|_| 0.0).rises();
+        of_mix.retain(|mix| {
+            let overlaps = |rise: &Rise| {
+                rise.window[0].end <= mix.window[1].end
+                    && mix.window[0].start <= rise.window[1].start
+            };
+            // The mix of builds also drifts by chance.
+            mix.size >= 2.0 * MIN_SHIFT
+                && adjusted.shift(&mix.window) < MIN_SHIFT
+                && !rises.iter().any(overlaps)
+        });
+        rises.extend(of_mix.into_iter().map(|rise| Rise { like_for_like: false, ..rise }));
+        let ended = |rise: &Rise| rise.ended.unwrap_or(i64::MAX);
+        rises.sort_by(|a, b| ended(b).cmp(&ended(a)).then(b.size.total_cmp(&a.size)));
+        rises
+    }
+
+    pub(super) fn times(&self, window: &Window) -> [Histogram; 2] {
+        window.clone().map(|days| {
+            let mut times = Histogram::default();
+            self.days.range(days).for_each(|(_, day)| times.merge(&day.wall_us));
+            times
+        })
+    }
+
+    /// `offset` is what to subtract from the times of a kind.
+    fn course(&self, offset: impl Fn(u64) -> f64) -> Course {
+        let sum = |day: &DayTimes| {
+            day.by_kind.iter().map(|(kind, times)| times.shifted(-offset(*kind))).sum()
+        };
+        let days: Vec<_> = self.days.iter().map(|(number, day)| (*number, sum(day))).collect();
+        Course { levels: fit::levels(&days), days }
+    }
+}
+
+/// The days with builds, and the level of each. Positions are indices into both.
+struct Course {
+    days: Vec<(i64, Moments)>,
+    levels: Vec<Level>,
+}
+
+/// A sudden change up or down, between the level at one position and that at a later one.
+#[derive(Clone, Copy)]
+struct Jump {
+    from: usize,
+    to: usize,
+}
+
+impl Course {
+    fn rises(&self) -> Vec<Rise> {
+        let jumps = self.jumps();
+        let step = |at: usize| {
+            let first = at.checked_sub(1).map_or(0, |earlier| jumps[earlier].to);
+            let end = jumps.get(at + 1).map_or(self.days.len(), |later| later.from + 1);
+            self.step(jumps[at], first..end)
+        };
+        (0..jumps.len()).filter_map(step).chain(self.gradual(&jumps)).collect()
+    }
+
+    /// A change in the middle of a day takes two days, and is one jump.
+    fn jumps(&self) -> Vec<Jump> {
+        let mut jumps: Vec<Jump> = Vec::new();
+        for to in (1..self.levels.len()).filter(|&at| self.levels[at].begins) {
+            let jump = Jump { from: to - 1, to };
+            match jumps.last_mut() {
+                Some(last)
+                    if last.to == jump.from && self.height(*last) * self.height(jump) > 0.0 =>
+                {
+                    last.to = to;
+                }
+                _ => jumps.push(jump),
+            }
+        }
+        jumps.retain(|jump| self.height(*jump).abs() >= MIN_SHIFT);
+        jumps
+    }
+
+    /// `between` are the positions between the neighbouring jumps.
+    fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Rise> {
+        let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
+        // The return from a few fast days is no slowdown.
+        let usual = median(week.clone().map(|at| self.value(at))).max(self.value(from));
+        let size = self.value(to) - usual;
+        let before = week.start.max(between.start)..week.end;
+        let mut after = from + 1..(from + 1 + MIN_SIDE_DAYS).min(between.end);
+        while after.end < between.end
+            && after.len() < MAX_SIDE_DAYS
+            && self.builds(&after) < ENOUGH_BUILDS
+        {
+            after.end += 1;
+        }
+        let near = before.start..between.end.min(from + 1 + MAX_SIDE_DAYS);
+        let samples = self.samples(near.clone());
+        let is_clear = size >= MIN_SHIFT
+            && week.len() >= MIN_SIDE_DAYS
+            && self.builds(&after) >= MIN_BUILDS
+            && Split::at(&samples, before.len()).z >= MIN_Z;
+        let split = Split::best(&samples).filter(|_| is_clear)?;
+        let mut possible = [
+            (near.start + split.plausible.start()).min(from + 1),
+            (near.start + split.plausible.end()).max(to),
+        ];
+        if line_error(&samples) < split.error + MIN_STEP_EVIDENCE {
+            possible = self.widened(possible, &near);
+        }
+        let rise =
+            self.rise(Shape::Step, from + 1, [before, after], size, self.end(to, usual, size));
+        Some(Rise { possible_days: self.days_between(possible), ..rise })
+    }
+
+    /// The largest rise that remains when the jumps are taken out.
+    fn gradual(&self, jumps: &[Jump]) -> Option<Rise> {
+        let mut smooth = vec![0.0];
+        for at in 1..self.levels.len() {
+            let in_jump = jumps.iter().any(|jump| jump.from < at && at <= jump.to);
+            smooth.push(
+                smooth[at - 1] + if in_jump { 0.0 } else { self.value(at) - self.value(at - 1) },
+            );
+        }
+        let mut lowest = 0;
+        let mut best = (0.0, 0, 0);
+        for (at, &level) in smooth.iter().enumerate() {
+            if level <= smooth[lowest] + SAME_LEVEL {
+                lowest = at;
+            } else if level - smooth[lowest] > best.0 + SAME_LEVEL {
+                best = (level - smooth[lowest], lowest, at);
+            }
+        }
+        let (size, first, last) = best;
+        // Slopes on both sides of a jump down are no rise.
+        if size < MIN_SHIFT || self.value(last) - self.value(first) < MIN_SHIFT {
+            return None;
+        }
+        let span = first..last + 1;
+        let without_jumps = |at: usize| (smooth[at] + self.residual(at), self.levels[at].weight);
+        let split = Split::best(&span.clone().map(without_jumps).collect::<Vec<_>>())?;
+        let error: f64 =
+            span.clone().map(|at| self.levels[at].weight * self.residual(at).powi(2)).sum();
+        // The start of a slope is its least certain point.
+        let usual = self.value(first) + split.levels[0] - smooth[first];
+        let end = self.end(last, usual, self.value(last) - usual);
+        if split.z < MIN_Z {
+            return None;
+        }
+        if split.error < error + MIN_SLOPE_EVIDENCE {
+            return self.uncertain_step(&split, span, end);
+        }
+        let side = (span.len() / 3).clamp(1, MAX_SIDE_DAYS);
+        let sides = [first..first + side, span.end - side..span.end];
+        Some(self.rise(Shape::Gradual, first, sides, size, end))
+    }
+
+    /// A rise within `span` that one step explains as well as a slope does.
+    fn uncertain_step(
+        &self,
+        split: &Split,
+        span: Range<usize>,
+        end: Option<usize>,
+    ) -> Option<Rise> {
+        let [first, last] =
+            [split.plausible.start(), split.plausible.end()].map(|at| span.start + at);
+        let before = span.start.max(first.saturating_sub(MAX_SIDE_DAYS))..first;
+        let after = last..span.end.min(last + MAX_SIDE_DAYS);
+        let size = split.levels[1] - split.levels[0];
+        let rise = self.rise(Shape::Step, span.start + split.at, [before, after], size, end);
+        let possible_days = self.days_between(self.widened([first, last], &span));
+        (size >= MIN_SHIFT).then_some(Rise { possible_days, ..rise })
+    }
+
+    /// The first position after `slow` from which a rise by `size` above `usual` is gone.
+    fn end(&self, slow: usize, usual: f64, size: f64) -> Option<usize> {
+        let is_fast = |at: &usize| self.value(*at) < usual + (size / 2.0).min(MIN_SHIFT);
+        (slow..self.levels.len()).find(is_fast)
+    }
+
+    fn rise(
+        &self,
+        shape: Shape,
+        first: usize,
+        sides: [Range<usize>; 2],
+        size: f64,
+        end: Option<usize>,
+    ) -> Rise {
+        let day = |at: usize| self.days[at].0;
+        let window = sides.map(|side| day(side.start)..day(side.end - 1) + 1);
+        let possible_days = [day(first); 2];
+        let ended = end.map(day);
+        Rise { shape, day: day(first), possible_days, window, size, like_for_like: true, ended }
+    }
+
+    /// The positions of a step that may as well be a slope.
+    fn widened(&self, [first, last]: [usize; 2], within: &Range<usize>) -> [usize; 2] {
+        let end = within.end.min(self.days.len());
+        [
+            first.saturating_sub(SLOPE_MARGIN_DAYS).max(within.start + 1).min(first),
+            (last + SLOPE_MARGIN_DAYS).min(end - 1).max(last),
+        ]
+    }
+
+    /// The days on which a step before one of these positions may have happened. Quiet days next to them cannot tell.
+    fn days_between(&self, [mut first, last]: [usize; 2]) -> [i64; 2] {
+        let usual_builds = median(self.days.iter().map(|day| day.1.count));
+        while first > 1 && self.days[first - 1].1.count < usual_builds * QUIET_SHARE {
+            first -= 1;
+        }
+        [self.days[first - 1].0 + 1, self.days[last].0]
+    }
+
+    fn samples(&self, positions: Range<usize>) -> Vec<Sample> {
+        self.levels[positions].iter().map(|level| (level.observed, level.weight)).collect()
+    }
+
+    fn residual(&self, at: usize) -> f64 {
+        self.levels[at].observed - self.value(at)
+    }
+
+    /// How much slower the later builds of `window` are.
+    fn shift(&self, window: &Window) -> f64 {
+        let times = |days: &Range<i64>| {
+            self.days.iter().filter(|day| days.contains(&day.0)).map(|day| day.1).sum::<Moments>()
+        };
+        times(&window[1]).mean() - times(&window[0]).mean()
+    }
+
+    fn value(&self, at: usize) -> f64 {
+        self.levels[at].value
+    }
+
+    fn height(&self, jump: Jump) -> f64 {
+        self.value(jump.to) - self.value(jump.from)
+    }
+
+    fn builds(&self, positions: &Range<usize>) -> f64 {
+        self.days[positions.clone()].iter().map(|day| day.1.count).sum()
+    }
+}

@@ -1,0 +1,140 @@
+//! What the builds around a change have in common. Pairs are `[before, after]`.
+
+use std::collections::HashMap;
+
+use bbb_row_index::rollup::{Histogram, Merge, Usage};
+use rusqlite::{Connection, Result};
+
+use super::detect::Window;
+use super::statistics::{Baseline, Moments, log_time};
+use crate::builds::{self, Build, Purpose, Selection, Waits};
+use crate::top::Groups;
+
+/// Bounds the memory for the builds that have each flag: 4 bytes for each of these.
+const MAX_FLAG_USES: usize = 4_000_000;
+
+/// The builds that share a property, as indices into the samples.
+pub(super) type Members = Vec<u32>;
+
+struct Sample {
+    side: usize,
+    kind: u64,
+    time: f64,
+}
+
+#[derive(Default)]
+pub(super) struct Evidence {
+    samples: Vec<Sample>,
+    by_kind: [HashMap<u64, Moments>; 2],
+    flag_uses: usize,
+    pub(super) overall: [Moments; 2],
+    /// Times adjusted for the kind of build.
+    pub(super) adjusted: [Moments; 2],
+    pub(super) wall_us: [Histogram; 2],
+    pub(super) waits: [Waits; 2],
+    pub(super) usage: [Usage; 2],
+    /// The logarithm of each build's miss rate.
+    pub(super) miss_rates: [Moments; 2],
+    /// The run time of each build's longest action, by its target.
+    pub(super) longest_us: Groups<[u64; 2]>,
+    /// By command and pattern.
+    pub(super) workloads: Groups<[Moments; 2]>,
+    pub(super) flags: Groups<Members>,
+    pub(super) versions: Groups<Members>,
+    pub(super) branches: Groups<Members>,
+    pub(super) users: Groups<Members>,
+    /// By repository, branch and commit.
+    pub(super) commits: Groups<Groups<Groups<Members>>>,
+}
+
+impl Evidence {
+    pub(super) fn gather(db: &Connection, selection: &Selection, window: &Window) -> Result<Self> {
+        let mut evidence = Self::default();
+        for (side, days) in window.iter().enumerate() {
+            builds::scan(db, days.clone(), Purpose::Causes, |build| {
+                if selection.admits(build) {
+                    evidence.add(side, build);
+                }
+            })?;
+        }
+        if evidence.flag_uses > MAX_FLAG_USES {
+            // Incomplete lists would make every flag look removed.
+            evidence.flags = Groups::default();
+        }
+        let baseline =
+            Baseline::of(std::mem::take(&mut evidence.by_kind).into_iter().map(HashMap::into_iter));
+        for sample in &mut evidence.samples {
+            sample.time -= baseline.offset(sample.kind);
+            evidence.adjusted[sample.side].add(sample.time);
+        }
+        Ok(evidence)
+    }
+
+    /// The adjusted times of some builds.
+    pub(super) fn times_of(&self, members: &Members) -> [Moments; 2] {
+        let mut times = [Moments::default(); 2];
+        for sample in members.iter().map(|&index| &self.samples[index as usize]) {
+            times[sample.side].add(sample.time);
+        }
+        times
+    }
+
+    pub(super) fn per_build(&self, sums: [u64; 2]) -> [u64; 2] {
+        [0, 1].map(|side| sums[side] / (self.overall[side].count as u64).max(1))
+    }
+
+    fn add(&mut self, side: usize, build: &Build<'_>) {
+        let index = self.samples.len() as u32;
+        let join = |members: &mut Members| {
+            if members.last() != Some(&index) {
+                members.push(index);
+            }
+        };
+        let time = log_time(build.wall_us);
+        let kind = build.kind();
+        self.samples.push(Sample { side, kind, time });
+        self.by_kind[side].entry(kind).or_default().add(time);
+        self.overall[side].add(time);
+        self.wall_us[side].add(build.wall_us);
+        self.waits[side].add(build.waits());
+        let usage = &build.cluster.usage;
+        self.usage[side].merge(usage);
+        self.miss_rates[side]
+            .add(((usage.misses() + 1) as f64 / (usage.actions() + 1) as f64).ln());
+        let (longest_us, target) = &build.cluster.longest.0;
+        self.longest_us.update(target, |sums| sums[side].merge(longest_us));
+        self.workloads
+            .update([build.command, build.pattern].join(" ").trim(), |it| it[side].add(time));
+        self.versions.update(build.tool_version, join);
+        self.branches.update(build.branch, join);
+        self.users.update(build.user, join);
+        self.commits.update(build.repo, |repo| {
+            repo.update(build.branch, |it| it.update(build.commit, join));
+        });
+        if self.flag_uses <= MAX_FLAG_USES {
+            for flag in build.flags.lines().filter(|flag| !is_cosmetic(flag)) {
+                self.flag_uses += 1;
+                self.flags.update(flag, join);
+            }
+        }
+    }
+}
+
+/// Whether a flag only labels the build or changes the console.
+fn is_cosmetic(flag: &str) -> bool {
+    const PREFIXES: [&str; 12] = [
+        "--announce_rc",
+        "--bes_keywords",
+        "--bes_results_url",
+        "--build_metadata",
+        "--build_request_id",
+        "--color",
+        "--curses",
+        "--invocation_id",
+        "--isatty",
+        "--show_",
+        "--terminal_columns",
+        "--ui_",
+    ];
+    PREFIXES.iter().any(|prefix| flag.starts_with(prefix))
+}

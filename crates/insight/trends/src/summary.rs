@@ -1,0 +1,123 @@
+//! One week at a glance, beside the week before.
+
+mod movement;
+
+use bbb_row_index::rollup::TESTS;
+use rusqlite::{Connection, Result};
+use serde::Serialize;
+
+use crate::builds::{self, Purpose, Selection};
+use crate::capacity::{self, Pool, Wait};
+use crate::cost::{Measured, Spending};
+use crate::flaky::{self, FlakyTest};
+use crate::period::{Day, Period};
+use crate::price::Prices;
+use crate::savings::{self, Saving};
+use crate::slowdown::{self, Change, Detector};
+use crate::test_history::Results;
+use crate::times::{TimeSums, Times};
+pub use movement::{Figure, Movement};
+
+/// The length of each list.
+const MAX_ITEMS: usize = 3;
+
+/// The summary of a week. Its two halves can be read side by side.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// The value of `--price`.
+    pub prices: Option<Prices>,
+    /// What happened.
+    #[serde(flatten)]
+    pub weeks: Weeks,
+    /// What to do about it.
+    #[serde(flatten)]
+    pub advice: Advice,
+}
+
+/// Two weeks in comparison.
+#[derive(Debug, Serialize)]
+pub struct Weeks {
+    /// The week.
+    pub week: Week,
+    /// The week before.
+    pub previous: Week,
+    /// The figures that differ clearly between them, the most important first.
+    pub moved: Vec<Movement>,
+    /// The first slowdown of the week: the largest that lasts, or the latest.
+    pub change: Option<Change>,
+    /// Further slowdowns.
+    pub other_changes: Vec<Change>,
+}
+
+/// The first lines of three other reports.
+#[derive(Debug, Serialize)]
+pub struct Advice {
+    /// The flaky tests that cost the most time.
+    pub flaky: Vec<FlakyTest>,
+    /// The largest savings.
+    pub savings: Vec<Saving>,
+    /// The busiest pools, with the slots for the default wait.
+    pub pools: Vec<Pool>,
+}
+
+/// The totals of seven days.
+#[derive(Debug, Serialize)]
+pub struct Week {
+    /// The days.
+    pub period: Period,
+    /// Build times.
+    pub times: Times,
+    /// Hits in the action cache.
+    pub hits: u64,
+    /// Misses.
+    pub misses: u64,
+    /// Test results.
+    pub tests: Results,
+    /// Resources and their cost.
+    pub spending: Spending,
+}
+
+/// The seven days that end with `to`, and the seven before.
+pub fn weeks(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Weeks> {
+    let period = Period::new(to, 7);
+    let all = Selection::default();
+    let mut detector = Detector::default();
+    let mut week = |period: Period| -> Result<Week> {
+        let mut sums = TimeSums::default();
+        builds::scan(db, period.range(), Purpose::Times, |build| {
+            if all.admits(build) {
+                sums.add(build);
+                detector.add(build);
+            }
+        })?;
+        let Measured { usage, used } = Measured::read(db, period.range())?;
+        Ok(Week {
+            period,
+            times: sums.times(),
+            hits: usage.hits,
+            misses: usage.misses(),
+            tests: Results::of(&TESTS.total(db, period.range())?),
+            spending: Spending::new(used, prices),
+        })
+    };
+    let previous = week(period.previous())?;
+    let week = week(period)?;
+    let mut changes = slowdown::since(db, &all, &detector, period.from)?.into_iter();
+    let moved = movement::between(&previous, &week);
+    Ok(Weeks { week, previous, moved, change: changes.next(), other_changes: changes.collect() })
+}
+
+/// The advice for the seven days that end with `to`.
+pub fn advice(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Advice> {
+    let period = Period::new(to, 7);
+    Ok(Advice {
+        flaky: first(flaky::report(db, period, "")?.tests),
+        savings: first(savings::report(db, period, prices)?.savings),
+        pools: capacity::pools(db, period, Wait::default(), MAX_ITEMS)?,
+    })
+}
+
+fn first<T>(mut items: Vec<T>) -> Vec<T> {
+    items.truncate(MAX_ITEMS);
+    items
+}

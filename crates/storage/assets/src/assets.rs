@@ -1,0 +1,372 @@
+//! The entry point for the Remote Asset gRPC services: looks up, fetches and pushes assets.
+//!
+//! A fetch tries its URIs in order. A record is served only while all its content is in the CAS.
+
+use std::{fmt, io, sync::Arc, time::SystemTime};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_disk::Disk;
+use bbb_lifecycle::TaskGroup;
+use bbb_store::{ActionCache, Complete, Error, Instances};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
+use tokio::{
+    sync::Semaphore,
+    time::{self, Instant},
+};
+use url::Url;
+
+use crate::{
+    AssetUri, Failed, Failure, Fetch, FetchError, Found, Kind, Origins, Push, Record, UnpackLimits,
+    directory::{Trees, part},
+    download::{DownloadRequest, Downloaded, download},
+    failure::UriFailures,
+    flight::InFlightFetches,
+    git,
+    key::key,
+    record::{Origin, Standing, Validators},
+    spool::Spooled,
+};
+
+/// The maximum number of concurrent record reads or writes per request.
+const LOOKED_UP_AT_ONCE: usize = 8;
+
+/// The maximum number of archives unpacked concurrently. Each takes a thread and up to about 150
+/// MiB.
+const UNPACKED_AT_ONCE: usize = 2;
+
+/// The maximum number of concurrent git fetches. Each runs several processes.
+const CLONED_AT_ONCE: usize = 4;
+
+/// Returns an instance's store for asset records, which are encoded as action results.
+pub type RecordsOf = Box<dyn Fn(&InstanceName) -> Arc<dyn ActionCache> + Send + Sync>;
+
+/// The assets of all instances. Cheap to clone.
+#[derive(Clone)]
+pub struct Assets(Arc<Shared>);
+
+struct Shared {
+    instances: Arc<Instances>,
+    records: RecordsOf,
+    disk: Arc<Disk>,
+    origins: Origins,
+    /// The maximum size of a fetched asset.
+    limit_bytes: u64,
+    fetches: InFlightFetches<Result<Found, FetchError>>,
+    /// Permits for unpacking archives and for git fetches.
+    unpacking: Arc<Semaphore>,
+    cloning: Semaphore,
+}
+
+impl fmt::Debug for Assets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Assets").field("origins", &self.0.origins).finish_non_exhaustive()
+    }
+}
+
+impl Assets {
+    /// Creates a service that stores content in `instances` and records in `records`. Fetches run
+    /// in `tasks`, use the scratch directory of `disk` and are limited to `limit_bytes`.
+    pub fn new(
+        instances: Arc<Instances>,
+        records: RecordsOf,
+        disk: Arc<Disk>,
+        origins: Origins,
+        limit_bytes: u64,
+        tasks: &TaskGroup,
+    ) -> Self {
+        let fetches = InFlightFetches::new(tasks.clone());
+        let unpacking = Arc::new(Semaphore::new(UNPACKED_AT_ONCE));
+        let cloning = Semaphore::new(CLONED_AT_ONCE);
+        let shared =
+            Shared { instances, records, disk, origins, limit_bytes, fetches, unpacking, cloning };
+        Self(Arc::new(shared))
+    }
+
+    /// Looks up a cached asset without contacting an origin.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn find(&self, fetch: &Fetch, now: SystemTime) -> Result<Option<Found>, FetchError> {
+        match self.0.look_up(fetch, now).await? {
+            LookedUp::Found(found) => Ok(Some(found)),
+            LookedUp::Stale(_) => Ok(None),
+        }
+    }
+
+    /// Fetches an asset after a cache miss, or joins an identical in-flight fetch.
+    ///
+    /// # Errors
+    /// See [`FetchError`].
+    pub async fn fetch(&self, fetch: Fetch, now: SystemTime) -> Result<Found, FetchError> {
+        if !fetch.qualifiers.unsupported().is_empty() {
+            return Err(FetchError::Unsupported(fetch.qualifiers.unsupported().to_vec()));
+        }
+        if !fetch.has_origin() {
+            let what = "the asset was not pushed and has no http or https URL".to_owned();
+            return Err(FetchError::Outside { failed: Failed::NotFound, uri: 0, what });
+        }
+        let key = fetch.key();
+        let oldest = fetch.oldest;
+        let deadline = Instant::now() + fetch.longest();
+        let shared = Arc::clone(&self.0);
+        let start = || async move {
+            // Another fetch may have finished since the miss, on this node or another.
+            match shared.look_up(&fetch, now).await? {
+                LookedUp::Found(found) => Ok(found),
+                LookedUp::Stale(stale) => {
+                    shared.fetch_from_origins(fetch, stale, deadline, now).await
+                }
+            }
+        };
+        self.0.fetches.join(key, now, oldest, deadline, start).await?
+    }
+
+    /// Records an asset under each of its URIs.
+    ///
+    /// # Errors
+    /// [`Error::Incomplete`] if its content or references are missing from the CAS. Otherwise as
+    /// [`ActionCache::put`].
+    pub async fn push(&self, push: Push, now: SystemTime) -> Result<(), Error> {
+        let Push { instance, uris, qualifiers, kind, content, blobs, directories, expires } = push;
+        let record = Record {
+            kind,
+            content,
+            blobs,
+            directories,
+            since: now,
+            expires,
+            origin: Origin::Pushed,
+        };
+        let records = &self.0.records(&instance);
+        let result = &record.to_result();
+        let key = |uri| key(kind, content.function(), uri, &qualifiers);
+        let keys: Vec<Digest> = uris.iter().map(key).collect();
+        let writes = keys.into_iter().map(|key| records.put(key, result.clone()));
+        stream::iter(writes).buffer_unordered(LOOKED_UP_AT_ONCE).try_collect().await
+    }
+}
+
+/// The result of looking up a request's URIs.
+enum LookedUp {
+    Found(Found),
+    /// The records that can be revalidated, each with its URI's index.
+    Stale(Vec<(usize, Record)>),
+}
+
+impl Shared {
+    /// An instance's record store, wrapped in a completeness check.
+    fn records(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
+        let stores = self.instances.get(instance);
+        Arc::new(Complete::new((self.records)(instance), stores.cas, stores.trees))
+    }
+
+    async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<LookedUp, Error> {
+        let records = &self.records(&fetch.instance);
+        let key = |uri| key(fetch.kind, fetch.function, uri, &fetch.qualifiers);
+        let keys: Vec<Digest> = fetch.uris.iter().map(key).collect();
+        let looks = keys.into_iter().map(|key| records.get(key));
+        // Preserve the order, which is the client's preference.
+        let known: Vec<_> = stream::iter(looks).buffered(LOOKED_UP_AT_ONCE).try_collect().await?;
+        let mut stale = Vec::new();
+        for (index, result) in known.into_iter().enumerate() {
+            let record = result.and_then(|r| Record::from_result(fetch.kind, fetch.function, &r));
+            let Some(record) = record else { continue };
+            let may_be_given = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
+            match standing(&record, fetch, now) {
+                _ if !may_be_given => {}
+                Standing::Usable => return Ok(LookedUp::Found(found(index, &record))),
+                Standing::Stale => stale.push((index, record)),
+                Standing::Unusable => {}
+            }
+        }
+        Ok(LookedUp::Stale(stale))
+    }
+
+    async fn fetch_from_origins(
+        &self,
+        fetch: Fetch,
+        stale: Vec<(usize, Record)>,
+        deadline: Instant,
+        now: SystemTime,
+    ) -> Result<Found, FetchError> {
+        let mut failures = UriFailures::default();
+        let tried = async {
+            for (index, uri) in fetch.uris.iter().enumerate() {
+                let known = stale.iter().find(|(of, _)| *of == index).map(|(_, record)| record);
+                let retry_deadline = deadline_for_first(deadline, &fetch.uris[index..]);
+                match self.fetch_one(&fetch, index, known, retry_deadline, now).await {
+                    Ok(found) => return Some(Ok(found)),
+                    Err(Failure::Outside { failed, what }) => {
+                        tracing::debug!(%uri, what, "Failed to fetch an asset");
+                        failures.add(index, failed, format!("{uri}: {what}"));
+                    }
+                    Err(Failure::Invalid(invalid)) => return Some(Err(invalid.into())),
+                    Err(Failure::NoGit) => return Some(Err(FetchError::NoGit)),
+                    Err(Failure::Storage(error)) => return Some(Err(error.into())),
+                }
+            }
+            None
+        };
+        match time::timeout_at(deadline, tried).await {
+            Ok(Some(ended)) => return ended,
+            Ok(None) => {}
+            Err(_) => {
+                let index = failures.count().min(fetch.uris.len() - 1);
+                let what = format!("{}: timed out after {:?}", fetch.uris[index], fetch.longest());
+                failures.add(index, Failed::TooLate, what);
+            }
+        }
+        Err(failures.into_error())
+    }
+
+    async fn fetch_one(
+        &self,
+        fetch: &Fetch,
+        index: usize,
+        known: Option<&Record>,
+        retry_deadline: Instant,
+        now: SystemTime,
+    ) -> Result<Found, Failure> {
+        let uri = &fetch.uris[index];
+        let Some(url) = uri.url() else {
+            return Err(Failure::new(
+                Failed::NotFound,
+                "is not an http or https URL, and was not pushed",
+            ));
+        };
+        let (content, validators) = match fetch.kind {
+            Kind::Directory if git::is_asked_for(&fetch.qualifiers) => {
+                let headers = fetch.qualifiers.credentials().headers(index);
+                let tree = self.clone_tree(fetch, url, headers, retry_deadline).await?;
+                (tree, Validators::default())
+            }
+            Kind::Blob | Kind::Directory => {
+                self.download(fetch, (index, url), known, retry_deadline, now).await?
+            }
+        };
+        let record = fetched(fetch.kind, content, validators, now);
+        self.store_record(fetch, uri, &record, now).await?;
+        Ok(found(index, &record))
+    }
+
+    /// Stores the record of a fetch, if it may be shared with other clients.
+    async fn store_record(
+        &self,
+        fetch: &Fetch,
+        uri: &AssetUri,
+        record: &Record,
+        now: SystemTime,
+    ) -> Result<(), Error> {
+        if !fetch.qualifiers.may_be_shared() {
+            return Ok(());
+        }
+        let key = key(fetch.kind, fetch.function, uri, &fetch.qualifiers);
+        let records = self.records(&fetch.instance);
+        // Do not overwrite a usable record written during the fetch: it may be an acknowledged
+        // push.
+        let current = records.get(key).await?;
+        let current = current.and_then(|r| Record::from_result(fetch.kind, fetch.function, &r));
+        if current.is_some_and(|current| standing(&current, fetch, now) == Standing::Usable) {
+            return Ok(());
+        }
+        records.put(key, record.to_result()).await
+    }
+
+    /// Downloads one URL, or revalidates `known`. Returns the content's digest and validators.
+    async fn download(
+        &self,
+        fetch: &Fetch,
+        (index, url): (usize, &Url),
+        known: Option<&Record>,
+        retry_deadline: Instant,
+        now: SystemTime,
+    ) -> Result<(Digest, Validators), Failure> {
+        let validators = known.and_then(|record| match &record.origin {
+            Origin::Fetched(validators) => Some(validators),
+            Origin::Pushed => None,
+        });
+        let request = DownloadRequest {
+            url,
+            headers: fetch.qualifiers.credentials().headers(index),
+            function: fetch.function,
+            integrity: fetch.qualifiers.integrity(),
+            known: validators.filter(|known| known.etag.is_some() || known.last_modified.is_some()),
+            limit_bytes: self.limit_bytes,
+            retry_deadline,
+        };
+        let downloaded = download(&self.origins, &self.disk, &request, now).await?;
+        match (downloaded, known) {
+            (Downloaded::Unchanged(validators), Some(record)) => Ok((record.content, validators)),
+            (Downloaded::Unchanged(_), None) => Err(Failure::new(
+                Failed::Aborted,
+                "the server answered 304 to an unconditional request",
+            )),
+            (Downloaded::Bytes(spooled, validators), _) => {
+                Ok((self.store_download(fetch, spooled).await?, validators))
+            }
+        }
+    }
+
+    /// Fetches a repository.
+    async fn clone_tree(
+        &self,
+        fetch: &Fetch,
+        url: &Url,
+        headers: HeaderMap,
+        retry_deadline: Instant,
+    ) -> Result<Digest, Failure> {
+        let limits = UnpackLimits::of_bytes(self.limit_bytes);
+        let cas = self.instances.get(&fetch.instance).cas;
+        let trees = Trees { disk: Arc::clone(&self.disk), cas, function: fetch.function };
+        let _permit = self.cloning.acquire().await;
+        let Fetch { qualifiers, .. } = fetch;
+        git::fetch(&self.origins, &trees, url, headers, qualifiers, limits, retry_deadline).await
+    }
+
+    /// Stores a download as a blob, or unpacks it into a tree.
+    async fn store_download(&self, fetch: &Fetch, spooled: Spooled) -> Result<Digest, Failure> {
+        let cas = self.instances.get(&fetch.instance).cas;
+        match fetch.kind {
+            Kind::Blob => {
+                let digest = spooled.hashed().digest();
+                cas.put(digest, spooled.hashed().clone().into()).await?;
+                Ok(digest)
+            }
+            Kind::Directory => {
+                let limits = UnpackLimits::of_bytes(self.limit_bytes);
+                let part = part(&fetch.qualifiers, &limits)?;
+                let trees = Trees { disk: Arc::clone(&self.disk), cas, function: fetch.function };
+                // The semaphore is never closed.
+                let permit = Arc::clone(&self.unpacking).acquire_owned().await;
+                let permit = permit
+                    .map_err(|error| Error::unavailable("unpacking", io::Error::other(error)))?;
+                trees.store_archive(spooled, part, limits, permit).await
+            }
+        }
+    }
+}
+
+/// The retry deadline for the first of `uris`. The remaining time is split evenly, so that one
+/// failing URL leaves time for the others.
+fn deadline_for_first(deadline: Instant, uris: &[AssetUri]) -> Instant {
+    let now = Instant::now();
+    let urls = uris.iter().filter(|uri| uri.url().is_some()).count().max(1) as u32;
+    now + deadline.saturating_duration_since(now) / urls
+}
+
+/// Classifies `record` by how far it can satisfy `fetch` at `now`.
+fn standing(record: &Record, fetch: &Fetch, now: SystemTime) -> Standing {
+    record.standing(now, fetch.oldest, fetch.qualifiers.integrity().is_some())
+}
+
+fn found(uri: usize, record: &Record) -> Found {
+    Found { uri, content: record.content, expires: record.expires }
+}
+
+fn fetched(kind: Kind, content: Digest, validators: Validators, since: SystemTime) -> Record {
+    let blobs = Vec::new();
+    let directories = Vec::new();
+    let origin = Origin::Fetched(validators);
+    Record { kind, content, blobs, directories, since, expires: None, origin }
+}

@@ -1,0 +1,462 @@
+//! Stores an unpacked archive or git tree in the CAS: first the files, then canonical `Directory`
+//! messages, so that equal trees have equal digests.
+//!
+//! Unpacking runs on a blocking thread and feeds concurrent uploads through a bounded queue. The
+//! constants below bound the file data in memory, whatever the number and size of the files.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fs::File,
+    io::{self, Read, Seek, SeekFrom},
+    sync::{Arc, Weak},
+};
+
+use bbb_digest::{Digest, Function};
+use bbb_disk::Disk;
+use bbb_reapi::{Directory, DirectoryNode, FileName, FileNode, SymlinkNode, ToProto as _};
+use bbb_store::{Cas, Error, Source};
+use bytes::Bytes;
+use futures::{TryStreamExt as _, stream};
+use prost::Message as _;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, mpsc},
+};
+
+use crate::{
+    EntryPath, Qualifiers, Sink, UnpackError, UnpackLimits,
+    failure::{Failed, Failure},
+    spool::{Spool, SpoolError, Spooled},
+    unpack::unpack,
+};
+
+/// Files up to this size are buffered in memory. Larger ones are spooled to disk.
+const SMALL_FILE_BYTES: usize = 512 << 10;
+
+/// The read size for large files.
+const PIECE_BYTES: usize = 512 << 10;
+
+/// The limits on queued blobs and on concurrent uploads.
+const MAX_QUEUED: usize = 16;
+const STORED_AT_ONCE: usize = 16;
+
+/// Writes trees to a CAS, using one digest function.
+#[derive(Clone)]
+pub(crate) struct Trees {
+    /// Provides the scratch directory for large files.
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) cas: Arc<dyn Cas>,
+    pub(crate) function: Function,
+}
+
+/// Parses the `directory` qualifier, which selects a subdirectory as the asset.
+///
+/// # Errors
+/// If it is not a safe relative path.
+pub(crate) fn part(qualifiers: &Qualifiers, limits: &UnpackLimits) -> Result<EntryPath, Failure> {
+    let path = qualifiers.get("directory").unwrap_or_default();
+    EntryPath::parse(path.as_bytes(), limits.path_bytes, limits.depth)
+        .map_err(|what| Failure::new(Failed::NotFound, format!("the directory {path:?} {what}")))
+}
+
+impl Trees {
+    /// Unpacks an archive into the CAS. The unpacking thread holds `permit` until it exits. If this
+    /// future is dropped, the thread stops at its next read.
+    pub(crate) async fn store_archive(
+        &self,
+        archive: Spooled,
+        part: EntryPath,
+        limits: UnpackLimits,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Digest, Failure> {
+        let waits = Arc::new(());
+        let wanted = Arc::downgrade(&waits);
+        let stored = self.store(part, move |sink| {
+            // Release the permit only after the archive is deleted.
+            let (_permit, archive) = (permit, archive);
+            let file = File::open(archive.path()).map_err(UnpackError::Unreadable)?;
+            unpack(CancellableReader { file, wanted }, &limits, sink)
+        });
+        let stored = stored.await;
+        drop(waits);
+        stored
+    }
+
+    /// Runs `fill` on a blocking thread, stores the tree that it produces, and returns the digest
+    /// of the subdirectory `part`.
+    ///
+    /// Files outside `part` are stored too, because hard links may refer to them. Nothing retains
+    /// those that stay unreferenced.
+    pub(crate) async fn store(
+        &self,
+        part: EntryPath,
+        fill: impl FnOnce(&mut dyn Sink) -> Result<(), UnpackError> + Send + 'static,
+    ) -> Result<Digest, Failure> {
+        let (blobs, queue) = mpsc::channel(MAX_QUEUED);
+        let mut sink = TreeSink {
+            runtime: Handle::current(),
+            disk: Arc::clone(&self.disk),
+            function: self.function,
+            blobs,
+            known: HashSet::new(),
+            root: Folder::default(),
+        };
+        let filled = bbb_sync::spawn_blocking(move || {
+            fill(&mut sink)?;
+            sink.finish(&part)
+        });
+        // A failed upload closes the queue, which stops `fill`.
+        let (filled, stored) = futures::join!(filled, self.store_all(queue));
+        stored.map_err(Failure::Storage)?;
+        match filled.map_err(io::Error::other) {
+            Ok(Ok(Some(root))) => Ok(root),
+            Ok(Ok(None)) => Err(Failure::new(Failed::NotFound, "the asset has no such directory")),
+            Ok(Err(error)) => Err(error.into()),
+            Err(error) => Err(Failure::Storage(Error::unavailable("unpacking", error))),
+        }
+    }
+
+    async fn store_all(&self, mut queue: mpsc::Receiver<Queued>) -> Result<(), Error> {
+        stream::poll_fn(|cx| queue.poll_recv(cx))
+            .try_for_each_concurrent(STORED_AT_ONCE, async |blob| {
+                self.cas.put(blob.digest, blob.source).await
+            })
+            .await
+    }
+}
+
+impl From<UnpackError> for Failure {
+    fn from(error: UnpackError) -> Self {
+        match error {
+            UnpackError::Format(_) | UnpackError::Damaged(_) | UnpackError::Entry { .. } => {
+                Self::new(Failed::Aborted, error.to_string())
+            }
+            UnpackError::TooMuch(_) => Self::new(Failed::Exhausted, error.to_string()),
+            UnpackError::Unreadable(error) => {
+                Self::Storage(Error::unavailable("reading an archive", error))
+            }
+            UnpackError::Sink(error) => {
+                Self::Storage(Error::unavailable("storing unpacked files", error))
+            }
+        }
+    }
+}
+
+/// A reader that fails once the caller has dropped the `Arc` behind `wanted`.
+struct CancellableReader<R> {
+    file: R,
+    wanted: Weak<()>,
+}
+
+impl<R: Read> Read for CancellableReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.wanted.strong_count() == 0 {
+            return Err(stopped());
+        }
+        self.file.read(buffer)
+    }
+}
+
+impl<R: Seek> Seek for CancellableReader<R> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
+/// A blob to store, or the error that occurred while spooling it.
+type Queued = Result<Blob, Error>;
+
+struct Blob {
+    digest: Digest,
+    source: Source,
+    /// Keeps a large blob's scratch file alive until it is stored.
+    _spooled: Option<Spooled>,
+}
+
+/// Builds a tree from unpacked entries. Reports storage errors through the queue.
+struct TreeSink {
+    runtime: Handle,
+    disk: Arc<Disk>,
+    function: Function,
+    blobs: mpsc::Sender<Queued>,
+    /// The digests already queued.
+    known: HashSet<Digest>,
+    root: Folder,
+}
+
+#[derive(Default)]
+struct Folder {
+    files: BTreeMap<FileName, (Digest, bool)>,
+    folders: BTreeMap<FileName, Folder>,
+    symlinks: BTreeMap<FileName, String>,
+}
+
+impl Sink for TreeSink {
+    fn directory(&mut self, path: &EntryPath) -> io::Result<()> {
+        let (folder, name) = self.root.parent_and_name(path)?;
+        folder.folders.entry(name).or_default();
+        Ok(())
+    }
+
+    fn file(
+        &mut self,
+        path: &EntryPath,
+        executable: bool,
+        content: &mut dyn Read,
+    ) -> io::Result<()> {
+        let mut start = Vec::new();
+        content.take(SMALL_FILE_BYTES as u64 + 1).read_to_end(&mut start)?;
+        let digest = if start.len() <= SMALL_FILE_BYTES {
+            self.queue_bytes(start)?
+        } else {
+            self.queue_large(start, content)?
+        };
+        let (folder, name) = self.root.parent_and_name(path)?;
+        folder.files.insert(name, (digest, executable));
+        Ok(())
+    }
+
+    fn link(&mut self, path: &EntryPath, to: &EntryPath) -> io::Result<()> {
+        let (folder, name) = self.root.parent_and_name(to)?;
+        let file = *folder.files.get(&name).ok_or_else(no_tree)?;
+        let (folder, name) = self.root.parent_and_name(path)?;
+        folder.files.insert(name, file);
+        Ok(())
+    }
+
+    fn symlink(&mut self, path: &EntryPath, target: &str) -> io::Result<()> {
+        let (folder, name) = self.root.parent_and_name(path)?;
+        folder.symlinks.insert(name, target.to_owned());
+        Ok(())
+    }
+}
+
+impl TreeSink {
+    /// Queues the directories of subtree `part` and returns its digest, or `None` if it does not
+    /// exist.
+    fn finish(mut self, part: &EntryPath) -> Result<Option<Digest>, UnpackError> {
+        let mut folder = std::mem::take(&mut self.root);
+        for name in part.names() {
+            match folder.folders.remove(name) {
+                Some(below) => folder = below,
+                None => return Ok(None),
+            }
+        }
+        self.queue_folder(folder).map(Some).map_err(UnpackError::Sink)
+    }
+
+    /// The unpacker's depth limit bounds the recursion.
+    fn queue_folder(&mut self, folder: Folder) -> io::Result<Digest> {
+        let properties = bbb_reapi::NodeProperties::default();
+        let mut directory = Directory::default();
+        for (name, below) in folder.folders {
+            directory.directories.push(DirectoryNode { name, digest: self.queue_folder(below)? });
+        }
+        let files = folder.files.into_iter().map(|(name, (digest, is_executable))| FileNode {
+            name,
+            digest,
+            is_executable,
+            properties,
+        });
+        directory.files = files.collect();
+        let symlinks = folder.symlinks.into_iter();
+        let symlinks = symlinks.map(|(name, target)| SymlinkNode { name, target, properties });
+        directory.symlinks = symlinks.collect();
+        self.queue_bytes(directory.to_proto().encode_to_vec())
+    }
+
+    fn queue_bytes(&mut self, bytes: Vec<u8>) -> io::Result<Digest> {
+        let digest = Digest::of(self.function, &bytes);
+        self.queue(Blob { digest, source: bytes.into(), _spooled: None })?;
+        Ok(digest)
+    }
+
+    fn queue_large(&mut self, start: Vec<u8>, rest: &mut dyn Read) -> io::Result<Digest> {
+        let mut spool = self.wait(Spool::new(&self.disk, self.function, None))?;
+        let mut piece = start;
+        while !piece.is_empty() {
+            if self.blobs.is_closed() {
+                return Err(stopped());
+            }
+            self.wait(spool.write(Bytes::from(piece)))?;
+            piece = Vec::with_capacity(PIECE_BYTES);
+            rest.take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
+        }
+        let spooled = self.wait(async {
+            spool.finish().await.map_err(|error| match error {
+                SpoolError::Storage(error) => error,
+                // Unreachable: this spool has no checksum.
+                SpoolError::Checksum(_) => {
+                    Error::unavailable("writing a scratch file", io::Error::other(error))
+                }
+            })
+        })?;
+        let digest = spooled.hashed().digest();
+        let source = spooled.hashed().clone().into();
+        self.queue(Blob { digest, source, _spooled: Some(spooled) })?;
+        Ok(digest)
+    }
+
+    /// Queues a new blob, blocking while the queue is full.
+    fn queue(&mut self, blob: Blob) -> io::Result<()> {
+        // Check before deduplicating, so that an archive full of duplicates also stops promptly.
+        if self.blobs.is_closed() {
+            return Err(stopped());
+        }
+        if blob.digest.is_empty() || !self.known.insert(blob.digest) {
+            return Ok(());
+        }
+        self.blobs.blocking_send(Ok(blob)).map_err(|_| stopped())
+    }
+
+    /// Blocks on a store operation.
+    fn wait<T>(&self, work: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
+        self.runtime.block_on(work).map_err(|error| {
+            // The uploader returns this error, unless it has already failed.
+            let _ = self.blobs.blocking_send(Err(error));
+            stopped()
+        })
+    }
+}
+
+impl Folder {
+    /// Returns the parent directory and the name of `path`.
+    fn parent_and_name(&mut self, path: &EntryPath) -> io::Result<(&mut Self, FileName)> {
+        let (name, parents) = path.names().split_last().ok_or_else(no_tree)?;
+        let mut folder = self;
+        for parent in parents {
+            folder = folder.folders.get_mut(parent).ok_or_else(no_tree)?;
+        }
+        Ok((folder, name.clone()))
+    }
+}
+
+/// The error for entries that do not form a tree, which the `Sink` contract rules out.
+fn no_tree() -> io::Error {
+    io::Error::other("the archive entries do not form a tree")
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the task that stores the entries has stopped")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fmt,
+        sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    };
+
+    use async_trait::async_trait;
+    use bbb_disk::DiskSettings;
+    use bbb_lifecycle::TaskGroup;
+    use bbb_store::{Blob, Wanted};
+
+    use super::*;
+
+    /// A CAS that accepts this many writes and then fails.
+    #[derive(Debug)]
+    struct Failing(AtomicUsize);
+
+    impl fmt::Display for Failing {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("failing")
+        }
+    }
+
+    #[async_trait]
+    impl Cas for Failing {
+        async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob, Error> {
+            Err(Error::Missing(digest))
+        }
+
+        async fn put(&self, _: Digest, _: Source) -> Result<(), Error> {
+            let broken = || Error::unavailable("putting", io::Error::other("it is broken"));
+            let left =
+                self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            left.map(drop).map_err(|_| broken())
+        }
+
+        async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, Error> {
+            Ok(digests.to_vec())
+        }
+    }
+
+    fn trees(limit_bytes: u64, cas: Failing) -> (tempfile::TempDir, Trees) {
+        let folder = tempfile::tempdir().unwrap();
+        let settings = DiskSettings::new(folder.path().join("store"), limit_bytes);
+        let disk = Disk::open(settings, &TaskGroup::new("test")).unwrap();
+        (folder, Trees { disk, cas: Arc::new(cas), function: Function::Sha256 })
+    }
+
+    fn root() -> EntryPath {
+        EntryPath::parse(b"", 1, 1).unwrap()
+    }
+
+    /// Emits up to 300,000 files, which are identical from number `differ` on. Sets `is_stopped` if
+    /// the sink fails.
+    fn many(
+        file_bytes: u64,
+        differ: u64,
+        is_stopped: &Arc<AtomicBool>,
+    ) -> impl FnOnce(&mut dyn Sink) -> Result<(), UnpackError> + use<> {
+        let is_stopped = Arc::clone(is_stopped);
+        move |sink| {
+            for number in 0..300_000_u64 {
+                let path = EntryPath::parse(number.to_string().as_bytes(), 10, 1).unwrap();
+                let start = number.min(differ).to_le_bytes();
+                let mut content = start.chain(io::repeat(1).take(file_bytes));
+                sink.file(&path, false, &mut content).map_err(|error| {
+                    is_stopped.store(true, Ordering::Relaxed);
+                    UnpackError::Sink(error)
+                })?;
+            }
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn store_failure_stops_unpacking() {
+        for (file_bytes, differ) in
+            [(0, u64::MAX), (2 * SMALL_FILE_BYTES as u64, u64::MAX), (0, 30)]
+        {
+            let (_folder, trees) = trees(1 << 30, Failing(AtomicUsize::new(20)));
+            let is_stopped = Arc::default();
+            let files = many(file_bytes, differ, &is_stopped);
+            let failure = trees.store(root(), files).await.unwrap_err();
+            assert!(is_stopped.load(Ordering::Relaxed), "nobody has stopped it");
+            assert!(matches!(&failure, Failure::Storage(_)), "{failure:?}");
+            assert!(failure.to_string().contains("putting"), "{failure}");
+            assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn full_disk_stops_unpacking() {
+        let (_folder, trees) = trees(32 << 20, Failing(AtomicUsize::new(usize::MAX)));
+        let files = many(1 << 40, u64::MAX, &Arc::default());
+        let failure = trees.store(root(), files).await.unwrap_err();
+        assert!(matches!(failure, Failure::Storage(Error::Full { .. })), "{failure:?}");
+    }
+
+    #[tokio::test]
+    async fn cancellation_stops_unpacking_and_releases_the_permit() {
+        let (_folder, trees) = trees(1 << 30, Failing(AtomicUsize::new(usize::MAX)));
+        // A tar end marker followed by 1 TiB of zeros.
+        let mut spool = Spool::new(&trees.disk, Function::Sha256, None).await.unwrap();
+        spool.write(vec![0; 1 << 20].into()).await.unwrap();
+        let archive = spool.finish().await.map_err(|error| error.to_string()).unwrap();
+        let sparse = std::fs::OpenOptions::new().write(true).open(archive.path()).unwrap();
+        sparse.set_len(1 << 40).unwrap();
+        let permits = Arc::new(tokio::sync::Semaphore::new(1));
+        let permit = Arc::clone(&permits).try_acquire_owned().unwrap();
+        let limits = UnpackLimits::of_bytes(u64::MAX);
+        let stored = Box::pin(trees.store_archive(archive, root(), limits, permit));
+        // Reading it all would take minutes.
+        assert!(futures::poll!(stored).is_pending());
+        let ended =
+            tokio::time::timeout(std::time::Duration::from_secs(20), permits.acquire()).await;
+        assert!(ended.is_ok(), "it goes on for nobody");
+        assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,85 @@
+//! Tests of HTTPS origins.
+
+use std::net::Ipv4Addr;
+
+use bbb_assets::Failed;
+
+use crate::{
+    LOOPBACK,
+    rig::{Rig, Server, banner_server, everything_at, ok, redirect, sri, tls::Authority},
+};
+
+/// A rig that resolves every name to loopback and trusts one CA.
+fn trusting(authority: &Authority) -> Rig {
+    let everything = everything_at(Ipv4Addr::LOCALHOST);
+    Rig::trusting(LOOPBACK, everything, authority.roots(), |origins| origins)
+}
+
+#[tokio::test]
+async fn https_requires_a_valid_trusted_certificate() {
+    let known = Authority::new("known");
+    let unknown = Authority::new("unknown");
+    let rig = trusting(&known);
+    let good = known.serve("good.example", ok(b"sealed")).await;
+    let found = rig.fetch(&[&format!("https://good.example:{}/x", good.port)], &[]).await.unwrap();
+    assert_eq!(rig.bytes(&found).await, "sealed");
+    let rig = trusting(&known);
+    let old = known.serve_in(2000..=2001, "good.example", ok(b"old")).await;
+    let early = known.serve_in(2099..=2100, "good.example", ok(b"early")).await;
+    let strange = unknown.serve("good.example", ok(b"strange")).await;
+    for (host, server, told) in [
+        ("good.example", &old, "expired"),
+        ("good.example", &early, "not valid yet"),
+        ("good.example", &strange, "UnknownIssuer"),
+        ("bad.example", &good, "not valid for name \"bad.example\""),
+        ("127.0.0.1", &good, "not valid for name"),
+    ] {
+        let port = server.port;
+        let before = server.connections();
+        let (failed, message) = rig.failure(&[&format!("https://{host}:{port}/x?a=b")], &[]).await;
+        assert_eq!(failed, Failed::Aborted, "{message}");
+        let start = format!("https://{host}:{port}/x: TLS handshake with {host} failed: ");
+        assert!(message.starts_with(&start) && message.contains(told), "{told}: {message}");
+        assert_eq!(server.connections(), before + 1, "it would be the same again");
+    }
+    // A checksum does not waive certificate validation.
+    let url = format!("https://good.example:{}/", strange.port);
+    assert_eq!(
+        rig.failure(&[&url], &[("checksum.sri", &sri(b"strange"))]).await.0,
+        Failed::Aborted
+    );
+    rig.holds_nothing().await;
+}
+
+#[tokio::test]
+async fn https_to_a_plaintext_server_fails() {
+    let plain = Server::always(ok(b"open")).await;
+    let garbage = banner_server(b"220 mail.example ESMTP\r\n\r\n\r\n\r\n\r\n").await;
+    let rig = Rig::impatient();
+    // The plaintext server waits for HTTP headers that never arrive.
+    let (failed, message) = rig.failure(&[&format!("https://{}/", plain.address)], &[]).await;
+    assert_eq!(failed, Failed::TooLate, "{message}");
+    assert!(message.contains("the TLS handshake takes longer"), "{message}");
+    let (failed, message) = rig.failure(&[&format!("https://{garbage}/")], &[]).await;
+    assert_eq!(failed, Failed::Aborted, "{message}");
+    assert!(message.contains("TLS handshake with 127.0.0.1 failed"), "{message}");
+    rig.holds_nothing().await;
+}
+
+#[tokio::test]
+async fn redirect_to_http_requires_a_checksum() {
+    let plain = Server::files(&[("/x", b"open")]).await;
+    let authority = Authority::new("known");
+    let answer = redirect(&format!("{}?token=secret", plain.url("/x")));
+    let sealed = authority.serve("good.example", answer).await;
+    let rig = trusting(&authority);
+    let url = format!("https://good.example:{}/", sealed.port);
+    let (failed, message) = rig.failure(&[&url], &[]).await;
+    assert_eq!(failed, Failed::Denied, "{message}");
+    assert!(message.contains("there is no checksum") && !message.contains("secret"), "{message}");
+    assert_eq!(plain.asked().len(), 0);
+    let plain = Server::always(ok(b"open")).await;
+    let sealed = authority.serve("good.example", redirect(&plain.url("/"))).await;
+    let url = format!("https://good.example:{}/", sealed.port);
+    assert!(rig.fetch(&[&url], &[("checksum.sri", &sri(b"open"))]).await.is_ok());
+}

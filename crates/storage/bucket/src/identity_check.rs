@@ -1,0 +1,93 @@
+//! Checks that the bucket is still the one that was opened, before a miss is reported.
+//!
+//! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
+//! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
+//! miss only if the layout's version object was seen recently.
+
+use std::{
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bbb_store::{Error, Result};
+use object_store::ObjectStoreExt as _;
+use tokio::time::Instant;
+
+use super::{
+    Bucket,
+    existence::Id,
+    probe::VERSION_NAME,
+    retry::{self, Failure},
+    stats::Request,
+};
+
+/// How long misses are trusted after the version object was seen.
+const IDENTITY_TTL: Duration = Duration::from_secs(10);
+
+/// When the version object was last seen.
+#[derive(Debug, Default)]
+pub(super) struct IdentityCheck(Mutex<Option<Instant>>);
+
+impl IdentityCheck {
+    fn is_fresh(&self) -> bool {
+        let seen = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.is_some_and(|seen| seen.elapsed() < IDENTITY_TTL)
+    }
+
+    fn saw(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+}
+
+impl Bucket {
+    /// Checks that the bucket answers within `deadline`, with retries, and is still the one that was opened.
+    /// Returns the problem otherwise.
+    pub async fn problem(&self, deadline: Duration) -> Option<String> {
+        let key = self.keys.meta(VERSION_NAME);
+        // This bypasses the limit on concurrent requests: a busy bucket is not a failing one.
+        let head = || self.store.objects.store.head(&key);
+        match retry::run(deadline, &self.store.counters, Request::Head, 0, head).await {
+            Ok(_) => None,
+            Err(Failure::Missing) => Some(self.lost_version()),
+            Err(failure) => Some(failure.to_string()),
+        }
+    }
+
+    fn lost_version(&self) -> String {
+        format!("{self} has lost meta/{VERSION_NAME}; if it was emptied on purpose, restart a node")
+    }
+
+    /// Checks the bucket's identity. Call before reporting a miss.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the version object is gone or the bucket does not answer.
+    pub(super) async fn confirm_miss(self: &Arc<Self>) -> Result<()> {
+        let Some(anchor) = &self.anchor else { return Ok(()) };
+        if anchor.is_fresh() {
+            return Ok(());
+        }
+        let key = self.keys.meta(VERSION_NAME);
+        let bucket = Arc::clone(self);
+        let id = Id::of(&key);
+        let look = async move {
+            match bucket.store.head(&key).await {
+                Ok(_) => Ok(true),
+                Err(Failure::Missing) => Ok(false),
+                Err(failure) => {
+                    let what = format!("looking for {key}");
+                    Err(Error::unavailable(what, io::Error::other(failure)))
+                }
+            }
+        };
+        let (is_there, _is_late) = self.existence.look(id, look).await?;
+        if is_there {
+            anchor.saw();
+            return Ok(());
+        }
+        // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
+        self.existence.forget_all();
+        tracing::warn!(bucket = %self, "Bucket version object not found; returning UNAVAILABLE instead of cache misses. If the bucket was emptied on purpose, restart a node");
+        Err(Error::unavailable(self.lost_version(), io::ErrorKind::NotFound.into()))
+    }
+}

@@ -1,0 +1,82 @@
+//! Implements `JournalStore`: stores the journals of running logs in the bucket.
+//!
+//! ```text
+//! <prefix>/v1/meta/journal/<node>/<moment>-<life>-<filter>     see `EntryName`
+//! ```
+//!
+//! A node writes at most one entry a second and deletes it when it is no longer needed. The
+//! collector deletes the entries of nodes that are gone.
+
+use std::{io, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_reapi::LogHost;
+use bbb_store::{
+    Error, Result,
+    journal::{EntryName, JournalStore, MAX_ENTRY_BYTES},
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+
+use super::{Bucket, keys::JOURNAL, retry::Failure, store::Part};
+
+/// The most entries listed: about a day's worth from a node that logs continuously.
+const MAX_LISTED: usize = 100_000;
+
+#[derive(Debug)]
+pub(super) struct Journals(pub(super) Arc<Bucket>);
+
+impl Journals {
+    fn key(&self, entry: &EntryName) -> Path {
+        self.0.keys.meta(&format!("{JOURNAL}/{entry}"))
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl JournalStore for Journals {
+    async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()> {
+        let bucket = &self.0;
+        let _taken = bucket.budget.writes.take(bytes.len() as u64).await?;
+        let put = bucket.store.put(&self.key(entry), bytes.into()).await;
+        put.map_err(|failure| unavailable("writing a log journal entry", failure))
+    }
+
+    async fn list(&self, host: LogHost, since_ms: u64) -> Result<Vec<EntryName>> {
+        let bucket = &self.0;
+        let folder = format!("{JOURNAL}/{}", EntryName::folder(host));
+        let after = bucket.keys.meta(&format!("{folder}/{}", EntryName::since(since_ms)));
+        let listed = bucket.store.list_after(bucket.keys.meta(&folder), Some(after));
+        let names = listed.try_filter_map(|meta| {
+            let name = meta.location.filename().and_then(|file| EntryName::parse(host, file));
+            std::future::ready(Ok(name))
+        });
+        let names: Result<Vec<_>, _> = names.take(MAX_LISTED).try_collect().await;
+        let mut names =
+            names.map_err(|failure| unavailable("listing log journal entries", failure))?;
+        // Folder listings are unordered.
+        names.sort_by_key(|name| name.at_ms);
+        Ok(names)
+    }
+
+    async fn read(&self, entry: &EntryName) -> Result<Option<Bytes>> {
+        let bucket = &self.0;
+        let _taken = bucket.budget.reads.take(MAX_ENTRY_BYTES).await?;
+        match bucket.store.get(&self.key(entry), Part::All, MAX_ENTRY_BYTES, None).await {
+            Ok(fetched) => Ok(Some(fetched.bytes)),
+            Err(Failure::Missing) => bucket.confirm_miss().await.map(|()| None),
+            Err(failure) => Err(unavailable("reading a log journal entry", failure)),
+        }
+    }
+
+    async fn remove(&self, entries: &[EntryName]) -> Result<()> {
+        let keys: Vec<_> = entries.iter().map(|entry| self.key(entry)).collect();
+        let failure = self.0.store.delete_all(&keys).await.failure;
+        failure.map_or(Ok(()), |failure| Err(unavailable("deleting log journal entries", failure)))
+    }
+}
+
+fn unavailable(what: &str, failure: Failure) -> Error {
+    Error::unavailable(what, io::Error::other(failure))
+}

@@ -1,0 +1,205 @@
+//! Promises hold through slow deletes, suspends, clock changes and rolling changes of `--expire_after`.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_lifecycle::TaskGroup;
+use bbb_store::{Cas, CasExt as _, Error, Result};
+use bytes::Bytes;
+use object_store::{ObjectStoreExt as _, path::Path};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    GRACE, HOUR,
+    aged::{Aged, Quirks},
+    keys, objects,
+};
+use crate::{
+    Bucket, BucketSettings, clock_jump::WALL_OFFSET, keys::Kind, lifetime::policy::MAX_DELETE_DELAY,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const LIFETIME: Option<Duration> = Some(Duration::from_secs(8 * 3600));
+
+/// Its hash begins with 0, so the collector finds it at the start of a round.
+const BLOB: Bytes = Bytes::from_static(b"39");
+
+fn digest() -> Digest {
+    Digest::of(Function::Sha256, &BLOB)
+}
+
+fn key() -> Path {
+    keys().entry(Kind::Blob, &InstanceName::default(), digest())
+}
+
+struct Node {
+    cas: Arc<dyn Cas>,
+    tasks: TaskGroup,
+}
+
+impl Node {
+    async fn start(server: &Arc<Aged>, expire_after: Option<Duration>) -> Self {
+        let tasks = TaskGroup::new("node");
+        let settings = BucketSettings { expire_after, ..settings() };
+        let bucket = Bucket::open_over(objects(server), settings, &tasks).await.unwrap();
+        Self { cas: bucket.cas(&InstanceName::default()), tasks }
+    }
+
+    async fn write(&self) -> Result<()> {
+        self.cas.put(digest(), BLOB.into()).await
+    }
+
+    async fn has(&self) -> Result<bool> {
+        Ok(self.cas.find_missing(&[digest()]).await?.is_empty())
+    }
+
+    async fn stop(self) {
+        assert_eq!(self.tasks.shut_down(GRACE).await, 0);
+    }
+}
+
+fn settings() -> BucketSettings {
+    BucketSettings::new("s3://builds/test".parse().unwrap())
+}
+
+/// A server with a day-old blob and no registered node.
+async fn server_with_old_blob(quirks: Quirks) -> Arc<Aged> {
+    let server = Aged::new(quirks, 0, 1);
+    let bucket = Bucket::over(objects(&server), settings(), true, &TaskGroup::new("setup"));
+    bucket.cas(&InstanceName::default()).put(digest(), BLOB.into()).await.unwrap();
+    server.age(&key(), 24 * HOUR);
+    server
+}
+
+/// Returns a server and its collector at the moment when the delete of the old blob arrives.
+async fn delete_in_flight(quirks: Quirks) -> (Arc<Aged>, Node) {
+    let server = server_with_old_blob(quirks).await;
+    let collector = Node::start(&server, LIFETIME).await;
+    timeout(10 * MINUTE, server.deleting.notified()).await.unwrap();
+    (server, collector)
+}
+
+async fn is_stored(server: &Aged) -> bool {
+    server.keys().await.contains(&key())
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_during_a_slow_delete_survives() {
+    for seconds in [0, 9, 21, 25, 39, 41] {
+        for new_node in [None, Some(LIFETIME), Some(None)] {
+            let quirks = Quirks { delete_delay: 40 * SECOND, ..Quirks::default() };
+            let (server, mut writer) = delete_in_flight(quirks).await;
+            sleep(seconds * SECOND).await;
+            if let Some(expire_after) = new_node {
+                writer = Node::start(&server, expire_after).await;
+            }
+            assert!(!writer.has().await.unwrap());
+            writer.write().await.unwrap();
+            sleep(MINUTE).await;
+            assert!(is_stored(&server).await, "after {seconds} s on {new_node:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unanswered_delete_blocks_only_its_keys_for_a_bounded_time() {
+    let (server, collector) =
+        delete_in_flight(Quirks { drops_deletes: true, ..Quirks::default() }).await;
+    collector.stop().await;
+    sleep(7 * MINUTE).await;
+    let node = Node::start(&server, LIFETIME).await;
+    assert!(matches!(node.write().await, Err(Error::Unavailable { .. })));
+    assert!(matches!(node.has().await, Err(Error::Unavailable { .. })));
+    let other = Bytes::from("other");
+    node.cas.put(Digest::of(Function::Sha256, &other), other.into()).await.unwrap();
+    server.inner.delete(&key()).await.unwrap();
+    sleep(MAX_DELETE_DELAY - 7 * MINUTE).await;
+    node.write().await.unwrap();
+    assert!(is_stored(&server).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopping_collector_waits_for_its_delete_and_releases_the_keys() {
+    let (server, collector) =
+        delete_in_flight(Quirks { delete_delay: 5 * SECOND, ..Quirks::default() }).await;
+    collector.stop().await;
+    Node::start(&server, LIFETIME).await.write().await.unwrap();
+    assert!(is_stored(&server).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shorter_lifetime_applies_after_the_last_old_node_and_its_promises() {
+    for old_lifetime in [None, Some(30 * 24 * HOUR)] {
+        let server = server_with_old_blob(Quirks::default()).await;
+        let old = Node::start(&server, old_lifetime).await;
+        let new = Node::start(&server, LIFETIME).await;
+        sleep(12 * HOUR).await;
+        assert!(old.has().await.unwrap());
+        old.stop().await;
+        sleep(4 * HOUR).await;
+        assert!(is_stored(&server).await, "promised for half of the new lifetime");
+        sleep(3 * HOUR).await;
+        assert!(!is_stored(&server).await);
+        new.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn longer_lifetime_cancels_an_announced_delete() {
+    let server = server_with_old_blob(Quirks::default()).await;
+    let _short = Node::start(&server, LIFETIME).await;
+    sleep(SECOND).await;
+    assert!(server.keys().await.iter().any(|key| key.as_ref().contains("/doomed/")));
+    assert!(Node::start(&server, None).await.has().await.unwrap());
+    sleep(HOUR).await;
+    assert!(is_stored(&server).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blob_promised_under_a_longer_lifetime_is_readable_on_every_node_at_once() {
+    let server = server_with_old_blob(Quirks::default()).await;
+    let short = Node::start(&server, LIFETIME).await;
+    assert!(!short.has().await.unwrap());
+    assert!(Node::start(&server, None).await.has().await.unwrap());
+    assert_eq!(short.cas.get_bytes(digest(), 100).await.unwrap(), BLOB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blob_that_expired_during_a_suspend_is_missing_and_stored_again() {
+    let server = Aged::new(Quirks::default(), 0, 1);
+    let node = Node::start(&server, LIFETIME).await;
+    node.write().await.unwrap();
+    *server.suspended.lock().unwrap() = 48 * HOUR;
+    WALL_OFFSET.set(48 * HOUR);
+    assert!(!node.has().await.unwrap());
+    server.delete(&key()).await.unwrap();
+    node.write().await.unwrap();
+    assert!(is_stored(&server).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn setting_the_wall_clock_expires_nothing() {
+    let server = Aged::new(Quirks::default(), 0, 1);
+    let node = Node::start(&server, LIFETIME).await;
+    node.write().await.unwrap();
+    for offset in [1000 * HOUR, Duration::ZERO] {
+        WALL_OFFSET.set(offset);
+        assert!(node.has().await.unwrap());
+        assert_eq!(node.cas.get_bytes(digest(), 100).await.unwrap(), BLOB);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn delete_of_a_damaged_object_is_not_repeated_after_a_new_upload() {
+    let server = Aged::new(Quirks { drops_deletes: true, ..Quirks::default() }, 0, 1);
+    let node = Node::start(&server, None).await;
+    server.put(&key(), "damaged".into()).await.unwrap();
+    let upload = async {
+        timeout(MINUTE, server.deleting.notified()).await.unwrap();
+        node.write().await.unwrap();
+    };
+    let (read, ()) = tokio::join!(node.cas.get_bytes(digest(), 100), upload);
+    read.unwrap_err();
+    timeout(HOUR, server.deleting.notified()).await.unwrap_err();
+}

@@ -1,0 +1,180 @@
+//! Marker objects, by which two nodes check that they use the same bucket even if they name it
+//! differently.
+//!
+//! ```text
+//! <prefix>/v1/meta/nodes/<mark>     32 hexadecimal digits, drawn at random when the node starts
+//! ```
+//!
+//! Each node writes a mark and sends its name to peers, which look it up in their own bucket. The
+//! node rewrites its mark hourly and deletes it at shutdown. Other nodes delete the mark of a
+//! crashed node after a day.
+
+use std::{fmt, io, str::FromStr, sync::Arc, time::Duration};
+
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_store::{Error, Result};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::{Bucket, retry::Failure};
+
+/// The folder of marks, below `meta`.
+const FOLDER: &str = "nodes";
+
+/// How often a mark is rewritten.
+const RENEW_EVERY: Duration = Duration::from_secs(3600);
+
+/// The age at which a mark counts as abandoned.
+const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// The most marks listed per sweep.
+const MAX_LISTED: usize = 10_000;
+
+/// The most marks deleted per sweep.
+const MAX_SWEPT: usize = 1000;
+
+/// The random name of a node's marker object in the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Mark(Uuid);
+
+/// The text is not a valid mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a bucket's mark has 32 lowercase hexadecimal digits")]
+pub struct MarkError;
+
+impl FromStr for Mark {
+    type Err = MarkError;
+
+    fn from_str(text: &str) -> Result<Self, MarkError> {
+        let parsed = Uuid::try_parse(text).map(Self).map_err(|_| MarkError)?;
+        // Accept only the canonical form.
+        (parsed.to_string() == text).then_some(parsed).ok_or(MarkError)
+    }
+}
+
+impl fmt::Display for Mark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.simple().fmt(f)
+    }
+}
+
+impl Bucket {
+    /// Writes a new mark to the bucket. A task in `group` renews it, and deletes it when the group
+    /// stops.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if it cannot be written.
+    pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
+        let mark = Mark(Uuid::new_v4());
+        self.write_mark(mark).await?;
+        group.spawn("mark", Arc::clone(self).keep_mark(mark, group.stop()));
+        Ok(mark)
+    }
+
+    /// Whether a mark is in this bucket.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] on any fault.
+    pub async fn has_mark(self: &Arc<Self>, mark: Mark) -> Result<bool> {
+        match self.store.head(&self.mark_key(mark)).await {
+            Ok(_) => Ok(true),
+            Err(Failure::Missing) => self.confirm_miss().await.map(|()| false),
+            Err(failure) => Err(unavailable("looking for the mark of another node", failure)),
+        }
+    }
+
+    async fn write_mark(&self, mark: Mark) -> Result<()> {
+        let key = self.mark_key(mark);
+        let written = self.store.put(&key, Bytes::from(mark.to_string()).into()).await;
+        written.map_err(|failure| unavailable("writing this node's mark", failure))
+    }
+
+    /// Periodically sweeps abandoned marks and rewrites this node's mark. Deletes it on stop.
+    async fn keep_mark(self: Arc<Self>, mark: Mark, stop: Stop) {
+        let keep = async {
+            loop {
+                if let Err(error) = self.sweep_marks(mark).await {
+                    tracing::debug!(%error, "Failed to sweep abandoned node marks");
+                }
+                sleep(RENEW_EVERY).await;
+                if let Err(error) = self.write_mark(mark).await {
+                    tracing::warn!(%error, "Failed to renew this node's mark in the bucket; will retry");
+                }
+            }
+        };
+        stop.until_requested(keep).await;
+        if let Err(error) = self.store.delete(&self.mark_key(mark)).await {
+            tracing::debug!(%error, "Failed to delete this node's mark");
+        }
+    }
+
+    /// Deletes abandoned marks. This node's mark was just written, so its timestamp serves as the
+    /// server's time.
+    async fn sweep_marks(&self, mark: Mark) -> Result<(), Failure> {
+        let now = self.store.head(&self.mark_key(mark)).await?.last_modified;
+        let folder = self.keys.meta(FOLDER);
+        let listed: Vec<_> = self.store.list(folder).take(MAX_LISTED).try_collect().await?;
+        let left_behind = |modified| {
+            let age = now.signed_duration_since(modified).to_std();
+            age.is_ok_and(|age| age > LEFT_BEHIND_AFTER)
+        };
+        let is_mark = |key: &Path| key.filename().is_some_and(|name| name.parse::<Mark>().is_ok());
+        let old = listed.into_iter().filter(|meta| left_behind(meta.last_modified));
+        let old: Vec<Path> =
+            old.map(|meta| meta.location).filter(is_mark).take(MAX_SWEPT).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        tracing::debug!(count = old.len(), "Deleting abandoned node marks");
+        self.store.delete_all(&old).await.failure.map_or(Ok(()), Err)
+    }
+
+    fn mark_key(&self, mark: Mark) -> Path {
+        self.keys.meta(&format!("{FOLDER}/{mark}"))
+    }
+}
+
+fn unavailable(what: &str, failure: Failure) -> Error {
+    Error::unavailable(what, io::Error::other(failure))
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+    use crate::{BucketLocation, BucketSettings, Objects};
+
+    fn bucket(store: &Arc<InMemory>, prefix: &str, group: &TaskGroup) -> Arc<Bucket> {
+        let location = BucketLocation::S3 { bucket: "b".to_owned(), prefix: Path::from(prefix) };
+        let objects = Objects::with_parts(Arc::clone(store));
+        Bucket::over(objects, BucketSettings::new(location), true, group)
+    }
+
+    #[tokio::test]
+    async fn mark_is_visible_only_in_its_bucket_and_deleted_on_stop() {
+        let store = Arc::new(InMemory::new());
+        let other = Arc::new(InMemory::new());
+        let nodes = TaskGroup::new("node");
+        let others = TaskGroup::new("others");
+        let mark = bucket(&store, "p", &nodes).publish_mark(&nodes).await.unwrap();
+        assert!(bucket(&store, "p", &others).has_mark(mark).await.unwrap());
+        assert!(!bucket(&store, "q", &others).has_mark(mark).await.unwrap());
+        assert!(!bucket(&other, "p", &others).has_mark(mark).await.unwrap());
+        assert_eq!(nodes.shut_down(Duration::from_secs(60)).await, 0);
+        assert!(!bucket(&store, "p", &others).has_mark(mark).await.unwrap());
+    }
+
+    #[test]
+    fn parses_only_canonical_marks() {
+        let mark = Mark(Uuid::new_v4());
+        assert_eq!(mark.to_string().parse(), Ok(mark));
+        let hyphenated = mark.0.hyphenated().to_string();
+        for bad in ["", "../lease", "0123456789ABCDEF0123456789ABCDEF", &hyphenated] {
+            assert_eq!(bad.parse::<Mark>(), Err(MarkError), "{bad}");
+        }
+    }
+}

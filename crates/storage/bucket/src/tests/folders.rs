@@ -1,0 +1,85 @@
+//! A folder as bucket: it disappears, is replaced, or holds partial uploads.
+
+use std::{fs, time::SystemTime};
+
+use bbb_store::{ActionResult, CasExt as _};
+
+use super::*;
+
+async fn open(root: &std::path::Path) -> Arc<Bucket> {
+    let settings = BucketSettings::new(BucketLocation::Folder(root.to_owned()));
+    Bucket::open(settings, &TaskGroup::new("test")).await.unwrap()
+}
+
+async fn assert_unavailable(bucket: &Arc<Bucket>) {
+    let cas = bucket.cas(&instance(""));
+    let results = bucket.action_cache(&instance(""));
+    let (digest, bytes) = blob(100);
+    for error in [
+        cas.put(digest, bytes.into()).await.unwrap_err(),
+        cas.get(digest, Wanted::ALL).await.unwrap_err(),
+        cas.find_missing(&[digest]).await.unwrap_err(),
+        results.put(digest, ActionResult::default()).await.unwrap_err(),
+        results.get(digest).await.unwrap_err(),
+    ] {
+        assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+        assert!(bbb_sync::with_causes(&error).contains("mount it again"), "{error:?}");
+    }
+    assert_eq!(bucket.stats().retries, 0);
+    bucket.objects().put(&bucket.key("members"), "x".into()).await.unwrap_err();
+    bucket.objects().put_multipart(&bucket.key("big")).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn is_unavailable_while_the_folder_is_gone_or_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let [root, away] = ["bucket", "away"].map(|name| dir.path().join(name));
+    let bucket = open(&root).await;
+    let cas = bucket.cas(&instance(""));
+    let (digest, bytes) = blob(100);
+    put(&cas, digest, &bytes).await;
+
+    fs::rename(&root, &away).unwrap();
+    assert_unavailable(&bucket).await;
+    assert!(!root.exists());
+
+    open(&root).await;
+    assert_unavailable(&bucket).await;
+
+    fs::remove_dir_all(&root).unwrap();
+    fs::rename(&away, &root).unwrap();
+    assert_eq!(cas.get_bytes(digest, 100).await.unwrap(), bytes);
+    let (digest, bytes) = blob(100);
+    put(&cas, digest, &bytes).await;
+}
+
+#[tokio::test]
+async fn removes_abandoned_partial_uploads_and_nothing_else() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = open(dir.path()).await;
+    bucket.group.shut_down(Duration::from_secs(60)).await;
+    let (digest, bytes) = blob(100);
+    put(&bucket.cas(&instance("")), digest, &bytes).await;
+    let key = bucket.keys.entry(keys::Kind::Blob, &instance(""), digest);
+    for _ in 0..2 {
+        // As after kill -9, no destructor removes the file.
+        std::mem::forget(bucket.objects().put_multipart(&key).await.unwrap());
+    }
+    let [object, abandoned, running] =
+        ["", "#1", "#2"].map(|suffix| dir.path().join(format!("{key}{suffix}")));
+    let foreign = dir.path().join("notes#1");
+    fs::write(&foreign, "").unwrap();
+    for old in [&object, &abandoned, &foreign] {
+        let modified = SystemTime::now() - Duration::from_secs(2 * 3600);
+        fs::File::open(old).unwrap().set_modified(modified).unwrap();
+    }
+    let bucket = open(dir.path()).await;
+    let removed = async {
+        while abandoned.exists() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), removed).await.unwrap();
+    bucket.group.shut_down(Duration::from_secs(60)).await;
+    assert!(object.exists() && running.exists() && foreign.exists());
+}

@@ -1,0 +1,221 @@
+//! Implements `Cas` for one instance on the local disk. A file is checked before its blob is first
+//! served or reported as present.
+
+use std::{
+    fmt,
+    hash::BuildHasher as _,
+    io,
+    sync::{Arc, atomic::Ordering},
+};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_store::{
+    Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent, SourceStream, Wanted,
+    checked::Hashing,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
+
+use super::{
+    SMALL_BLOB_BYTES, blocking, guard::ReadGuard, index::Key, layout::Kind, read::Opened,
+    verify::MetadataCheck, view::View,
+};
+
+/// The most attempts to read a blob whose file changes concurrently.
+const ATTEMPTS: usize = 4;
+
+/// How many digests are looked up per acquisition of the index lock.
+const LOOKUPS_AT_ONCE: usize = 512;
+
+/// How many files of one call are checked at once.
+const CONCURRENT_CHECKS: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct DiskCas(pub(super) View);
+
+#[async_trait]
+impl Cas for DiskCas {
+    async fn get(&self, digest: Digest, range: Wanted) -> Result<Blob> {
+        let size_bytes = digest.size_bytes();
+        let range = range.within(size_bytes);
+        let blob = |content| Blob { size_bytes, encoding: Encoding::Identity, content };
+        if digest.is_empty() {
+            return Ok(blob(Content::Bytes(Bytes::new())));
+        }
+        let disk = &self.0.disk;
+        let slice = |bytes: Bytes| {
+            disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
+            blob(Content::Bytes(bytes.slice(range.start as usize..range.end as usize)))
+        };
+        for _ in 0..ATTEMPTS {
+            let Some(key) = self.0.find_to_read(Kind::Blob, digest).await? else {
+                disk.counters.blob_misses.fetch_add(1, Ordering::Relaxed);
+                return Err(Error::Missing(digest));
+            };
+            if size_bytes <= SMALL_BLOB_BYTES
+                && let Some(bytes) = disk.small.get((key.instance, digest))
+            {
+                return Ok(slice(bytes));
+            }
+            let checksums = disk.write_out.checksums(&key);
+            let Some(pin) = disk.pin(&key) else { continue };
+            match disk.open_entry(key, checksums.clone()).await? {
+                Opened::Bytes(bytes) => {
+                    disk.small.insert_read((key.instance, digest), bytes.clone());
+                    return Ok(slice(bytes));
+                }
+                Opened::File(file) => {
+                    disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
+                    let guard = ReadGuard { pin: Some(pin), checksums };
+                    let file = guard.attach(Arc::new(file), disk.path(&key), range);
+                    return Ok(blob(Content::File(file)));
+                }
+                Opened::Changed => disk.mark_unchecked(&key),
+            }
+        }
+        let error = io::Error::other("its file keeps changing");
+        Err(Error::unavailable(format!("reading {digest}"), error))
+    }
+
+    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        self.store(digest, source, Hashing::Needed).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.store(digest, stream.into(), Hashing::Skipped).await
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        let (mut missing, unsure) = self.look_up(digests);
+        if !unsure.is_empty() {
+            let unsure = self.check_metadata_of(unsure, &mut missing).await?;
+            let checked: Vec<Option<Digest>> = stream::iter(unsure)
+                .map(|digest| async move {
+                    let found = self.0.find(Kind::Blob, digest).await?;
+                    Ok::<_, Error>(found.is_none().then_some(digest))
+                })
+                .buffer_unordered(CONCURRENT_CHECKS)
+                .try_collect()
+                .await?;
+            missing.extend(checked.into_iter().flatten());
+        }
+        remove_duplicates(&mut missing);
+        Ok(missing)
+    }
+}
+
+impl DiskCas {
+    async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+        self.0.disk.refuse_when_closed()?;
+        if digest.is_empty() {
+            return match source.content {
+                SourceContent::Bytes(bytes)
+                    if source.encoding == Encoding::Identity && !bytes.is_empty() =>
+                {
+                    Err(Error::Mismatch {
+                        expected: digest,
+                        found: format!("{} bytes", bytes.len()),
+                    })
+                }
+                _ => Ok(()),
+            };
+        }
+        if self.0.find(Kind::Blob, digest).await?.is_some() {
+            return Ok(());
+        }
+        self.0.disk.store(self.0.key_to_write(Kind::Blob, digest), source, hashing).await
+    }
+
+    /// Returns the digests that the index knows to be missing, and those that need a check on disk.
+    fn look_up(&self, digests: &[Digest]) -> (Vec<Digest>, Vec<Digest>) {
+        let disk = &self.0.disk;
+        let is_complete = disk.is_complete();
+        let mut missing = Vec::new();
+        let mut unsure = Vec::new();
+        let count = digests.len();
+        for digests in digests.chunks(LOOKUPS_AT_ONCE) {
+            let instance = self.0.id();
+            let mut index = disk.index();
+            for digest in digests {
+                if digest.is_empty() {
+                    continue;
+                }
+                let key =
+                    instance.map(|instance| Key { instance, kind: Kind::Blob, digest: *digest });
+                match key.and_then(|key| index.use_entry(&key)) {
+                    Some(known) if known.checked => {}
+                    None if is_complete => {
+                        if missing.is_empty() {
+                            missing.reserve_exact(count);
+                        }
+                        missing.push(*digest);
+                    }
+                    Some(_) | None => unsure.push(*digest),
+                }
+            }
+        }
+        (missing, unsure)
+    }
+
+    /// Checks the metadata of many files in one blocking call. Adds absent blobs to `missing` and
+    /// returns those that need hashing.
+    async fn check_metadata_of(
+        &self,
+        unsure: Vec<Digest>,
+        missing: &mut Vec<Digest>,
+    ) -> Result<Vec<Digest>> {
+        let disk = Arc::clone(&self.0.disk);
+        let segment = self.0.segment().to_owned();
+        let (absent, doubtful) = blocking("looking for files", move || {
+            let mut absent = Vec::new();
+            let mut doubtful = Vec::new();
+            for digest in unsure {
+                match disk.check_metadata(&segment, Kind::Blob, digest) {
+                    Ok(MetadataCheck::Good) => {}
+                    Ok(MetadataCheck::NeedsHash) => doubtful.push(digest),
+                    Ok(MetadataCheck::Absent) => absent.push(digest),
+                    Err(error) => {
+                        return Err(Error::unavailable(format!("looking for {digest}"), error));
+                    }
+                }
+            }
+            Ok((absent, doubtful))
+        })
+        .await?;
+        missing.extend(absent);
+        Ok(doubtful)
+    }
+}
+
+/// Removes duplicates, keeping the first of each. The table stores indices because digests are
+/// large.
+fn remove_duplicates(digests: &mut Vec<Digest>) {
+    let hasher = DefaultHashBuilder::default();
+    let mut firsts = HashTable::<u32>::with_capacity(digests.len());
+    let mut kept = 0;
+    for at in 0..digests.len() {
+        let digest = &digests[at];
+        let first = |first: &u32| &digests[*first as usize];
+        let entry = firsts.entry(
+            hasher.hash_one(digest),
+            |other| first(other) == digest,
+            |other| hasher.hash_one(first(other)),
+        );
+        if let Entry::Vacant(entry) = entry {
+            entry.insert(kept as u32);
+            if kept != at {
+                digests[kept] = digests[at];
+            }
+            kept += 1;
+        }
+    }
+    digests.truncate(kept);
+}
+
+impl fmt::Display for DiskCas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

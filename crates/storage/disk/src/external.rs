@@ -1,0 +1,125 @@
+//! External entries: files that other components keep in the store's folder, such as a
+//! worker's staged trees. They are counted and evicted together with blobs.
+
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering},
+};
+
+use async_trait::async_trait;
+use bbb_store::Result;
+
+use crate::local::ExternalEntries;
+
+use super::{
+    Disk, Reservation,
+    index::{ExternalId, charge},
+};
+
+/// Implements [`ExternalEntries`] for a [`Disk`].
+#[derive(Debug)]
+pub(super) struct DiskExternalEntries(pub(super) Arc<Disk>);
+
+#[async_trait]
+impl ExternalEntries for DiskExternalEntries {
+    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
+        let reservation = self.0.reserve(charge(bytes)).await?;
+        let bytes = reservation.bytes();
+        let mut index = self.0.index();
+        reservation.settle(&mut index);
+        let number = index.add_external(bytes, leave);
+        drop(index);
+        Ok(ExternalEntry { disk: Arc::clone(&self.0), number, incidents: incidents(&self.0) })
+    }
+
+    async fn reserve(&self, bytes: u64) -> Result<Reservation> {
+        self.0.reserve(bytes).await
+    }
+
+    fn report_full(&self, bytes: u64) {
+        self.0.report_full(bytes);
+    }
+
+    fn damage_count(&self) -> u64 {
+        self.0.write_out.failures()
+    }
+
+    async fn evict(&self, bytes: u64) -> Result<()> {
+        let target_bytes = self.0.index().taken_bytes().saturating_sub(bytes);
+        self.0.evict(target_bytes).await.map(drop)
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.0.index().stored_bytes()
+    }
+
+    fn limit_bytes(&self) -> u64 {
+        self.0.settings.limit_bytes
+    }
+}
+
+/// An external entry. It occupies space in the store until it is evicted or this handle is dropped.
+pub struct ExternalEntry {
+    disk: Arc<Disk>,
+    number: ExternalId,
+    /// The count of [`incidents`] when the entry was created.
+    incidents: u64,
+}
+
+/// Grows whenever the store finds that the disk has lost data.
+fn incidents(disk: &Disk) -> u64 {
+    disk.write_out.failures() + disk.counters.damaged.load(Ordering::Relaxed)
+}
+
+impl ExternalEntry {
+    /// Whether the disk has lost data since the entry was created. Its files, and the blobs that it
+    /// links to, may then be damaged.
+    pub fn is_suspect(&self) -> bool {
+        incidents(&self.disk) != self.incidents
+    }
+
+    /// Marks the entry as used.
+    pub fn used(&self) {
+        self.disk.index().touch_external(self.number);
+    }
+
+    /// Pins the entry until the returned guard is dropped. Returns `None` if it was evicted.
+    pub fn keep(&self) -> Option<ExternalPin> {
+        let is_there = self.disk.index().pin_external(self.number);
+        is_there.then(|| ExternalPin { disk: Arc::clone(&self.disk), number: self.number })
+    }
+}
+
+impl Drop for ExternalEntry {
+    fn drop(&mut self) {
+        let left = self.disk.index().remove_external(self.number);
+        // The callback may own pins of this store, so it must be dropped outside the index lock.
+        drop(left);
+    }
+}
+
+/// Protects a [`ExternalEntry`] from eviction. Its space stays occupied even if the `ExternalEntry` is dropped
+/// first.
+pub struct ExternalPin {
+    disk: Arc<Disk>,
+    number: ExternalId,
+}
+
+impl Drop for ExternalPin {
+    fn drop(&mut self) {
+        let left = self.disk.index().unpin_external(self.number);
+        drop(left);
+    }
+}
+
+impl fmt::Debug for ExternalEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ExternalEntry").field(&self.number).finish()
+    }
+}
+
+impl fmt::Debug for ExternalPin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ExternalPin").field(&self.number).finish()
+    }
+}

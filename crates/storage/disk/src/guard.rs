@@ -1,0 +1,39 @@
+//! Checks reads of the files that the store returns to callers.
+
+use std::{fs::File, io, ops::Range, path::PathBuf, sync::Arc};
+
+use bbb_store::{Error, FileGuard, PinnedFile};
+
+use super::{checksums::Checksums, file::is_damage, read::Pin};
+
+/// Verifies reads of an unconfirmed file, and drops a blob whose file turns out to be damaged.
+pub(super) struct ReadGuard {
+    /// None for a file that is not in the index.
+    pub(super) pin: Option<Pin>,
+    /// None if the file was confirmed when it was opened.
+    pub(super) checksums: Option<Arc<Checksums>>,
+}
+
+impl ReadGuard {
+    /// Hands out a range of an open file under this guard.
+    pub(super) fn attach(self, file: Arc<File>, path: PathBuf, range: Range<u64>) -> PinnedFile {
+        PinnedFile { file, path: Arc::new(path), range, pin: Arc::new(self), fallback: None }
+    }
+}
+
+impl FileGuard for ReadGuard {
+    fn is_confirmed(&self) -> bool {
+        self.checksums.is_none()
+    }
+
+    fn verify(&self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.checksums.as_ref().map_or(Ok(()), |checksums| checksums.verify(file, offset, bytes))
+    }
+
+    fn read_failed(&self, file: &File, error: &io::Error) -> Option<Error> {
+        let pin = self.pin.as_ref().filter(|_| is_damage(error))?;
+        let key = pin.key().ok()?;
+        pin.disk().drop_unreadable(&key, file.metadata().ok().as_ref(), error);
+        Some(Error::Missing(key.digest))
+    }
+}

@@ -1,0 +1,177 @@
+//! Hashes concurrent uploads side by side, on processors where that is faster.
+//!
+//! An upload that starts while few others are open is hashed alone, by its writer. The others hand
+//! their pieces to a thread that keeps its lanes filled from a queue. Nothing waits for company.
+
+use std::{io, sync::Arc};
+
+use bbb_digest::{Digest, Hasher, LANES, MIN_LANES};
+use bbb_store::{
+    Error, Result,
+    checked::{Hashing, check_hash},
+};
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::batcher::{BATCH_COST, Batcher, Jobs};
+
+/// Hashing a smaller blob costs less than handing it to another thread.
+const MIN_BLOB_BYTES: u64 = 32 << 10;
+
+/// How much of each upload is hashed before free lanes are filled again.
+const STEP_LEN: usize = 32 << 10;
+
+const LANE_COST: usize = BATCH_COST / LANES;
+
+/// The hashing threads of a store.
+pub(super) struct Lanes {
+    batcher: Batcher<Job>,
+    /// Each open upload holds one clone.
+    uploads: Arc<()>,
+}
+
+/// The hash of an upload in progress.
+#[derive(Clone)]
+pub(super) enum UploadHash {
+    /// The caller verifies the bytes.
+    Skipped,
+    /// The writer of the pieces hashes them.
+    Alone { hasher: Hasher, _open: Option<Arc<Open>> },
+    /// [`Lanes::update`] hashes the pieces.
+    InLanes { hasher: Hasher, _open: Arc<Open> },
+}
+
+/// Counts an upload as open.
+pub(super) struct Open {
+    _uploads: Arc<()>,
+}
+
+struct Job {
+    hasher: Hasher,
+    pieces: Arc<[Bytes]>,
+    /// The position of the next byte.
+    piece: usize,
+    offset: usize,
+    reply: oneshot::Sender<Hasher>,
+}
+
+impl Lanes {
+    pub(super) fn new() -> Self {
+        Self { batcher: Batcher::new(work), uploads: Arc::default() }
+    }
+
+    /// Starts the hash of an upload.
+    pub(super) fn begin(&self, digest: Digest, hashing: Hashing) -> UploadHash {
+        if hashing == Hashing::Skipped {
+            return UploadHash::Skipped;
+        }
+        let (function, size_bytes) = (digest.function(), digest.size_bytes());
+        let may_share = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
+        let others = Arc::strong_count(&self.uploads) - 1;
+        match may_share.then(|| Arc::new(Open { _uploads: Arc::clone(&self.uploads) })) {
+            Some(open) if others >= MIN_LANES => {
+                UploadHash::InLanes { hasher: Hasher::for_lanes(function, size_bytes), _open: open }
+            }
+            open => UploadHash::Alone { hasher: Hasher::new(function, size_bytes), _open: open },
+        }
+    }
+
+    /// Hashes the next pieces of an upload that is in lanes, and leaves other uploads to their writers.
+    pub(super) async fn update(&self, hash: &mut UploadHash, pieces: &Arc<[Bytes]>) -> Result<()> {
+        let UploadHash::InLanes { hasher, .. } = hash else { return Ok(()) };
+        let (reply, replied) = oneshot::channel();
+        let job =
+            Job { hasher: hasher.clone(), pieces: Arc::clone(pieces), piece: 0, offset: 0, reply };
+        self.batcher.submit(job, LANE_COST).await;
+        let replied = replied.await;
+        *hasher =
+            replied.map_err(|error| Error::unavailable("hashing", io::Error::other(error)))?;
+        Ok(())
+    }
+}
+
+impl UploadHash {
+    /// Hashes the next pieces on this thread, if that is the writer's job.
+    pub(super) fn update_if_alone(&mut self, pieces: &[Bytes]) {
+        if let Self::Alone { hasher, .. } = self {
+            pieces.iter().for_each(|piece| hasher.update(piece));
+        }
+    }
+
+    /// Checks that the bytes hashed have this digest.
+    pub(super) fn verify(self, expected: Digest) -> Result<()> {
+        match self {
+            Self::Skipped => Ok(()),
+            Self::Alone { hasher, .. } | Self::InLanes { hasher, .. } => {
+                check_hash(expected, hasher)
+            }
+        }
+    }
+}
+
+fn work(jobs: &mut Jobs<Job>) {
+    let mut active: Vec<Job> = Vec::with_capacity(LANES);
+    loop {
+        active.extend(jobs.take((LANES - active.len()) * LANE_COST));
+        if active.is_empty() {
+            return;
+        }
+        for job in active.extract_if(.., |job| job.is_done() || job.reply.is_closed()) {
+            let _cancelled = job.reply.send(job.hasher);
+        }
+        step(&mut active);
+    }
+}
+
+/// Advances the jobs, none of which is done.
+fn step(jobs: &mut [Job]) {
+    let mut inputs = Vec::with_capacity(LANES);
+    for Job { hasher, pieces, piece, offset, .. } in &mut *jobs {
+        let rest = &pieces[*piece][*offset..];
+        let next = &rest[..rest.len().min(STEP_LEN)];
+        *offset += next.len();
+        inputs.push((hasher, next));
+    }
+    Hasher::update_side_by_side(&mut inputs);
+    let unused: Vec<usize> = inputs.iter().map(|(_, rest)| rest.len()).collect();
+    for (job, unused) in jobs.iter_mut().zip(unused) {
+        job.offset -= unused;
+        if job.offset == job.pieces[job.piece].len() {
+            job.piece += 1;
+            job.offset = 0;
+        }
+    }
+}
+
+impl Job {
+    fn is_done(&self) -> bool {
+        self.piece == self.pieces.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_digest::Function;
+    use bbb_store::conformance::data;
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn concurrent_uploads_get_their_own_digests() {
+        let lanes = Lanes::new();
+        let upload = async |number: usize| {
+            let blob = data(number * 9_973);
+            let pieces: Vec<_> =
+                blob.chunks(61 + number * 997).map(Bytes::copy_from_slice).collect();
+            let hasher = Hasher::for_lanes(Function::Sha256, blob.len() as u64);
+            let mut hash =
+                UploadHash::InLanes { hasher, _open: Arc::new(Open { _uploads: Arc::default() }) };
+            for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
+                lanes.update(&mut hash, &pieces.into()).await.unwrap();
+            }
+            hash.verify(Digest::of(Function::Sha256, &blob)).unwrap();
+        };
+        join_all((0..40).map(upload)).await;
+    }
+}

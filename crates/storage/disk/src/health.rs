@@ -1,0 +1,92 @@
+//! Whether the store's file system is full or failing.
+
+use std::{
+    io,
+    sync::{MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bbb_store::Error;
+use tokio::time::Instant;
+
+use super::{Disk, free_space::free_bytes};
+
+/// How long the disk counts as failing after its last write error.
+const FAILING_FOR: Duration = Duration::from_secs(30);
+
+/// A file system with this many free bytes does not count as full, even if a larger write failed.
+const USABLE_BYTES: u64 = 16 << 20;
+
+/// The condition of the file system below a store. Each message names the folder and what to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskHealth {
+    /// No current problem is known.
+    Healthy,
+    /// The file system is full and eviction did not help. Ends when space is free again.
+    Full(String),
+    /// A write failed within the last 30 seconds.
+    Failing(String),
+}
+
+impl DiskHealth {
+    /// One word for status pages: `ok`, `full` or `failing`.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Healthy => "ok",
+            Self::Full(_) => "full",
+            Self::Failing(_) => "failing",
+        }
+    }
+}
+
+/// The last problem of each kind.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Problems {
+    /// Set while the file system counts as full: the free bytes that it needs to recover.
+    needed_bytes: Option<u64>,
+    last_error: Option<(Instant, String)>,
+}
+
+impl Disk {
+    /// The condition of the file system. Makes no system call unless it was full.
+    pub fn health(&self) -> DiskHealth {
+        let Problems { needed_bytes, last_error } = self.problems().clone();
+        if let Some((_, error)) = last_error.filter(|(at, _)| at.elapsed() < FAILING_FOR) {
+            let dir = self.dir().display();
+            return DiskHealth::Failing(format!(
+                "writes to {dir} fail ({error}): check the kernel log, the device and its volume"
+            ));
+        }
+        if let Some(needed_bytes) = needed_bytes {
+            if free_bytes(self.dir()) < needed_bytes {
+                return DiskHealth::Full(self.describe_full());
+            }
+            self.problems().needed_bytes = None;
+        }
+        DiskHealth::Healthy
+    }
+
+    /// Records that `size_bytes` did not fit despite eviction, and returns the error for the caller.
+    pub(super) fn report_full(&self, size_bytes: u64) -> Error {
+        self.problems().needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
+        Error::Full { size_bytes, what: self.describe_full() }
+    }
+
+    /// Records a write error of the file system.
+    pub(super) fn report_failing(&self, error: &io::Error) {
+        self.problems().last_error = Some((Instant::now(), error.to_string()));
+    }
+
+    fn describe_full(&self) -> String {
+        format!(
+            "the file system of {} is full ({} bytes free) and evicting does not help: \
+             free space there or move --cache_dir",
+            self.dir().display(),
+            free_bytes(self.dir())
+        )
+    }
+
+    fn problems(&self) -> MutexGuard<'_, Problems> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

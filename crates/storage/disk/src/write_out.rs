@@ -1,0 +1,270 @@
+//! Confirms with `syncfs` that the kernel wrote stored files to the device.
+//!
+//! A blob is *unconfirmed* from its commit until a `syncfs` that started later has succeeded. Reads of an
+//! unconfirmed blob are verified against its [`Checksums`]. When `syncfs` fails, every unconfirmed blob becomes
+//! *suspect*: it is read from the device and hashed before its next use.
+//!
+//! The modification time of the file `SYNCED` carries this over a restart: files changed after that time are suspect
+//! in the next process. The time stops advancing at the first failure, and a clean stop removes the file.
+
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt as _,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use bbb_lifecycle::Stop;
+use bbb_store::{Error, Result, blocking};
+use tokio::{sync::Notify, time};
+
+use super::{Disk, checksums::Checksums, index::Key, layout::Layout};
+
+/// How long after a write the next `syncfs` starts.
+const SYNC_DELAY: Duration = Duration::from_secs(5);
+
+/// The most unconfirmed blobs, at about 200 bytes of memory each. A writer that finds more waits for a `syncfs`.
+const MAX_UNCONFIRMED: usize = 100_000;
+
+/// Margin for the coarse clock of file times, and for the time between a file's rename and its registration.
+const CLOCK_MARGIN_SECONDS: i64 = 2;
+
+/// The state of write-out of one store.
+#[derive(Debug)]
+pub(super) struct WriteOut {
+    /// `SYNCED`, open since the start: `syncfs` reports each error once per open file, even if another process
+    /// has seen the error already (Linux 5.8).
+    mark: File,
+    /// Locked before the index where both are needed.
+    ledger: Mutex<Ledger>,
+    /// The last finished round. Locked during `syncfs`, so that no round misses an error that another consumed.
+    finished: Mutex<u64>,
+    /// A copy of `finished` on which async callers queue, so that they occupy only one blocking thread.
+    queue: tokio::sync::Mutex<u64>,
+    written: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    /// Each unconfirmed blob, with the round that will confirm it.
+    unconfirmed: HashMap<Key, (u64, Arc<Checksums>)>,
+    /// The number of the last round of `syncfs` that started.
+    started: u64,
+    has_synced: bool,
+    failures: u64,
+    /// The previous process did not confirm files changed from this time on, in seconds since 1970.
+    inherited_since: Option<i64>,
+}
+
+/// Describes a file that is being written, for its commit.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Unconfirmed {
+    pub(super) checksums: Arc<Checksums>,
+    /// The count of failures before the first byte was written.
+    pub(super) failures: u64,
+}
+
+impl WriteOut {
+    /// Reads the mark of the previous process, or creates one.
+    pub(super) fn open(layout: &Layout) -> io::Result<Self> {
+        let path = layout.synced();
+        let (mark, inherited_since) = match File::open(&path) {
+            Ok(mark) => {
+                let since = mark.metadata()?.mtime() - CLOCK_MARGIN_SECONDS;
+                (mark, Some(since))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (File::create(&path)?, None),
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
+            mark,
+            ledger: Mutex::new(Ledger { inherited_since, ..Ledger::default() }),
+            finished: Mutex::default(),
+            queue: tokio::sync::Mutex::default(),
+            written: Notify::new(),
+        })
+    }
+
+    /// How often the file system reported lost writes since the store was opened.
+    pub(super) fn failures(&self) -> u64 {
+        self.ledger().failures
+    }
+
+    /// Call before writing the first byte of a file.
+    pub(super) fn begin(&self) -> Unconfirmed {
+        Unconfirmed { checksums: Arc::default(), failures: self.failures() }
+    }
+
+    /// Registers a blob that now has its final name.
+    pub(super) fn register(&self, key: &Key, checksums: Arc<Checksums>) {
+        let mut ledger = self.ledger();
+        let round = ledger.started + 1;
+        ledger.unconfirmed.insert(*key, (round, checksums));
+    }
+
+    /// The checksums of a blob while it is unconfirmed. Call this before pinning the blob: a failure in between
+    /// then makes the pin fail.
+    pub(super) fn checksums(&self, key: &Key) -> Option<Arc<Checksums>> {
+        self.ledger().unconfirmed.get(key).map(|(_, checksums)| Arc::clone(checksums))
+    }
+
+    /// Whether a blob is unconfirmed, or may have been left so by the previous process.
+    pub(super) fn may_be_unconfirmed(&self, key: &Key) -> bool {
+        let ledger = self.ledger();
+        !ledger.has_synced || ledger.unconfirmed.contains_key(key)
+    }
+
+    /// Whether the file of an unchecked entry must be hashed even if its size and time are as expected.
+    pub(super) fn is_suspect(&self, metadata: &fs::Metadata) -> bool {
+        let ledger = self.ledger();
+        ledger.failures > 0 || ledger.inherited_since.is_some_and(|since| metadata.ctime() >= since)
+    }
+
+    /// Records that every file of the previous process has been checked.
+    pub(super) fn clear_inherited(&self) {
+        self.ledger().inherited_since = None;
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Disk {
+    /// Waits for a `syncfs` that starts after this call. Concurrent callers share one. The outcome shows in
+    /// [`WriteOut::failures`].
+    pub(super) async fn sync(self: &Arc<Self>) -> Result<()> {
+        let needed = self.write_out.ledger().started + 1;
+        let mut finished = self.write_out.queue.lock().await;
+        if *finished < needed {
+            let disk = Arc::clone(self);
+            *finished = blocking("syncing the store", move || Ok(disk.sync_round(needed))).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `write`, then waits until the device has everything it wrote.
+    pub(super) async fn durably(
+        self: &Arc<Self>,
+        write: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let failures = self.write_out.failures();
+        write.await?;
+        self.sync().await?;
+        self.refuse_if_failed_since(failures)
+    }
+
+    /// Fails unless the count of write-out failures is still `failures`.
+    pub(super) fn refuse_if_failed_since(&self, failures: u64) -> Result<()> {
+        if self.write_out.failures() == failures {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!("syncing {}", self.dir().display()), lost_writes()))
+    }
+
+    /// Syncs shortly after each write, until asked to stop.
+    pub(super) async fn sync_after_writes(self: Arc<Self>, stop: Stop) {
+        loop {
+            let due = async {
+                self.write_out.written.notified().await;
+                time::sleep(SYNC_DELAY).await;
+            };
+            tokio::select! {
+                () = stop.requested() => return,
+                () = due => {}
+            }
+            if let Err(error) = self.sync().await {
+                tracing::error!(%error, "Failed to sync the disk store; a power loss could lose recent writes. Check the disk of --cache_dir");
+            }
+        }
+    }
+
+    /// Schedules the sync for a file just written. Blocks while too many blobs are unconfirmed.
+    pub(super) fn schedule_sync(&self) {
+        self.write_out.written.notify_one();
+        let ledger = self.write_out.ledger();
+        let is_over = ledger.unconfirmed.len() > MAX_UNCONFIRMED;
+        let needed = ledger.started + 1;
+        drop(ledger);
+        if is_over {
+            self.sync_round(needed);
+        }
+    }
+
+    /// The last sync of this process; blocks.
+    ///
+    /// # Errors
+    /// If any write-out failed since the store was opened. Metadata may have been lost too, which shows only
+    /// after the file system is mounted again.
+    pub(super) fn sync_for_close(&self) -> io::Result<()> {
+        self.sync_round(u64::MAX);
+        let ledger = self.write_out.ledger();
+        if ledger.failures > 0 {
+            return Err(lost_writes());
+        }
+        if ledger.inherited_since.is_none() {
+            // A mark that stays only costs the next process some hashing.
+            let _ = fs::remove_file(self.layout.synced());
+        }
+        Ok(())
+    }
+
+    /// Makes every unconfirmed blob suspect, because the file system lost a write.
+    pub(super) fn write_out_failed(&self, error: &io::Error) {
+        let mut ledger = self.write_out.ledger();
+        ledger.failures += 1;
+        let blobs = ledger.unconfirmed.len();
+        for (key, _) in ledger.unconfirmed.drain() {
+            self.mark_unchecked(&key);
+        }
+        drop(ledger);
+        self.report_failing(error);
+        tracing::error!(dir = %self.dir().display(), %error, blobs,
+            "The file system failed to write to its device; recent blobs are hashed again before use. Check the kernel log");
+    }
+
+    /// Runs `syncfs` unless round `needed` has finished. Returns the last finished round.
+    fn sync_round(&self, needed: u64) -> u64 {
+        let write_out = &self.write_out;
+        let mut finished = write_out.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        if *finished >= needed {
+            return *finished;
+        }
+        let round = *finished + 1;
+        let started_at = SystemTime::now();
+        write_out.ledger().started = round;
+        match sync_file_system(&write_out.mark) {
+            Ok(()) => self.confirm(round, started_at),
+            Err(error) => self.write_out_failed(&error),
+        }
+        *finished = round;
+        round
+    }
+
+    fn confirm(&self, round: u64, started_at: SystemTime) {
+        let mut ledger = self.write_out.ledger();
+        ledger.has_synced = true;
+        ledger.unconfirmed.retain(|_, (needed, _)| *needed > round);
+        ledger.unconfirmed.shrink_to_fit();
+        let is_all_confirmed = ledger.failures == 0 && ledger.inherited_since.is_none();
+        drop(ledger);
+        if is_all_confirmed {
+            // A mark that stays behind only costs the next process some hashing.
+            let _ = self.write_out.mark.set_modified(started_at);
+        }
+    }
+}
+
+fn sync_file_system(file: &File) -> io::Result<()> {
+    rustix::fs::syncfs(file)?;
+    // `syncfs` succeeds without writing on a file system that an error has shut down or made read-only. `fsync`
+    // reports that, and flushes the device's cache after the last metadata block.
+    file.sync_all()
+}
+
+/// The error of an operation during which write-out failed.
+pub(super) fn lost_writes() -> io::Error {
+    io::Error::other("the file system failed to write to its device; see the kernel log")
+}

@@ -1,0 +1,302 @@
+//! Writes this node's journal, and deletes entries once no log needs them. The background tasks of
+//! `LocalLogs` drive both.
+
+use std::{
+    collections::HashMap,
+    fs::File,
+    io,
+    os::unix::fs::FileExt as _,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use bbb_reapi::{LogHost, LogResource};
+use bbb_store::{Result, blocking};
+use bytes::Bytes;
+
+use super::{
+    EntryName, Filter, JournalStore,
+    entry::{self, Part},
+    read::JournalReader,
+};
+use crate::{LogBytes, LogError, growing::Growing, tail};
+
+/// The maximum log data in one entry. Any excess goes into the next entry, without delay.
+const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
+
+/// The maximum data per log in one entry, so that a verbose log cannot starve the others.
+const MAX_PART_BYTES: usize = 1 << 20;
+
+/// The maximum number of logs in one entry.
+const MAX_PARTS: usize = 1024;
+
+/// The maximum journaled length of a log. Later bytes are lost if the node dies.
+const MAX_KEPT_BYTES: u64 = 1 << 30;
+
+/// The maximum number of stored entries from this process. Journaling pauses at this limit.
+const MAX_ENTRIES: usize = 64 << 10;
+
+/// The batch size for deleting entries.
+const MAX_REMOVED: usize = 1000;
+
+/// Younger logs are skipped, so that most short actions never reach the journal.
+pub(crate) const MIN_LOG_AGE: Duration = Duration::from_millis(100);
+
+/// Writes this node's journal and reads the journal of any node.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    host: LogHost,
+    life: u32,
+    store: Arc<dyn JournalStore>,
+    reader: Arc<JournalReader>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last_at_ms: u64,
+    last_number: u32,
+    entries: HashMap<u32, EntryState>,
+    logs: HashMap<LogResource, JournaledLog>,
+    /// Entries that no log needs any more.
+    pending_deletion: Vec<EntryName>,
+}
+
+/// An entry that is stored or being written.
+#[derive(Debug)]
+struct EntryState {
+    name: EntryName,
+    /// The number of logs that still need this entry.
+    logs: usize,
+    /// Whether the write has returned, successfully or not.
+    is_written: bool,
+}
+
+/// The journaled prefix of a log.
+#[derive(Debug, Default)]
+struct JournaledLog {
+    len: u64,
+    /// The entries that contain part of the log, oldest first.
+    entries: Vec<u32>,
+}
+
+/// The offset up to which an entry covers a log.
+struct PartEnd {
+    log: LogResource,
+    growing: Arc<Growing>,
+    end: u64,
+}
+
+/// A log to check for new data.
+struct Candidate {
+    log: LogResource,
+    growing: Arc<Growing>,
+    /// The number of bytes already journaled.
+    journaled: u64,
+    /// The latest entry that contains part of the log, or 0.
+    last: u32,
+}
+
+impl Journal {
+    pub(crate) fn new(host: LogHost, store: Arc<dyn JournalStore>) -> Self {
+        let life = uuid::Uuid::new_v4().as_u128() as u32;
+        let reader = Arc::new(JournalReader::new(Arc::clone(&store)));
+        Self { host, life, store, reader, state: Mutex::default() }
+    }
+
+    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Cut`]. Used when
+    /// no node hosts the log any more.
+    ///
+    /// # Errors
+    /// [`LogError::Unknown`] if the log is not in the journal, [`LogError::Storage`] on any fault.
+    pub(crate) async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
+        self.reader.read(log, offset).await
+    }
+
+    /// Writes one entry with the new data of these logs. Returns whether more data remains. Must
+    /// not be called concurrently.
+    ///
+    /// # Errors
+    /// As [`JournalStore::write`]. The next call retries the same data.
+    pub(crate) async fn write_entry(
+        self: &Arc<Self>,
+        growing: Vec<(LogResource, Arc<Growing>)>,
+    ) -> Result<bool> {
+        let Some(selected) = self.select_logs(growing) else { return Ok(false) };
+        let journal = Arc::clone(self);
+        let made = blocking("reading live logs", move || {
+            let (parts, has_more) = gather(selected);
+            if parts.is_empty() {
+                return Ok(None);
+            }
+            let (parts, growing): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
+            let name = journal.name(&parts);
+            let bytes = entry::encode(&name, &parts)?;
+            let ends = parts.into_iter().zip(growing).map(|(part, growing)| PartEnd {
+                end: part.end(),
+                log: part.log,
+                growing,
+            });
+            Ok(Some((name, bytes, ends.collect::<Vec<_>>(), has_more)))
+        });
+        let Some((name, bytes, ends, has_more)) = made.await? else { return Ok(false) };
+        let number = self.state().begin(name, &ends);
+        let wrote = self.store.write(&name, bytes).await;
+        self.state().end(number, if wrote.is_ok() { &ends } else { &[] });
+        wrote.map(|()| has_more)
+    }
+
+    /// Releases the entries of logs that are now readable elsewhere or were discarded.
+    pub(crate) fn forget<'a>(&self, logs: impl IntoIterator<Item = &'a LogResource>) {
+        let mut state = self.state();
+        logs.into_iter().for_each(|log| state.forget(log));
+    }
+
+    /// Deletes the entries that no log needs any more.
+    pub(crate) async fn sweep(&self) {
+        loop {
+            let pending_deletion: Vec<_> = {
+                let mut state = self.state();
+                let left = state.pending_deletion.len().saturating_sub(MAX_REMOVED);
+                state.pending_deletion.split_off(left)
+            };
+            if pending_deletion.is_empty() {
+                return;
+            }
+            if let Err(error) = self.store.remove(&pending_deletion).await {
+                tracing::debug!(%error, "Failed to delete log journal entries; will retry");
+                self.state().pending_deletion.extend(pending_deletion);
+                return;
+            }
+        }
+    }
+
+    /// Selects the logs to check, least recently journaled first. Returns `None` while there are
+    /// too many entries.
+    fn select_logs(&self, growing: Vec<(LogResource, Arc<Growing>)>) -> Option<Vec<Candidate>> {
+        let state = self.state();
+        if state.entries.len() + state.pending_deletion.len() >= MAX_ENTRIES {
+            return None;
+        }
+        let old = growing.into_iter().filter(|(_, growing)| growing.began.elapsed() >= MIN_LOG_AGE);
+        let selected = old.map(|(log, growing)| {
+            let journaled = state.logs.get(&log);
+            let last =
+                journaled.and_then(|journaled| journaled.entries.last().copied()).unwrap_or(0);
+            Candidate {
+                journaled: journaled.map_or(0, |journaled| journaled.len),
+                last,
+                log,
+                growing,
+            }
+        });
+        let mut selected: Vec<_> =
+            selected.filter(|selected| selected.journaled < MAX_KEPT_BYTES).collect();
+        drop(state);
+        selected.sort_by_key(|selected| selected.last);
+        Some(selected)
+    }
+
+    fn name(&self, parts: &[Part]) -> EntryName {
+        let mut filter = Filter::default();
+        parts.iter().for_each(|part| filter.add(part.log.id));
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let mut state = self.state();
+        // Keep entry names increasing even if the clock goes backwards.
+        state.last_at_ms = u64::try_from(now).unwrap_or(0).max(state.last_at_ms + 1);
+        EntryName { host: self.host, at_ms: state.last_at_ms, life: self.life, filter }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Registers an entry before its write, because even a failed write may leave an object to
+    /// delete.
+    fn begin(&mut self, name: EntryName, ends: &[PartEnd]) -> u32 {
+        self.last_number = self.last_number.wrapping_add(1);
+        let number = self.last_number;
+        // Skip finished logs: their only `forget` call may be past, so the entry would leak.
+        let growing = ends.iter().filter(|ends| ends.growing.is_growing());
+        let logs = growing
+            .map(|ends| self.logs.entry(ends.log.clone()).or_default().entries.push(number))
+            .count();
+        let entry = EntryState { name, logs, is_written: false };
+        self.entries.insert(number, entry);
+        number
+    }
+
+    /// Records that a write has returned and advances the logs' offsets. After a failed write,
+    /// `ends` is empty.
+    fn end(&mut self, number: u32, ends: &[PartEnd]) {
+        for PartEnd { log, end, .. } in ends {
+            if let Some(journaled) = self.logs.get_mut(log) {
+                journaled.len = *end;
+            }
+        }
+        if let Some(entry) = self.entries.get_mut(&number) {
+            entry.is_written = true;
+        }
+        self.drop_unneeded(number);
+    }
+
+    fn forget(&mut self, log: &LogResource) {
+        let Some(journaled) = self.logs.remove(log) else { return };
+        for number in journaled.entries {
+            if let Some(entry) = self.entries.get_mut(&number) {
+                entry.logs -= 1;
+            }
+            self.drop_unneeded(number);
+        }
+    }
+
+    fn drop_unneeded(&mut self, number: u32) {
+        let is_needed = |entry: &EntryState| entry.logs > 0 || !entry.is_written;
+        if self.entries.get(&number).is_some_and(|entry| !is_needed(entry))
+            && let Some(entry) = self.entries.remove(&number)
+        {
+            self.pending_deletion.push(entry.name);
+        }
+    }
+}
+
+/// Reads as much new log data as fits in one entry, and returns whether more remains. Blocks.
+fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<Growing>)>, bool) {
+    let mut parts = Vec::new();
+    let mut remaining = MAX_ENTRY_LOG_BYTES;
+    let mut has_more = false;
+    for Candidate { log, growing, journaled, .. } in selected {
+        if remaining == 0 || parts.len() == MAX_PARTS {
+            return (parts, true);
+        }
+        match part(&growing, journaled, remaining.min(MAX_PART_BYTES)) {
+            Ok(Some((bytes, has_rest))) => {
+                remaining -= bytes.len();
+                has_more |= has_rest;
+                parts.push((Part { log, offset: journaled, bytes }, growing));
+            }
+            // The log has no new data, or is being moved into the CAS.
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%log, %error, "Failed to read a live log for journaling"),
+        }
+    }
+    (parts, has_more)
+}
+
+/// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain.
+fn part(growing: &Growing, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
+    let len = match growing.path.symlink_metadata() {
+        Ok(metadata) => metadata.len().min(MAX_KEPT_BYTES),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let Some(new) = len.checked_sub(offset).filter(|new| *new > 0) else { return Ok(None) };
+    let wanted = usize::try_from(new).unwrap_or(usize::MAX).min(limit);
+    let mut bytes = vec![0; wanted];
+    let file: File = tail::open_blocking(&growing.path)?;
+    file.read_exact_at(&mut bytes, offset)?;
+    // Check after reading: once a log has ended, its file may be reused by another log.
+    if growing.is_growing() { Ok(Some((bytes.into(), new > wanted as u64))) } else { Ok(None) }
+}

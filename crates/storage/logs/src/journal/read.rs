@@ -1,0 +1,96 @@
+//! Reconstructs a log from the journal after its node has lost it. Reading stops at the first gap.
+
+use std::sync::Arc;
+
+use bbb_reapi::LogResource;
+use bbb_store::{Error, blocking};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
+
+use super::{EntryName, JournalStore, entry};
+use crate::{LogBytes, LogError};
+
+/// The tolerated clock skew in seconds. One node timestamps a log's ID and another its entries. S3
+/// rejects requests with a larger skew.
+const MAX_CLOCK_DIFFERENCE: u32 = 15 * 60;
+
+/// The maximum number of concurrent entry reads across all readers.
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Reads the journal of any node.
+#[derive(Debug)]
+pub(super) struct JournalReader {
+    store: Arc<dyn JournalStore>,
+    permits: Semaphore,
+}
+
+/// The offset and bytes of a log's part in one entry, if there is one.
+type Found = Option<(u64, Bytes)>;
+
+impl JournalReader {
+    pub(super) fn new(store: Arc<dyn JournalStore>) -> Self {
+        Self { store, permits: Semaphore::new(MAX_CONCURRENT_READS) }
+    }
+
+    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Cut`].
+    ///
+    /// # Errors
+    /// [`LogError::Unknown`] if no entry contains the log, [`LogError::Storage`] on any fault.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        log: &LogResource,
+        offset: u64,
+    ) -> Result<LogBytes, LogError> {
+        let since = log.id.began().saturating_sub(MAX_CLOCK_DIFFERENCE);
+        let mut names = self.store.list(log.id.host, u64::from(since) * 1000).await?;
+        names.retain(|name| name.filter.may_have(log.id));
+        let reader = Arc::clone(self);
+        let log = log.clone();
+        let fetch = move |name| Arc::clone(&reader).fetch(name, log.clone());
+        // No read-ahead: a prefetch would hold its permit for as long as the reader stalls.
+        let mut found = stream::iter(names).then(fetch).boxed();
+        let first = loop {
+            match found.try_next().await? {
+                Some(Some(first)) => break first,
+                Some(None) => {}
+                None => return Err(LogError::Unknown),
+            }
+        };
+        let found = stream::once(async { Ok(Some(first)) }).chain(found).boxed();
+        let bytes = stream::try_unfold((found, offset), |(mut found, offset)| async move {
+            while let Some(next) = found.try_next().await? {
+                let Some((begin, mut bytes)) = next else { continue };
+                if begin > offset {
+                    // A gap: an entry was deleted or never written.
+                    break;
+                }
+                let known = usize::try_from(offset - begin).unwrap_or(usize::MAX);
+                if known < bytes.len() {
+                    let end = begin + bytes.len() as u64;
+                    return Ok(Some((bytes.split_off(known), (found, end))));
+                }
+            }
+            Err(LogError::Cut)
+        });
+        Ok(bytes.boxed())
+    }
+
+    /// Reads one entry and extracts the part for `log`.
+    async fn fetch(self: Arc<Self>, name: EntryName, log: LogResource) -> Result<Found, Error> {
+        // The semaphore is never closed.
+        let _permit = self.permits.acquire().await;
+        let Some(bytes) = self.store.read(&name).await? else { return Ok(None) };
+        let decoded = blocking("reading a journal", move || Ok(entry::decode(&name, &bytes)));
+        match decoded.await? {
+            Ok(parts) => {
+                let part = parts.into_iter().find(|part| part.log == log);
+                Ok(part.map(|part| (part.offset, part.bytes)))
+            }
+            Err(error) => {
+                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output");
+                Ok(None)
+            }
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Tracks this node's logs and runs the tasks that write pages and the journal.
+//!
+//! The worker registers action output here. A read is served from the live file, else from the
+//! finished blob, else from the journal.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    fmt, fs, io,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+use bbb_disk::ExternalEntries;
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_reapi::{Channel, LogHost, LogId, LogResource, LogWriteResource};
+use bbb_store::{Instances, Wanted, journal::JournalStore};
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::{self, Instant};
+
+use super::{
+    LogBytes, LogError, LogPiece, Logs, Written,
+    growing::{Growing, LogStatus},
+    journal::{Journal, MIN_LOG_AGE},
+    pages::{Pages, PagesOf},
+    tail,
+    writer::{Totals, Writer},
+};
+
+/// The maximum number of finished logs whose digests stay in memory.
+const MAX_ENDED: usize = 16 << 10;
+
+/// How long a reader waits for a log to end after its file has been moved into the CAS.
+const STORED_WITHIN: Duration = Duration::from_secs(30);
+
+/// The interval between page flushes.
+const FLUSH_EVERY: Duration = Duration::from_secs(1);
+
+/// The target lag of the journal, and so the span of output that a node crash loses.
+const JOURNAL_WITHIN: Duration = Duration::from_secs(1);
+
+/// The minimum pause between entries when there is no backlog, however slow the store is.
+const MIN_JOURNAL_PERIOD: Duration = Duration::from_millis(500);
+
+/// The stores that logs use besides the CAS.
+pub struct LogStores {
+    /// Returns the page store of an instance.
+    pub pages: PagesOf,
+    /// The journal store.
+    pub journals: Arc<dyn JournalStore>,
+    /// Reserves disk cache space for client-written logs.
+    pub external_entries: Arc<dyn ExternalEntries>,
+}
+
+/// The logs of this node.
+pub struct LocalLogs {
+    pub(super) host: LogHost,
+    pub(super) folder: PathBuf,
+    pub(super) instances: Arc<Instances>,
+    pub(super) pages: Pages,
+    pub(super) external_entries: Arc<dyn ExternalEntries>,
+    pub(super) written: Arc<Totals>,
+    journal: Arc<Journal>,
+    leaving: Stop,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    pub(super) growing: HashMap<LogResource, Arc<Growing>>,
+    pub(super) ended: HashMap<LogResource, Digest>,
+    /// The keys of `ended`, oldest first.
+    order: VecDeque<LogResource>,
+}
+
+impl LocalLogs {
+    /// Starts the logs of `node`, and spawns the page and journal writers in `tasks`.
+    ///
+    /// Client-written logs are stored in `folder`, which is emptied and must not be shared. Their
+    /// readers stop waiting for data once `leaving` is requested.
+    ///
+    /// # Errors
+    /// If the directory cannot be recreated.
+    pub fn start(
+        node: &str,
+        folder: PathBuf,
+        instances: Arc<Instances>,
+        stores: LogStores,
+        tasks: &TaskGroup,
+        leaving: Stop,
+    ) -> io::Result<Arc<Self>> {
+        match fs::remove_dir_all(&folder) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => fs::create_dir_all(&folder)?,
+        }
+        let host = LogHost::of_node(node);
+        let LogStores { pages, journals, external_entries } = stores;
+        let pages = Pages::new(pages);
+        let journal = Arc::new(Journal::new(host, journals));
+        let written = Arc::default();
+        let table = Mutex::default();
+        let logs = Self {
+            host,
+            folder,
+            instances,
+            pages,
+            external_entries,
+            written,
+            journal,
+            leaving,
+            table,
+        };
+        let logs = Arc::new(logs);
+        tasks.spawn("logs", Arc::clone(&logs).run_flusher(tasks.stop()));
+        tasks.spawn("journal", Arc::clone(&logs).run_journal(tasks.stop()));
+        Ok(logs)
+    }
+
+    /// This node's ID in log names.
+    pub const fn host(&self) -> LogHost {
+        self.host
+    }
+
+    /// Signals that this node is shutting down, so long-running reads should move to another node.
+    pub fn leaving(&self) -> Stop {
+        self.leaving.clone()
+    }
+
+    /// Registers an action's stdout and stderr files as live logs. `number` identifies the attempt.
+    /// Its top 32 bits are the time of the grant in Unix seconds.
+    pub fn begin(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        number: u128,
+        stdout: PathBuf,
+        stderr: PathBuf,
+    ) -> ActionLogs {
+        let begin = |channel, path| {
+            let id = LogId { host: self.host, number, channel };
+            let log = LogResource { instance: instance.clone(), id };
+            let growing = Growing::new(path, None);
+            self.table().growing.insert(log.clone(), Arc::clone(&growing));
+            (log, growing)
+        };
+        let both = [begin(Channel::Stdout, stdout), begin(Channel::Stderr, stderr)];
+        ActionLogs { logs: Arc::clone(self), open: Some(both) }
+    }
+
+    /// Reads a log from any node that is not live on this one. Serves the finished blob if there is
+    /// one, otherwise the journaled data followed by [`LogError::Cut`].
+    ///
+    /// # Errors
+    /// As [`Logs::read`].
+    pub async fn read_stored(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
+        let known = self.table().ended.get(log).copied();
+        let found = match known {
+            Some(digest) => Some(digest),
+            None => self.pages.find(log).await?,
+        };
+        let Some(digest) = found else { return self.journal.read(log, offset).await };
+        let len = digest.size_bytes();
+        if offset > len {
+            return Err(LogError::OutOfRange { offset, len });
+        }
+        let cas = self.instances.get(&log.instance).cas;
+        let blob = cas.get(digest, Wanted::part(offset, None)).await?;
+        Ok(blob.into_stream().map_err(LogError::from).boxed())
+    }
+
+    /// Marks a log as finished with content `digest`, and queues it for a page if `needs_page`.
+    pub(super) fn ended(
+        &self,
+        log: &LogResource,
+        growing: &Growing,
+        digest: Digest,
+        needs_page: bool,
+    ) {
+        // Record the digest first, so that readers woken by the status change find the blob.
+        self.table().remember(log, digest);
+        // End the log before queueing its page, so that no journal entry registers it after
+        // `forget`.
+        growing.status.send_replace(LogStatus::Ended(digest.size_bytes()));
+        if !(needs_page && self.pages.enqueue(log, digest)) {
+            self.journal.forget([log]);
+        }
+        self.table().growing.remove(log);
+    }
+
+    pub(super) fn cut(&self, log: &LogResource, growing: &Growing) {
+        let len = fs::symlink_metadata(&growing.path).map_or(0, |metadata| metadata.len());
+        growing.status.send_replace(LogStatus::Cut(len));
+        self.table().growing.remove(log);
+        // Discard the journaled data, like any action output that was never stored.
+        self.journal.forget([log]);
+    }
+
+    /// Periodically finishes abandoned logs and flushes pages. Flushes once more on shutdown.
+    async fn run_flusher(self: Arc<Self>, stop: Stop) {
+        let mut ticks = time::interval(FLUSH_EVERY);
+        ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        // Shutdown interrupts only the wait, never a flush.
+        while stop.until_requested(ticks.tick()).await.is_some() {
+            for (log, growing) in self.abandoned() {
+                if let Err(error) = self.finish(&log, &growing).await {
+                    tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry");
+                }
+            }
+            self.flush().await;
+        }
+        self.flush().await;
+    }
+
+    async fn flush(&self) {
+        self.journal.forget(&self.pages.flush().await);
+        self.journal.sweep().await;
+    }
+
+    /// Writes journal entries until shutdown, then saves the rest of the client-written logs so
+    /// that they stay readable as interrupted logs.
+    async fn run_journal(self: Arc<Self>, stop: Stop) {
+        let mut pause = MIN_JOURNAL_PERIOD;
+        let mut is_failing = false;
+        while stop.until_requested(time::sleep(pause)).await.is_some() {
+            let begun = Instant::now();
+            let growing = self.table().growing.clone();
+            let outcome = self.journal.write_entry(growing.into_iter().collect()).await;
+            let took = begun.elapsed();
+            pause = match outcome {
+                Ok(true) => Duration::ZERO,
+                _ => {
+                    JOURNAL_WITHIN.saturating_sub(MIN_LOG_AGE + took + took).max(MIN_JOURNAL_PERIOD)
+                }
+            };
+            if let Err(error) = &outcome
+                && !is_failing
+            {
+                tracing::warn!(%error, "Failed to write the log journal; a crash would lose the output of running \
+                 actions");
+            }
+            is_failing = outcome.is_err();
+        }
+        while let Ok(true) = self.journal.write_entry(self.open()).await {}
+    }
+
+    /// The live client-written logs.
+    fn open(&self) -> Vec<(LogResource, Arc<Growing>)> {
+        self.written_if(|_| true)
+    }
+
+    pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<Growing>)> {
+        self.written_if(Writer::is_abandoned)
+    }
+
+    fn written_if(&self, condition: impl Fn(&Writer) -> bool) -> Vec<(LogResource, Arc<Growing>)> {
+        let table = self.table();
+        let wanted = |growing: &Growing| growing.writer.as_ref().is_some_and(&condition);
+        let wanted = table.growing.iter().filter(|(_, growing)| wanted(growing));
+        wanted.map(|(log, growing)| (log.clone(), Arc::clone(growing))).collect()
+    }
+
+    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Records a finished log's digest, evicting the oldest record if the table is full.
+    fn remember(&mut self, log: &LogResource, digest: Digest) {
+        if self.order.len() >= MAX_ENDED
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.ended.remove(&oldest);
+        }
+        self.order.push_back(log.clone());
+        self.ended.insert(log.clone(), digest);
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Logs for LocalLogs {
+    async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
+        let growing = self.table().growing.get(log).cloned();
+        if let Some(growing) = growing {
+            let mut status = growing.status.subscribe();
+            let opened = tail::open(&growing.path).await;
+            let is_growing = *status.borrow_and_update() == LogStatus::Growing;
+            match opened {
+                Ok(file) if is_growing => {
+                    // Action logs need no shutdown signal, because the action finishes or is
+                    // killed.
+                    let stop = growing.writer.is_some().then(|| self.leaving.clone());
+                    return Ok(tail::follow(file, offset, status, stop));
+                }
+                // The file is being moved into the CAS.
+                Err(error) if is_growing => {
+                    match time::timeout(STORED_WITHIN, status.changed()).await {
+                        Ok(_) => {}
+                        Err(_) => return Err(error),
+                    }
+                }
+                // The log has ended, so its file may have been reused by another log.
+                _ => {}
+            }
+        }
+        self.read_stored(log, offset).await
+    }
+
+    async fn create(&self, instance: &InstanceName) -> Result<LogWriteResource, LogError> {
+        self.create_written(instance).await
+    }
+
+    async fn append(&self, log: &LogWriteResource, piece: LogPiece) -> Result<Written, LogError> {
+        self.append_written(log, piece).await
+    }
+
+    async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError> {
+        self.write_status(log)
+    }
+}
+
+/// The logs of a running action. Dropping this without calling `end` marks them as interrupted.
+pub struct ActionLogs {
+    logs: Arc<LocalLogs>,
+    open: Option<[(LogResource, Arc<Growing>); 2]>,
+}
+
+impl ActionLogs {
+    /// Ends both logs with their digests. The blobs must be stored or about to be stored.
+    pub fn end(mut self, stdout: Digest, stderr: Digest) {
+        // Two empty logs are not worth a page. If one log needs a page, listing the other is free.
+        let needs_page = !(stdout.is_empty() && stderr.is_empty());
+        let open = self.open.take().into_iter().flatten();
+        for ((log, growing), digest) in open.zip([stdout, stderr]) {
+            self.logs.ended(&log, &growing, digest, needs_page);
+        }
+    }
+}
+
+impl Drop for ActionLogs {
+    fn drop(&mut self) {
+        for (log, growing) in self.open.take().into_iter().flatten() {
+            self.logs.cut(&log, &growing);
+        }
+    }
+}
+
+impl fmt::Debug for LocalLogs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalLogs").field("host", &self.host).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for ActionLogs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ActionLogs").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,113 @@
+//! Follows a live log's file like `tail -f`, for `LocalLogs`. Never reads past the log's end.
+
+use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration};
+
+use bbb_lifecycle::Stop;
+use bbb_store::{Error, blocking};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::{sync::watch, time};
+
+use super::{LogBytes, LogError, growing::LogStatus};
+
+/// The read size, which also bounds each reader's memory.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// How often a reader polls the file for new data.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A reader that follows a file.
+struct Tail {
+    file: Arc<File>,
+    offset: u64,
+    status: watch::Receiver<LogStatus>,
+    /// The shutdown signal, for logs that get no more data once shutdown starts.
+    stop: Option<Stop>,
+}
+
+/// Opens a live log's file without following a symlink.
+pub(super) async fn open(path: &Path) -> Result<Arc<File>, LogError> {
+    let path = path.to_owned();
+    let opened = blocking("opening a log", move || {
+        let opened = open_blocking(&path).map(Arc::new);
+        opened.map_err(|error| Error::unavailable("opening a log", error))
+    });
+    Ok(opened.await?)
+}
+
+/// The blocking version of [`open`].
+pub(super) fn open_blocking(path: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+/// Streams a file from `offset` until the log ends or `stop` is requested.
+pub(super) fn follow(
+    file: Arc<File>,
+    offset: u64,
+    status: watch::Receiver<LogStatus>,
+    stop: Option<Stop>,
+) -> LogBytes {
+    let tail = Tail { file, offset, status, stop };
+    stream::try_unfold(
+        tail,
+        |mut tail| async move { Ok(tail.next().await?.map(|piece| (piece, tail))) },
+    )
+    .boxed()
+}
+
+impl Tail {
+    async fn next(&mut self) -> Result<Option<Bytes>, LogError> {
+        loop {
+            let was_growing = self.status.borrow().end().is_none();
+            let mut piece = read(&self.file, self.offset).await?;
+            // Check after reading: once a log has ended, its file may be reused by another log.
+            let status = *self.status.borrow_and_update();
+            let end = status.end();
+            if let Some(end) = end {
+                let left = usize::try_from(end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+                piece.truncate(left);
+            }
+            if !piece.is_empty() {
+                self.offset += piece.len() as u64;
+                return Ok(Some(piece));
+            }
+            if was_growing && end.is_some() {
+                // The last bytes may have been written after the read.
+                continue;
+            }
+            match status {
+                LogStatus::Ended(len) if self.offset == len => return Ok(None),
+                LogStatus::Ended(len) if self.offset > len => {
+                    return Err(LogError::OutOfRange { offset: self.offset, len });
+                }
+                LogStatus::Ended(_) | LogStatus::Cut(_) => return Err(LogError::Cut),
+                LogStatus::Growing if self.stop.as_ref().is_some_and(Stop::is_requested) => {
+                    return Err(LogError::Leaving);
+                }
+                LogStatus::Growing => {
+                    // Actions append without notifying, so poll. A closed channel means that the
+                    // log's owner is gone.
+                    if let Ok(Err(_)) = time::timeout(POLL_INTERVAL, self.status.changed()).await {
+                        return Err(LogError::Cut);
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn read(file: &Arc<File>, offset: u64) -> Result<Bytes, LogError> {
+    let file = Arc::clone(file);
+    let read = blocking("reading a log", move || {
+        let mut piece = vec![0; PIECE_BYTES];
+        let count = file.read_at(&mut piece, offset);
+        let count = count.map_err(|error| Error::unavailable("reading a log", error))?;
+        piece.truncate(count);
+        piece.shrink_to_fit();
+        Ok(Bytes::from(piece))
+    });
+    Ok(read.await?)
+}

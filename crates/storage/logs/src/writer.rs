@@ -1,0 +1,177 @@
+//! The file and the quota of a log that a client writes.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bbb_disk::ExternalPin;
+use bbb_store::{Error, HashedFile};
+use tokio::time::Instant;
+
+use super::{LogError, LogPiece};
+
+/// The maximum number of open client-written logs.
+const MAX_WRITTEN: usize = 1024;
+
+/// A log is ended after this long without a write.
+const IDLE_AFTER: Duration = Duration::from_secs(3600);
+
+/// The size limit for all open client-written logs together.
+const MAX_WRITTEN_BYTES: u64 = 4 << 30;
+
+/// The number and total size of open client-written logs.
+#[derive(Debug, Default)]
+pub(super) struct Totals(Mutex<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    logs: usize,
+    bytes: u64,
+}
+
+/// A share of the totals, released on drop.
+pub(super) struct Share {
+    totals: Arc<Totals>,
+    logs: usize,
+    bytes: u64,
+}
+
+/// The write side of a client-written log.
+pub(super) struct Writer {
+    pub(super) token: u128,
+    state: Mutex<State>,
+    /// Held while the log is being stored in the CAS.
+    pub(super) finishing: tokio::sync::Mutex<()>,
+}
+
+pub(super) struct State {
+    file: LogFile,
+    pub(super) len: u64,
+    /// Disk cache reservations of equal size.
+    pub(super) reservations: Vec<ExternalPin>,
+    /// This log's share of the totals.
+    share: Share,
+    touched: Instant,
+    pub(super) has_ended: bool,
+    /// The hashed file, cached for retries.
+    pub(super) hashed: Option<HashedFile>,
+}
+
+impl Writer {
+    pub(super) fn new(file: LogFile, share: Share) -> Self {
+        let touched = Instant::now();
+        let reservations = Vec::new();
+        let state =
+            State { file, len: 0, reservations, share, touched, has_ended: false, hashed: None };
+        let token = uuid::Uuid::new_v4().as_u128();
+        Self { token, state: Mutex::new(state), finishing: tokio::sync::Mutex::default() }
+    }
+
+    /// Whether the log has ended and no task is storing it. Ends the log if it has been idle too
+    /// long.
+    pub(super) fn is_abandoned(&self) -> bool {
+        // A held lock means that the log is in use.
+        let (Ok(_guard), Ok(mut state)) = (self.finishing.try_lock(), self.state.try_lock()) else {
+            return false;
+        };
+        state.has_ended |= state.touched.elapsed() > IDLE_AFTER;
+        state.has_ended
+    }
+
+    /// Appends a chunk and adds `share` to the log's quota usage. Blocks.
+    pub(super) fn append(&self, piece: &LogPiece, share: Share) -> Result<u64, LogError> {
+        let mut state = self.state();
+        if state.has_ended {
+            return Err(LogError::Ended);
+        }
+        if piece.offset != state.len {
+            return Err(LogError::WrongOffset { committed: state.len });
+        }
+        if let Err(error) = state.file.file.write_all_at(&piece.data, state.len) {
+            // Roll back a partial write, because the client may never resend the chunk.
+            let _ = state.file.file.set_len(state.len);
+            return Err(Error::unavailable("appending to a log", error).into());
+        }
+        state.len += piece.data.len() as u64;
+        state.share.absorb(share);
+        state.touched = Instant::now();
+        state.has_ended = piece.is_last;
+        Ok(state.len)
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Totals {
+    pub(super) fn take_log(self: &Arc<Self>) -> Result<Share, LogError> {
+        let mut counts = self.counts();
+        if counts.logs >= MAX_WRITTEN {
+            return Err(LogError::Full(format!("the limit of {MAX_WRITTEN} open logs is reached")));
+        }
+        counts.logs += 1;
+        Ok(Share { totals: Arc::clone(self), logs: 1, bytes: 0 })
+    }
+
+    pub(super) fn take_bytes(self: &Arc<Self>, bytes: u64) -> Result<Share, LogError> {
+        let mut counts = self.counts();
+        if counts.bytes + bytes > MAX_WRITTEN_BYTES {
+            return Err(LogError::Full(format!(
+                "open logs have reached their total limit of {MAX_WRITTEN_BYTES} bytes"
+            )));
+        }
+        counts.bytes += bytes;
+        Ok(Share { totals: Arc::clone(self), logs: 0, bytes })
+    }
+
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How many logs there are, and how many bytes they have.
+    #[cfg(test)]
+    pub(super) fn taken(&self) -> (usize, u64) {
+        let counts = self.counts();
+        (counts.logs, counts.bytes)
+    }
+}
+
+impl Share {
+    fn absorb(&mut self, mut other: Self) {
+        self.logs += std::mem::take(&mut other.logs);
+        self.bytes += std::mem::take(&mut other.bytes);
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut counts = self.totals.counts();
+        counts.logs -= self.logs;
+        counts.bytes -= self.bytes;
+    }
+}
+
+/// The file of a client-written log. Deleted on drop, unless the CAS has already moved it.
+pub(super) struct LogFile {
+    file: File,
+    path: PathBuf,
+}
+
+impl LogFile {
+    pub(super) fn make(path: PathBuf) -> io::Result<Self> {
+        let file = OpenOptions::new().write(true).create_new(true).open(&path)?;
+        Ok(Self { file, path })
+    }
+}
+
+impl Drop for LogFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}

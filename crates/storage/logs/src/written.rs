@@ -1,0 +1,184 @@
+//! The part of `LocalLogs` that creates, appends to and finishes client-written logs.
+//!
+//! Their number and size are limited, and their files count against the disk cache's size.
+
+use std::{io, path::Path, sync::Arc, time::SystemTime};
+
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_reapi::{Channel, LogId, LogResource, LogWriteResource};
+use bbb_store::{
+    Cas, Encoding, Error, HashedFile, Result, Source, SourceContent, Wanted, blocking,
+};
+use futures::TryStreamExt as _;
+
+use super::{
+    LocalLogs, LogError, LogPiece, Written,
+    growing::Growing,
+    writer::{LogFile, Share, Writer},
+};
+
+/// The size limit for one client-written log.
+const MAX_LOG_BYTES: u64 = 1 << 30;
+
+/// The unit in which a log reserves disk cache space.
+const RESERVATION_BYTES: u64 = 256 << 10;
+
+impl LocalLogs {
+    pub(super) async fn create_written(
+        &self,
+        instance: &InstanceName,
+    ) -> Result<LogWriteResource, LogError> {
+        let random = uuid::Uuid::new_v4().as_u128() & ((1 << 96) - 1);
+        let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let number = u128::from(began as u32) << 96 | random;
+        let id = LogId { host: self.host, number, channel: Channel::Written };
+        let log = LogResource { instance: instance.clone(), id };
+        let path = self.folder.join(id.to_string());
+        let share = self.written.take_log()?;
+        let place = path.clone();
+        let make = move || {
+            LogFile::make(place).map_err(|error| Error::unavailable("creating a log", error))
+        };
+        let writer = Writer::new(blocking("creating a log", make).await?, share);
+        let token = writer.token;
+        self.table().growing.insert(log.clone(), Growing::new(path, Some(writer)));
+        Ok(LogWriteResource { log, token })
+    }
+
+    pub(super) async fn append_written(
+        &self,
+        log: &LogWriteResource,
+        piece: LogPiece,
+    ) -> Result<Written, LogError> {
+        let growing = match self.writing(log) {
+            Ok(growing) => growing,
+            Err(error) => {
+                // A finished log's token is not kept. No check is needed: any reader can see that
+                // it ended.
+                let has_ended = self.table().ended.contains_key(&log.log);
+                return Err(if has_ended { LogError::Ended } else { error });
+            }
+        };
+        let share = self.reserve_space(&growing, &piece).await?;
+        let is_last = piece.is_last;
+        let writing = Arc::clone(&growing);
+        let append = move || match &writing.writer {
+            Some(writer) => Ok(writer.append(&piece, share)),
+            None => Ok(Err(LogError::Unknown)),
+        };
+        let committed = blocking("appending to a log", append).await??;
+        // Wakes the readers.
+        growing.status.send_modify(|_| {});
+        if is_last {
+            self.finish(&log.log, &growing).await?;
+        }
+        Ok(Written { committed, has_ended: is_last })
+    }
+
+    pub(super) fn write_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
+        match self.writing(log) {
+            Ok(growing) => {
+                let state = growing.writer.as_ref().map(Writer::state).ok_or(LogError::Unknown)?;
+                Ok(Written { committed: state.len, has_ended: state.has_ended })
+            }
+            Err(error) => match self.table().ended.get(&log.log) {
+                Some(digest) => Ok(Written { committed: digest.size_bytes(), has_ended: true }),
+                None => Err(error),
+            },
+        }
+    }
+
+    /// Stores an ended log in the CAS. Safe to cancel and retry. Concurrent calls run one at a
+    /// time.
+    pub(super) async fn finish(
+        &self,
+        log: &LogResource,
+        growing: &Arc<Growing>,
+    ) -> Result<(), LogError> {
+        let Some(writer) = &growing.writer else { return Err(LogError::Unknown) };
+        let _guard = writer.finishing.lock().await;
+        if !growing.is_growing() {
+            return Ok(());
+        }
+        let hashed = hashed(growing).await?;
+        let digest = hashed.digest();
+        let cas = self.instances.get(&log.instance).cas;
+        let stored = match cas.put(digest, hashed.into()).await {
+            Err(_) if is_gone(&growing.path) => store_again(&*cas, digest).await,
+            stored => stored,
+        };
+        match stored {
+            Ok(()) => {
+                self.ended(log, growing, digest, true);
+                Ok(())
+            }
+            Err(Error::Missing(_)) => {
+                self.cut(log, growing);
+                Err(LogError::Cut)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Looks up a live client-written log and checks the token.
+    fn writing(&self, log: &LogWriteResource) -> Result<Arc<Growing>, LogError> {
+        let growing = self.table().growing.get(&log.log).cloned().ok_or(LogError::Unknown)?;
+        match &growing.writer {
+            Some(writer) if writer.token == log.token => Ok(growing),
+            _ => Err(LogError::Unknown),
+        }
+    }
+
+    /// Reserves quota and disk cache space for a chunk.
+    async fn reserve_space(&self, growing: &Growing, piece: &LogPiece) -> Result<Share, LogError> {
+        let bytes = piece.data.len() as u64;
+        let Some(writer) = &growing.writer else { return Err(LogError::Unknown) };
+        let (len, taken) = {
+            let state = writer.state();
+            (state.len + bytes, state.reservations.len() as u64 * RESERVATION_BYTES)
+        };
+        if len > MAX_LOG_BYTES {
+            return Err(LogError::Full(format!("a log is limited to {MAX_LOG_BYTES} bytes")));
+        }
+        let mut reservations = Vec::new();
+        while taken + reservations.len() as u64 * RESERVATION_BYTES < len {
+            // Pin the reservation so that it is not evicted while the log is open.
+            let cache_entry =
+                self.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
+            let full =
+                || LogError::Full("the cache is full of entries in use (--cache_size)".into());
+            reservations.push(cache_entry.keep().ok_or_else(full)?);
+        }
+        let share = self.written.take_bytes(bytes)?;
+        writer.state().reservations.append(&mut reservations);
+        Ok(share)
+    }
+}
+
+/// Hashes the log's file and caches the result, because a failed `put` may already have moved the
+/// file.
+async fn hashed(growing: &Arc<Growing>) -> Result<HashedFile, LogError> {
+    let growing = Arc::clone(growing);
+    let hash = move || {
+        let Some(writer) = &growing.writer else { return Ok(Err(LogError::Unknown)) };
+        if let Some(hashed) = writer.state().hashed.clone() {
+            return Ok(Ok(hashed));
+        }
+        let hashed = HashedFile::hash(Function::Sha256, &growing.path)
+            .map_err(|error| Error::unavailable("hashing a log", error))?;
+        writer.state().hashed = Some(hashed.clone());
+        Ok(Ok(hashed))
+    };
+    blocking("hashing a log", hash).await?
+}
+
+fn is_gone(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Retries a `put` from the CAS's own copy, after one tier took the file and another tier failed.
+async fn store_again(cas: &dyn Cas, digest: Digest) -> Result<()> {
+    let blob = cas.get(digest, Wanted::ALL).await?;
+    let content = SourceContent::Stream(Box::pin(blob.into_stream().map_err(io::Error::other)));
+    cas.put(digest, Source { encoding: Encoding::Identity, content }).await
+}

@@ -1,0 +1,247 @@
+//! Simulated machines and nodes, and the calls that clients make to them.
+
+use std::sync::{Arc, Mutex};
+
+use bbb_digest::Digest;
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::ClusterView;
+use bbb_node_rpc::work::{Ends, Work};
+use bbb_scheduler::{
+    Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
+};
+use bbb_sync::lock;
+use bbb_tiers::Cas;
+use bytes::Bytes;
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+
+use crate::{
+    clock::Clock,
+    job::ExecutorFaults,
+    judge::Judge,
+    net::{Broken, CLIENTS, Host, Net},
+    process::Process,
+    store::{Bucket, Disk, Store},
+    world::{World, note},
+};
+
+/// Responses buffered per client call.
+const BUFFERED_RESPONSES: usize = 16;
+
+/// All machines, and what they share.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    pub(crate) world: World,
+    pub(crate) net: Net,
+    pub(crate) judge: Arc<Judge>,
+    pub(crate) bucket: Arc<Bucket>,
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) executor_faults: ExecutorFaults,
+}
+
+/// The state that survives a node's death.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    pub(crate) host: Host,
+    pub(crate) disk: Arc<Disk>,
+    pub(crate) offer: WorkerOffer,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) node: Mutex<Option<Arc<Node>>>,
+}
+
+/// A running node.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub(crate) process: Process,
+    /// The generation with which the node started.
+    pub(crate) generation: u64,
+    pub(crate) view: watch::Sender<Arc<ClusterView>>,
+    /// The interface for other nodes.
+    pub(crate) work: Arc<dyn Work>,
+    pub(crate) tasks: TaskGroup,
+    pub(crate) dispatch: Arc<dyn Dispatch>,
+    pub(crate) store: Arc<Store>,
+}
+
+/// A client request.
+#[derive(Debug)]
+pub(crate) enum Request {
+    /// Uploads blobs.
+    Write(Vec<(Digest, Bytes)>),
+    /// Checks that blobs are readable.
+    Read(Vec<Digest>),
+    /// Executes an action unless it is cached, and streams its states.
+    Execute(Box<Submission>),
+    /// Streams the states of an existing operation.
+    Wait(OperationId),
+    Cancel(OperationId),
+}
+
+/// A node's response.
+#[derive(Debug)]
+pub(crate) enum Response {
+    Done,
+    /// A requested blob does not exist.
+    Missing(Digest),
+    /// An action cache hit, with its outputs.
+    Cached(Vec<Digest>),
+    /// An operation's state and the time it was sent. Delivery may take long.
+    State(Arc<OperationState>, Instant),
+    /// There is no such operation.
+    Unknown,
+    /// A temporary failure.
+    Refused(String),
+}
+
+impl Machine {
+    pub(crate) fn new(world: &World, host: Host, offer: WorkerOffer) -> Self {
+        let clock = Arc::new(Clock::new(world));
+        Self { host, disk: Arc::default(), offer, clock, node: Mutex::default() }
+    }
+
+    /// The running node, if any.
+    pub(crate) fn node(&self) -> Option<Arc<Node>> {
+        lock(&self.node).clone()
+    }
+}
+
+impl Cluster {
+    /// Kills the node on a machine.
+    pub(crate) fn kill(&self, host: Host) {
+        if let Some(node) = lock(&self.machines[host].node).take() {
+            note!(self.world, "node {host} is killed");
+            self.report_panics(host, &node);
+            node.process.kill();
+        }
+    }
+
+    /// Reports the node's panicked tasks as violations.
+    pub(crate) fn report_panics(&self, host: Host, node: &Node) {
+        for message in node.process.panics() {
+            self.world.report_violation(format!("node {host}: {message}"));
+        }
+    }
+
+    /// Sends a client request to `host`. Responses arrive while the caller holds both returned
+    /// ends.
+    pub(crate) async fn call(
+        &self,
+        host: Host,
+        request: Request,
+    ) -> Result<Ends<(), Response>, Broken> {
+        self.net.travel(CLIENTS, host).await?;
+        let node = self.machines[host].node().ok_or(Broken)?;
+        let (client, server) = Ends::pair(1, BUFFERED_RESPONSES);
+        let serving = Arc::clone(&node);
+        node.spawn("client call", async move { serving.serve(request, server).await });
+        Ok(self.net.join(CLIENTS, host, client))
+    }
+}
+
+impl Node {
+    /// Starts a task of this node.
+    pub(crate) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.process.enter(|| drop(self.tasks.spawn(name, task)));
+    }
+
+    /// Serves one call, as long as its client listens.
+    async fn serve(&self, request: Request, client: Ends<Response, ()>) {
+        let answer = async {
+            let last = match request {
+                Request::Write(blobs) => self.write(blobs).await,
+                Request::Read(blobs) => self.read(blobs).await,
+                Request::Execute(submission) => self.execute(*submission, &client.to).await,
+                Request::Wait(id) => match self.dispatch.find(id).await {
+                    Ok(Some(watch)) => follow(watch, &client.to).await,
+                    Ok(None) => Response::Unknown,
+                    Err(error) => refused(&error),
+                },
+                Request::Cancel(id) => match self.dispatch.cancel(id).await {
+                    Ok(()) => Response::Done,
+                    Err(error) => refused(&error),
+                },
+            };
+            // A client that has gone needs no answer.
+            let _ = client.to.send(last).await;
+        };
+        tokio::select! {
+            biased;
+            () = answer => {}
+            () = client.to.closed() => {}
+        }
+    }
+
+    async fn write(&self, blobs: Vec<(Digest, Bytes)>) -> Response {
+        for (digest, bytes) in blobs {
+            if let Err(error) = Cas::put(&*self.store, digest, bytes.into()).await {
+                return Response::Refused(error.to_string());
+            }
+        }
+        Response::Done
+    }
+
+    async fn read(&self, blobs: Vec<Digest>) -> Response {
+        for digest in blobs {
+            match self.store.read(digest).await {
+                Ok(_) => {}
+                Err(bbb_tiers::Error::Missing(digest)) => return Response::Missing(digest),
+                Err(error) => return Response::Refused(error.to_string()),
+            }
+        }
+        Response::Done
+    }
+
+    async fn execute(&self, submission: Submission, client: &mpsc::Sender<Response>) -> Response {
+        if submission.mergeable {
+            match self.store.result(submission.key.action).await {
+                Ok(Some(outputs)) => return Response::Cached(outputs),
+                Ok(None) => {}
+                Err(error) => return Response::Refused(error.to_string()),
+            }
+        }
+        match self.dispatch.submit(submission).await {
+            Ok(watch) => follow(watch, client).await,
+            Err(error) => refused(&error),
+        }
+    }
+
+    /// Fails with the counts if any operation is queued, executing or retained.
+    pub(crate) async fn is_empty(&self) -> Result<(), String> {
+        let snapshot = self.dispatch.snapshot().await.map_err(|error| error.to_string())?;
+        let left = (snapshot.queued, snapshot.executing, snapshot.completed);
+        match left {
+            (0, 0, 0) => Ok(()),
+            (queued, executing, completed) => {
+                Err(format!("{queued} queued, {executing} executing, {completed} completed"))
+            }
+        }
+    }
+}
+
+fn refused(error: &DispatchError) -> Response {
+    Response::Refused(error.to_string())
+}
+
+/// Streams an operation's intermediate states and returns the final response.
+async fn follow(mut watch: Watch, client: &mpsc::Sender<Response>) -> Response {
+    watch.on_drop(Absence::Left);
+    let mut state = watch.current();
+    loop {
+        if state.stage.is_completed() {
+            return Response::State(state, Instant::now());
+        }
+        if client.send(Response::State(state, Instant::now())).await.is_err() {
+            return Response::Done;
+        }
+        match watch.changed().await {
+            Some(next) => state = next,
+            None => return Response::Refused("the operation no longer exists".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Assembles a simulated node from the real components, as `node.rs` of the binary does.
+
+use std::sync::Arc;
+
+use bbb_lifecycle::TaskGroup;
+use bbb_node_rpc::work::{ClusterDispatch, WorkSettings};
+use bbb_scheduler::{Dispatch, Scheduler, core::Limits};
+use bbb_sync::lock;
+use bbb_worker::Slots;
+use tokio::sync::watch;
+
+use crate::{
+    job::SimulatedExecutor,
+    net::Host,
+    node::{Cluster, Machine, Node},
+    process::Process,
+    store::Store,
+    transport::Connector,
+    views,
+    world::note,
+};
+
+impl Cluster {
+    /// Starts a node on a machine that has none.
+    pub(crate) fn start(self: &Arc<Self>, host: Host) {
+        let machine = &self.machines[host];
+        let process = self.world.process();
+        let node = process.clone().enter(|| Node::start(self, machine, process));
+        *lock(&machine.node) = Some(Arc::new(node));
+        note!(self.world, "node {host} starts");
+    }
+}
+
+impl Node {
+    fn start(cluster: &Arc<Cluster>, machine: &Machine, process: Process) -> Self {
+        let tasks = TaskGroup::new("node");
+        let world = &cluster.world;
+        let store = Store::new(world, &machine.disk, &cluster.bucket);
+        let seen = views::alone(world, machine.host);
+        let generation = seen.me().generation;
+        let (view, views) = watch::channel(Arc::new(seen));
+        let clock = Arc::clone(&machine.clock);
+        let scheduler = move |tasks: &TaskGroup| {
+            Scheduler::start_with(tasks, Limits::default(), Arc::clone(&clock) as _)
+        };
+        let settings = WorkSettings {
+            scheduler: Arc::new(scheduler),
+            ids: Arc::clone(&machine.clock) as _,
+            ..WorkSettings::default()
+        };
+        let connector = Connector { cluster: Arc::clone(cluster), from: machine.host };
+        let work = ClusterDispatch::start(settings, views, Arc::new(connector), &tasks);
+        let executor = SimulatedExecutor {
+            world: world.clone(),
+            judge: Arc::clone(&cluster.judge),
+            host: machine.host,
+            store: Arc::clone(&store),
+            executor_faults: cluster.executor_faults,
+        };
+        let dispatch: Arc<dyn Dispatch> = Arc::clone(&work) as _;
+        let slots = Slots::new(machine.offer.clone(), Arc::clone(&dispatch), Arc::new(executor));
+        slots.start(&tasks);
+        Self { process, generation, view, work, tasks, dispatch, store }
+    }
+}

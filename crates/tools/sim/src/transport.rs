@@ -1,0 +1,92 @@
+//! Calls between nodes over the simulated network.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bbb_membership::MemberId;
+use bbb_node_rpc::work::{
+    Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+};
+use bbb_scheduler::{FromWorker, Holding, ToWorker, WorkerOffer};
+use tokio::sync::oneshot;
+
+use crate::{
+    net::{Broken, Host},
+    node::Cluster,
+    views,
+};
+
+/// Connects one host to the others.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) from: Host,
+}
+
+/// A proxy for the [`Work`] of another host.
+#[derive(Debug)]
+struct RemoteWork {
+    cluster: Arc<Cluster>,
+    from: Host,
+    to: Option<Host>,
+}
+
+impl Transport for Connector {
+    fn to(&self, member: &MemberId) -> Arc<dyn Work> {
+        let cluster = Arc::clone(&self.cluster);
+        Arc::new(RemoteWork { cluster, from: self.from, to: views::host_of(member) })
+    }
+}
+
+impl RemoteWork {
+    /// Runs `ask` in the remote node's process. Returns its result and the remote host.
+    async fn call<T, F>(
+        &self,
+        ask: impl FnOnce(Arc<dyn Work>) -> F + Send,
+    ) -> Result<(T, Host), WorkError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, WorkError>> + Send + 'static,
+    {
+        let net = &self.cluster.net;
+        let to = self.to.ok_or(Broken).map_err(unreachable)?;
+        net.travel(self.from, to).await.map_err(unreachable)?;
+        let node = self.cluster.machines[to].node().ok_or(Broken).map_err(unreachable)?;
+        let (reply, answer) = oneshot::channel();
+        let asked = ask(Arc::clone(&node.work));
+        node.spawn("call", async move {
+            // The caller may be gone.
+            let _ = reply.send(asked.await);
+        });
+        let answer = answer.await.map_err(|_| unreachable(Broken))?;
+        net.travel(to, self.from).await.map_err(unreachable)?;
+        Ok((answer?, to))
+    }
+}
+
+fn unreachable(_: Broken) -> WorkError {
+    WorkError::Unreachable("the simulated link is down".into())
+}
+
+#[async_trait]
+impl Work for RemoteWork {
+    async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
+        let (remote, to) = self.call(|work| async move { work.operations().await }).await?;
+        Ok(self.cluster.net.join(self.from, to, remote))
+    }
+
+    async fn worker(
+        &self,
+        offer: WorkerOffer,
+        holdings: Vec<Holding>,
+    ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
+        let ask = |work: Arc<dyn Work>| async move { work.worker(offer, holdings).await };
+        let (remote, to) = self.call(ask).await?;
+        Ok(self.cluster.net.join(self.from, to, remote))
+    }
+
+    async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
+        let ask = |work: Arc<dyn Work>| async move { work.ask(question).await };
+        Ok(self.call(ask).await?.0)
+    }
+}
