@@ -1,7 +1,7 @@
 //! Reading an arbitrary bucket object either fails or returns the right blob.
 #![no_main]
 
-use bbb_tiers::conformance::hostile;
+use bbb_bucket::hostile;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: (u64, u16, &[u8], &[u8])| {

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use bbb_tiers::zstd;
+use bbb_store::zstd;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, executor::block_on, stream};
 use libfuzzer_sys::fuzz_target;

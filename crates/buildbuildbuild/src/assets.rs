@@ -7,39 +7,29 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Assets, FetchPolicy, IsOwn, Kind, Origins, RecordsOf};
-use bbb_digest::{Digest, InstanceName};
+use bbb_assets::{Assets, FetchPolicy, IsOwn, Kind, Origins};
+use bbb_digest::Digest;
 use bbb_grpc::asset;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
-use bbb_tiers::{ActionCache, Bucket, Disk, Instances};
+use bbb_tiers::{Disk, Instances};
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tonic::async_trait;
 
 use crate::flags::FetchFlags;
 
-/// Creates the asset service. Records go to the bucket if there is one, else to the disk. Fetches
-/// run in `tasks` and are limited to `limit_bytes`.
+/// Creates the asset service. Fetches run in `tasks` and are limited to `limit_bytes`.
 pub(crate) fn assets(
     flags: &FetchFlags,
     disk: &Arc<Disk>,
-    bucket: Option<&Arc<Bucket>>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
     instances: &Arc<Instances>,
     limit_bytes: u64,
     tasks: &TaskGroup,
 ) -> Assets {
-    let local_cache = Arc::clone(disk);
-    let backing_bucket = bucket.cloned();
-    let records: RecordsOf = Box::new(move |name: &InstanceName| -> Arc<dyn ActionCache> {
-        match &backing_bucket {
-            Some(bucket) => bucket.assets(name),
-            None => local_cache.assets(name),
-        }
-    });
     let is_own: IsOwn = Arc::new(move |address| {
         let is_member = view.as_ref().is_some_and(|view| {
             let view = view.borrow();
@@ -50,7 +40,7 @@ pub(crate) fn assets(
     });
     let reach = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
     let origins = Origins::from_env(reach);
-    Assets::new(Arc::clone(instances), records, Arc::clone(disk), origins, limit_bytes, tasks)
+    Assets::new(Arc::clone(instances), Arc::clone(disk), origins, limit_bytes, tasks)
 }
 
 /// Forwards fetches from the gRPC service to the node that owns the asset.

@@ -3,9 +3,7 @@
 use std::{io, sync::Arc};
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_tiers::{
-    ActionCache, Bucket, Disk, Instances, JournalFolder, JournalStore, LocalLogs, LogStores, Logs,
-};
+use bbb_tiers::{Bucket, Disk, Instances, JournalFolder, JournalStore, LocalLogs, LogStores, Logs};
 
 use crate::membership::Membership;
 
@@ -16,7 +14,7 @@ pub(crate) struct NodeLogs {
 }
 
 impl NodeLogs {
-    /// Starts the log service. Journals of open logs and the digests of finished ones go to the
+    /// Starts the log service. Journals of open logs go to the
     /// bucket if there is one, else to the disk. `leaving` ends reads that could last indefinitely.
     ///
     /// # Errors
@@ -35,19 +33,7 @@ impl NodeLogs {
             Some(bucket) => bucket.log_journals(),
             None => JournalFolder::start(folder.join("journal"), disk.external_entries(), tasks)?,
         };
-        let local_cache = Arc::clone(disk);
-        let backing_bucket = bucket.cloned();
-        let pages = move |name: &_| -> Arc<dyn ActionCache> {
-            match &backing_bucket {
-                Some(bucket) => bucket.log_pages(name),
-                None => local_cache.log_pages(name),
-            }
-        };
-        let stores = LogStores {
-            pages: Box::new(pages),
-            journals,
-            external_entries: disk.external_entries(),
-        };
+        let stores = LogStores { journals, external_entries: disk.external_entries() };
         let written = folder.join("written");
         let instances = Arc::clone(instances);
         let local = LocalLogs::start(node_name, written, instances, stores, tasks, leaving)?;

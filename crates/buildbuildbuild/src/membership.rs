@@ -129,7 +129,7 @@ impl Membership {
         connections.follow(cluster.view(), peers);
         let tier = PeerTier::new(
             &PeerTierSettings { hints_bytes },
-            Arc::clone(bucket),
+            Arc::clone(bucket) as _,
             cluster.view(),
             Arc::clone(&connections),
             writers,
@@ -220,7 +220,11 @@ impl Membership {
 
     /// The service for peer calls other than blobs and results.
     pub(crate) fn service(&self, disk: &Arc<Disk>) -> NodeServer<NodeService> {
-        NodeService::new(Arc::clone(disk), Arc::clone(&self.tier), Arc::clone(&self.introductions))
+        NodeService::new(
+            Arc::clone(disk) as _,
+            Arc::clone(&self.tier),
+            Arc::clone(&self.introductions),
+        )
     }
 
     /// For connections that other nodes make.

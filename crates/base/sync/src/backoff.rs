@@ -27,10 +27,10 @@ impl Backoff {
 
     /// A random time between half and all of [`Self::delay`], so that callers do not retry together.
     pub fn jittered(self, retries: u32) -> Duration {
-        self.jittered_by(retries, rand::random::<u64>())
+        self.jittered_by(retries, crate::machine::random())
     }
 
-    /// As [`Self::jittered`], but determined by `seed`. Code that runs in the simulation uses this.
+    /// As [`Self::jittered`], but determined by `seed`.
     pub fn jittered_by(self, retries: u32, seed: impl Hash) -> Duration {
         let mut hasher = DefaultHasher::new();
         (seed, retries.saturating_add(1)).hash(&mut hasher);

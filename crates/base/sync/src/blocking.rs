@@ -5,7 +5,10 @@
 
 use std::any::Any;
 
-use futures::FutureExt as _;
+use futures::{
+    FutureExt as _,
+    future::{Either, Ready, ready},
+};
 use tokio::task::{JoinError, JoinHandle};
 
 type Erased = Box<dyn Any + Send>;
@@ -28,8 +31,14 @@ where
     })
 }
 
-fn spawn_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
-    tokio::task::spawn_blocking(work)
+fn spawn_erased(
+    work: Box<dyn FnOnce() -> Erased + Send>,
+) -> Either<JoinHandle<Erased>, Ready<Result<Erased, JoinError>>> {
+    match crate::machine::simulated() {
+        // Another thread would make the order of events random.
+        Some(_) => Either::Right(ready(Ok(work()))),
+        None => Either::Left(tokio::task::spawn_blocking(work)),
+    }
 }
 
 #[cfg(test)]

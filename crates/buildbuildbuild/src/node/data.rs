@@ -8,8 +8,8 @@ use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
 use bbb_store::{TrustCutoff, Trusted};
 use bbb_tiers::{
-    ActionCache, BackingStore, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings,
-    Instances, LocalFiles, Stores, Synced, Tiered, TieredSettings, TreeCache, Trees,
+    ActionCache, Bucket, BucketSettings, Cas, Complete, Disk, DiskSettings, Instances, LocalFiles,
+    Stores, Synced, Tiered, TieredSettings, TreeCache, Trees, Upstream, WriteBackQueue,
     WriteBackSettings,
 };
 use bbb_tracker::Tracker;
@@ -40,7 +40,7 @@ pub(super) enum Storage {
     /// The disk of this machine alone.
     Embedded(Arc<Disk>),
     /// The disk in front of a bucket.
-    Tiered(Arc<Tiered>),
+    Tiered(Arc<Disk>, Arc<Tiered>),
 }
 
 impl NodeData {
@@ -65,7 +65,10 @@ impl NodeData {
             Some(bucket) => {
                 let tier = membership.as_ref().map(|membership| Arc::clone(membership.tier()));
                 let bucket = Arc::clone(bucket);
-                Storage::Tiered(tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?)
+                Storage::Tiered(
+                    Arc::clone(&disk),
+                    tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?,
+                )
             }
             None => Storage::Embedded(Arc::clone(&disk)),
         };
@@ -120,30 +123,14 @@ async fn tiers(
     let write_back = settings.bucket.as_ref().is_some_and(|flags| flags.write_back);
     let tiered = TieredSettings {
         buffer_bytes: memory.fetches_bytes,
+        peer_buffer_bytes: memory.peer_fetches_bytes(),
+        first_reads_bytes: memory.first_reads_bytes(),
         results_bytes: memory.results_bytes,
         ..TieredSettings::default()
     };
-    let tiered = match peers.clone() {
-        Some(peers) => {
-            let is_own = Arc::clone(&peers);
-            let own = Arc::clone(&peers);
-            let others = peers;
-            Tiered::new(&tiered, disk, move |name| own.own(name), tasks)
-                .with_remote_owned(
-                    memory.peer_fetches_bytes(),
-                    move |digest| is_own.is_own(digest),
-                    move |name, own| others.others(name, own),
-                    tasks,
-                )
-                .with_first_reads(memory.first_reads_bytes())
-        }
-        None => {
-            let backing = move |name: &InstanceName| BackingStore {
-                cas: bucket.cas(name),
-                results: bucket.action_cache(name),
-            };
-            Tiered::new(&tiered, disk, backing, tasks)
-        }
+    let upstream = match peers.clone() {
+        Some(peers) => Upstream::Cluster(peers),
+        None => Upstream::Bucket(bucket),
     };
     let write_back = if write_back {
         WriteBackSettings { drain: settings.drain_timeout, ..WriteBackSettings::default() }
@@ -151,8 +138,9 @@ async fn tiers(
         // An earlier run may have had the flag.
         WriteBackSettings::leftovers()
     };
-    let tiered = tiered.with_write_back(write_back, tasks).await;
-    let tiered = tiered.context("cannot resume pending write-backs (--cache_dir)")?;
+    let queue = async { WriteBackQueue::open(write_back, disk.write_back_queue().await?).await };
+    let queue = queue.await.context("cannot resume pending write-backs (--cache_dir)")?;
+    let tiered = Tiered::start(&tiered, Arc::clone(disk) as _, upstream, queue, tasks);
     if let Some((peers, pending)) = peers.zip(tiered.pending_entries()) {
         peers.share_pending(pending, tasks);
     }
@@ -163,28 +151,28 @@ impl Storage {
     pub(super) fn tiered(&self) -> Option<&Arc<Tiered>> {
         match self {
             Self::Embedded(_) => None,
-            Self::Tiered(tiered) => Some(tiered),
+            Self::Tiered(_, tiered) => Some(tiered),
         }
     }
 
     fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
         match self {
             Self::Embedded(disk) => disk.cas(instance),
-            Self::Tiered(tiered) => tiered.cas(instance),
+            Self::Tiered(_, tiered) => tiered.cas(instance),
         }
     }
 
     fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
         match self {
             Self::Embedded(disk) => disk.action_cache(instance),
-            Self::Tiered(tiered) => tiered.action_cache(instance),
+            Self::Tiered(_, tiered) => tiered.action_cache(instance),
         }
     }
 
     pub(super) fn local_files(&self, instance: &InstanceName) -> Arc<dyn LocalFiles> {
         match self {
             Self::Embedded(disk) => disk.local_files(instance),
-            Self::Tiered(tiered) => tiered.local_files(instance),
+            Self::Tiered(disk, tiered) => tiered.local_files(instance, disk.local_files(instance)),
         }
     }
 }
@@ -217,6 +205,8 @@ fn must_sync(settings: &Settings) -> bool {
 /// The stores of each instance. A result is served only if it is trusted and all its blobs exist.
 pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) -> Arc<Instances> {
     let storage = data.storage.clone();
+    let disk = Arc::clone(&data.disk);
+    let bucket = data.bucket.clone();
     let peers = data.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
     let synced = must_sync(settings).then(|| Arc::clone(&data.disk));
     let cutoff = Arc::clone(&data.cutoff) as Arc<dyn TrustCutoff>;
@@ -233,10 +223,11 @@ pub(super) fn instances(settings: &Settings, data: &NodeData, tracker: Tracker) 
         }
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
         let results = Arc::new(Trusted::new(results, Arc::clone(&cutoff)));
+        let records = bucket.as_ref().map_or_else(|| disk.records(name), |it| it.records(name));
         let tracker = tracker.clone();
         let name = name.clone();
         let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees))
             .on_incomplete(move |action| tracker.found_incomplete(name.clone(), action));
-        Stores { cas, action_cache: Arc::new(complete), trees }
+        Stores { cas, action_cache: Arc::new(complete), records, trees }
     }))
 }

@@ -82,8 +82,7 @@ impl Parts {
             BuildEvents::start(settings, insight, &instances, view(), memory.events_bytes, groups)?;
         let explainer = explainer(settings, data, &instances, &build_events, &tracker, groups);
         let max_bytes = services::max_blob_bytes(settings);
-        let assets =
-            assets(&settings.fetch, disk, bucket, view(), &instances, max_bytes, &groups.assets);
+        let assets = assets(&settings.fetch, disk, view(), &instances, max_bytes, &groups.assets);
         Ok(Self {
             work,
             instances,

@@ -8,10 +8,10 @@ use futures::Stream;
 use http::{Uri, uri::PathAndQuery};
 use prost::Message;
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Status, Streaming, client::Grpc, transport::Channel};
+use tonic::{Request, Status, Streaming, client::Grpc};
 use tonic_prost::ProstCodec;
 
-use crate::Peer;
+use crate::{Peer, PeerChannel};
 
 /// The default size limit of a response. Action results are the largest responses.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -157,7 +157,7 @@ impl Peer {
         permits.observe(within, opened).await.map(tonic::Response::into_inner)
     }
 
-    fn grpc(&self, side: Side) -> Grpc<Channel> {
+    fn grpc(&self, side: Side) -> Grpc<PeerChannel> {
         Grpc::with_origin(self.channel.clone(), side.origin())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
@@ -177,8 +177,8 @@ impl<A> Incoming<A> {
     }
 }
 
-async fn ready(grpc: &mut Grpc<Channel>) -> Result<(), Status> {
-    grpc.ready().await.map_err(|error| Status::from_error(Box::new(error)))
+async fn ready(grpc: &mut Grpc<PeerChannel>) -> Result<(), Status> {
+    grpc.ready().await.map_err(Status::from_error)
 }
 
 /// The breaker permits of one call.

@@ -3,7 +3,6 @@
 use std::{
     collections::HashMap,
     fmt,
-    future::Future,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -12,33 +11,26 @@ use bbb_membership::{ClusterView, MemberId};
 use bbb_sync::Breaker;
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
-use tonic::transport::{Channel, Endpoint};
 
-use crate::{Bounds, connector::Connector};
-
-/// HTTP/2 receive windows, per stream and per connection.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-
-/// The largest accepted HTTP/2 frame.
-const MAX_FRAME_BYTES: u32 = 256 << 10;
+use crate::{
+    Bounds,
+    dial::{Dialer, PeerChannel, TlsDialer},
+};
 
 /// Maximum number of pooled connections. At the limit the pool is cleared.
 const MAX_PEERS: usize = 4096;
 
 /// The connections of this node to others.
 pub struct Connections {
-    tls: Arc<rustls::ClientConfig>,
-    server_name: ServerName<'static>,
+    dialer: Box<dyn Dialer>,
     bounds: Bounds,
     peers: Mutex<HashMap<MemberId, Arc<Peer>>>,
-    executor: Executor,
 }
 
 /// Another node, and the connection to it.
 pub struct Peer {
     pub(crate) id: MemberId,
-    pub(crate) channel: Channel,
+    pub(crate) channel: PeerChannel,
     /// The breaker for all calls to the node.
     pub(crate) node: Arc<Breaker>,
     /// An additional breaker for calls that may make the node access the bucket.
@@ -63,8 +55,12 @@ impl Connections {
         bounds: Bounds,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let executor = Executor { group: group.clone() };
-        Arc::new(Self { tls, server_name, bounds, peers: Mutex::default(), executor })
+        Self::over(Box::new(TlsDialer { tls, server_name, group: group.clone() }), bounds)
+    }
+
+    /// Creates an empty pool whose channels `dialer` opens.
+    pub fn over(dialer: Box<dyn Dialer>, bounds: Bounds) -> Arc<Self> {
+        Arc::new(Self { dialer, bounds, peers: Mutex::default() })
     }
 
     pub(crate) const fn bounds(&self) -> Bounds {
@@ -116,40 +112,12 @@ impl Connections {
 
     /// Returns a handle with a connection of its own, outside the pool.
     pub(crate) fn connect(&self, id: &MemberId) -> Peer {
-        let tls = Arc::clone(&self.tls);
-        let server_name = self.server_name.clone();
-        // The URI is a placeholder; the connector supplies the address and TLS.
-        let channel = Endpoint::from_static("http://node")
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(MAX_FRAME_BYTES)
-            .http2_keep_alive_interval(self.bounds.ping_after)
-            .keep_alive_timeout(self.bounds.ping)
-            .executor(self.executor.clone())
-            .connect_with_connector_lazy(Connector::new(id.port, tls, server_name, self.bounds));
+        let channel = self.dialer.dial(id, self.bounds);
         Peer { id: id.clone(), channel, node: Arc::default(), bucket: Arc::default() }
     }
 
     fn peers(&self) -> MutexGuard<'_, HashMap<MemberId, Arc<Peer>>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Runs hyper's connection tasks in a task group.
-#[derive(Clone)]
-struct Executor {
-    group: TaskGroup,
-}
-
-impl<F> hyper::rt::Executor<F> for Executor
-where
-    F: Future + Send + 'static,
-{
-    fn execute(&self, task: F) {
-        let stop = self.group.stop();
-        self.group.spawn("peer connection", async move {
-            stop.until_requested(task).await;
-        });
     }
 }
 

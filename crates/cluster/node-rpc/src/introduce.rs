@@ -11,10 +11,10 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_bucket::{Bucket, Mark};
 use bbb_membership::{
     INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties, Properties,
 };
-use bbb_tiers::{Bucket, Mark};
 use tonic::Code;
 
 use crate::{CallError, Connections, Writers, proto, wire};

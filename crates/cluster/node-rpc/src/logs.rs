@@ -9,6 +9,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
 use bbb_lifecycle::Stop;
+use bbb_logs::{LocalLogs, LogBytes, LogError, LogPiece, Logs, Written};
 use bbb_membership::{ClusterView, MemberId};
 use bbb_reapi::{
     LogHost, LogResource, LogWriteResource,
@@ -16,7 +17,7 @@ use bbb_reapi::{
         QueryWriteStatusRequest, QueryWriteStatusResponse, ReadRequest, WriteRequest, WriteResponse,
     },
 };
-use bbb_tiers::{Error, LocalLogs, LogBytes, LogError, LogPiece, Logs, Written};
+use bbb_store::Error;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;

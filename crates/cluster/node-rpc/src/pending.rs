@@ -9,7 +9,7 @@
 mod writer;
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
@@ -18,8 +18,9 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
+use bbb_store::{ActionResult, EntryKind};
 use bbb_sync::lock;
-use bbb_tiers::{ActionResult, PendingEntries, PendingSince};
+use bbb_tiers::{PendingEntries, PendingSince};
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -39,20 +40,13 @@ pub struct Writers {
     connections: Arc<Connections>,
     group: TaskGroup,
     own: OnceLock<PendingEntries>,
-    others: Mutex<HashMap<MemberId, KnownWriter>>,
+    others: Mutex<BTreeMap<MemberId, KnownWriter>>,
 }
 
 struct KnownWriter {
     writer: Arc<Writer>,
     introduced: Instant,
     was_member: bool,
-}
-
-/// Whether a digest names a blob, or the action of a result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum EntryKind {
-    Blob,
-    Result,
 }
 
 /// The writers' answers about some digests.

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use bbb_digest::InstanceName;
 use bbb_membership::IntroduceError;
-use bbb_tiers::Disk;
+use bbb_store::LocalStore;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
@@ -28,7 +28,7 @@ const MAX_HOLDER_BYTES: usize = 128;
 
 /// Implements `bbb.peer.v1.Node`.
 pub struct NodeService {
-    disk: Arc<Disk>,
+    disk: Arc<dyn LocalStore>,
     tier: Arc<PeerTier>,
     introductions: Arc<Introductions>,
 }
@@ -36,7 +36,7 @@ pub struct NodeService {
 impl NodeService {
     /// Creates the server. `disk` is this node's local cache.
     pub fn new(
-        disk: Arc<Disk>,
+        disk: Arc<dyn LocalStore>,
         tier: Arc<PeerTier>,
         introductions: Arc<Introductions>,
     ) -> NodeServer<Self> {
@@ -70,7 +70,7 @@ impl Node for NodeService {
         let digest =
             digest.ok_or_else(|| Status::invalid_argument("digest is missing or invalid"))?;
         let mut holders = Vec::new();
-        let absent = self.disk.cas(&instance).find_missing(&[digest]).await;
+        let absent = Arc::clone(&self.disk).local_cache(&instance).find_missing(&[digest]).await;
         if absent.is_ok_and(|absent| absent.is_empty()) {
             holders.push(self.tier.me().name.to_string());
         }

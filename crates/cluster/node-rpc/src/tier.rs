@@ -6,8 +6,8 @@
 //! owners, and nothing is copied in advance.
 //!
 //! The tier provides a backing store for each route of [`Tiered`](bbb_tiers::Tiered):
-//! [`PeerTier::own`] for digests that this node owns and for requests from peers, and
-//! [`PeerTier::others`] for the rest. The first reads only peers' disks, so requests cannot loop
+//! `own` for digests that this node owns and for requests from peers, and
+//! `remote_owned` for the rest. The first reads only peers' disks, so requests cannot loop
 //! even while nodes disagree about ownership.
 //!
 //! Before the bucket, both routes ask the nodes with `--write_back` ([`Writers`]), which wait for
@@ -30,7 +30,8 @@ use std::{fmt, sync::Arc};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_tiers::{ActionCache, BackingStore, Bucket, Cas, PendingEntries, Result};
+use bbb_store::{ActionCache, BackingStore, BackingStores, Cas, Existence, Result, SharedStore};
+use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
 
 use crate::{
@@ -56,7 +57,7 @@ impl Default for PeerTierSettings {
 
 /// This node's access to the caches of its peers.
 pub struct PeerTier {
-    bucket: Arc<Bucket>,
+    bucket: Arc<dyn SharedStore>,
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
     writers: Arc<Writers>,
@@ -70,7 +71,7 @@ impl PeerTier {
     /// readers and writers.
     pub fn new(
         settings: &PeerTierSettings,
-        bucket: Arc<Bucket>,
+        bucket: Arc<dyn SharedStore>,
         view: watch::Receiver<Arc<ClusterView>>,
         connections: Arc<Connections>,
         writers: Arc<Writers>,
@@ -82,36 +83,6 @@ impl PeerTier {
             HintSender::new(name, Arc::clone(&connections), Arc::clone(&counters), group);
         let hints = Hints::new(settings.hints_bytes);
         Arc::new(Self { bucket, view, connections, writers, hints, hint_sender, counters })
-    }
-
-    /// Whether this node owns a digest, as it sees the cluster.
-    pub fn is_own(&self, digest: &Digest) -> bool {
-        let view = self.view.borrow();
-        view.owners(digest.hash())[0] == Some(view.me())
-    }
-
-    /// The backing store for digests that this node owns and for requests from peers.
-    pub fn own(self: &Arc<Self>, instance: &InstanceName) -> BackingStore {
-        let shared = self.shared(instance);
-        BackingStore {
-            cas: Arc::new(own::Blobs { shared }),
-            results: self.bucket.action_cache(instance),
-        }
-    }
-
-    /// The backing store for digests that other nodes own. `own` is the store that this node serves
-    /// to peers.
-    pub fn others(self: &Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
-        let shared = self.shared(instance);
-        let results = self.bucket.action_cache(instance);
-        BackingStore {
-            results: Arc::new(results::Results {
-                shared: shared.clone(),
-                own: own.results,
-                bucket: results,
-            }),
-            cas: Arc::new(remote_owned::Blobs { shared, own: own.cas }),
-        }
     }
 
     /// Lets peers find this node's pending write-backs. Call it before the node serves. A task in
@@ -177,7 +148,7 @@ impl PeerTier {
             self.hints.insert(instance, *digest, holder);
         }
         if is_written {
-            self.bucket.note_written(instance, digests);
+            Arc::clone(&self.bucket).existence(instance).note_written(digests);
         }
     }
 
@@ -194,8 +165,37 @@ impl PeerTier {
     }
 
     fn shared(self: &Arc<Self>, instance: &InstanceName) -> InstanceTier {
-        let bucket = self.bucket.cas(instance);
-        InstanceTier { tier: Arc::clone(self), instance: instance.clone(), bucket }
+        let BackingStore { cas, results } = Arc::clone(&self.bucket).backing_store(instance);
+        InstanceTier {
+            tier: Arc::clone(self),
+            instance: instance.clone(),
+            bucket: cas,
+            bucket_results: results,
+            existence: Arc::clone(&self.bucket).existence(instance),
+        }
+    }
+}
+
+impl BackingStores for PeerTier {
+    fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
+        let shared = self.shared(instance);
+        let results = Arc::clone(&shared.bucket_results);
+        BackingStore { cas: Arc::new(own::Blobs { shared }), results }
+    }
+}
+
+impl Owners for PeerTier {
+    fn is_own(&self, digest: &Digest) -> bool {
+        let view = self.view.borrow();
+        view.owners(digest.hash())[0] == Some(view.me())
+    }
+
+    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
+        let shared = self.shared(instance);
+        BackingStore {
+            results: Arc::new(results::Results { shared: shared.clone(), own: own.results }),
+            cas: Arc::new(remote_owned::Blobs { shared, own: own.cas }),
+        }
     }
 }
 
@@ -221,6 +221,8 @@ struct InstanceTier {
     tier: Arc<PeerTier>,
     instance: InstanceName,
     bucket: Arc<dyn Cas>,
+    bucket_results: Arc<dyn ActionCache>,
+    existence: Arc<dyn Existence>,
 }
 
 impl InstanceTier {
@@ -235,7 +237,7 @@ impl InstanceTier {
         write: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         // The bucket tier skips the upload of a blob that it knows to exist.
-        let is_written = !self.tier.bucket.unknown(&self.instance, &[digest]).is_empty();
+        let is_written = !self.existence.unknown(&[digest]).is_empty();
         write.await?;
         let mut owners = self.tier.owners(digest).peekable();
         // The first owner needs no hint for its own disk, and a node that takes over ownership asks

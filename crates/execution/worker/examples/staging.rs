@@ -17,12 +17,12 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_disk::{Disk, DiskSettings, LocalFiles};
+use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{Config, Launched};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Progress, Submission, Task};
-use bbb_store::{Cas, Complete, Instances, Stores, TreeCache, Trees};
+use bbb_store::{Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees};
 use bbb_worker::{Executor as _, Local, Report, Settings};
 use prost::Message as _;
 
@@ -215,7 +215,7 @@ impl Bench {
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
             let complete =
                 Complete::new(of.action_cache(name), Arc::clone(&cas), Arc::clone(&trees));
-            Stores { cas, action_cache: Arc::new(complete), trees }
+            Stores { cas, action_cache: Arc::new(complete), records: of.records(name), trees }
         }));
         let stores = instances.get(&InstanceName::default());
         let sandbox = Arc::new(bbb_sandbox::start(Config::new(disk.scratch())).await?);

@@ -4,13 +4,12 @@
 use std::{path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
-use bbb_disk::{LocalFile, LocalFiles};
 use bbb_platform::Options;
 use bbb_reapi::{Action, Command, OutputPath};
 use bbb_scheduler::Task;
 use bbb_store::{
-    Blob, CasExt as _, Content, Encoding, Error as Storage, MAX_MESSAGE_BYTES, Stores, TreeError,
-    Wanted,
+    Blob, CasExt as _, Content, Encoding, Error as Storage, LocalFiles, MAX_MESSAGE_BYTES,
+    PinnedBlob, Stores, TreeError, Wanted,
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -91,7 +90,7 @@ pub(crate) async fn pin(
     links: &dyn LocalFiles,
     digest: Digest,
     executable: bool,
-) -> Result<Option<Arc<dyn LocalFile>>, Error> {
+) -> Result<Option<Arc<dyn PinnedBlob>>, Error> {
     match links.pin(digest, executable).await {
         Ok(file) => Ok(Some(file)),
         Err(Storage::Missing(_) | Storage::Full { .. }) => Ok(None),

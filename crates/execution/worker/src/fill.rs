@@ -12,8 +12,7 @@ use std::{
 };
 
 use bbb_digest::InstanceName;
-use bbb_disk::{LocalFile, LocalFiles};
-use bbb_store::Stores;
+use bbb_store::{LocalFiles, PinnedBlob, Stores};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
@@ -76,7 +75,7 @@ pub(crate) struct Filled {
     /// The disk space of the files that are copies.
     pub(crate) copied_bytes: u64,
     /// The pins of linked files.
-    pub(crate) pins: Vec<Arc<dyn LocalFile>>,
+    pub(crate) pins: Vec<Arc<dyn PinnedBlob>>,
 }
 
 /// Makes the directories, symlinks and whiteouts of a layer in an empty folder; blocks. The whiteouts are links to
@@ -118,7 +117,7 @@ struct Fetched {
 /// One place of a blob, and the file to link there.
 struct Target {
     place: (usize, usize),
-    link: Option<Arc<dyn LocalFile>>,
+    link: Option<Arc<dyn PinnedBlob>>,
 }
 
 /// The result of staging a batch of blobs.
@@ -314,10 +313,10 @@ fn link_file(
     folder: &mut TreeWriter,
     directory: &str,
     name: &str,
-    link: &dyn LocalFile,
+    link: &dyn PinnedBlob,
     means: FileOptions,
 ) -> io::Result<bool> {
-    if link.link(&folder.name(directory, name)?).is_err() {
+    if link.place_at(&folder.name(directory, name)?).is_err() {
         return Ok(false);
     }
     match means.owner {

@@ -7,13 +7,13 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
-use bbb_disk::{ExternalEntries, LocalFiles};
+use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::{ActionLogs, LocalLogs};
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::{Limits, Mode, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task, steering::INPUT_ROOT};
-use bbb_store::Instances;
+use bbb_store::{Instances, LocalFiles};
 use prost::Message as _;
 
 use crate::{

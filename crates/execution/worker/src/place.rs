@@ -154,7 +154,7 @@ impl TreeWriter {
         let mut file = File::from(created);
         match content {
             FileContent::Bytes(bytes) => io::Write::write_all(&mut file, bytes)?,
-            FileContent::Stored(stored) => copy_stored(&mut file, stored)?,
+            FileContent::Stored(stored) => stored.copy_to(&mut file)?,
             FileContent::Spooled(path) => copy_into(&mut file, path)?,
         }
         set_mode_and_times(file.as_fd(), properties, input_mode(is_executable))
@@ -168,14 +168,6 @@ impl TreeWriter {
     ) -> io::Result<()> {
         set_mode_and_times(self.directory(path)?, properties, DIRECTORY_MODE)
     }
-}
-
-/// Copies a file of the store and verifies it. The store drops a damaged file, so that the next attempt fetches it anew.
-fn copy_stored(file: &mut File, stored: &PinnedFile) -> io::Result<()> {
-    let copied = copy_into(file, &stored.path);
-    let checked =
-        if copied.is_ok() { stored.verify_blocking() } else { stored.diagnose_blocking() };
-    copied.and(checked.map_err(io::Error::other))
 }
 
 /// Copies a file, as a reflink where the file system has them.

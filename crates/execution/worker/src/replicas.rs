@@ -16,9 +16,9 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin, LocalFile, input_mtime};
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin, input_mtime};
 use bbb_reapi::NodeProperties;
-use bbb_store::Error as Storage;
+use bbb_store::{Error as Storage, PinnedBlob};
 
 use crate::{
     error::{Error, blocking},
@@ -89,7 +89,7 @@ impl Replicas {
         self: &Arc<Self>,
         key: ReplicaKey,
         content: &FileContent,
-    ) -> Result<Option<Arc<dyn LocalFile>>, Error> {
+    ) -> Result<Option<Arc<dyn PinnedBlob>>, Error> {
         let stripe = usize::from(key.digest.hash()[0]) % CREATION_LOCKS;
         let _creating = self.creating[stripe].lock().await;
         if let Some(pinned) = self.table().get(&key).and_then(Replica::pin) {
@@ -149,7 +149,7 @@ impl Replicas {
 
 impl Replica {
     /// Returns `None` if the replica is being evicted or may be damaged.
-    fn pin(&self) -> Option<Arc<dyn LocalFile>> {
+    fn pin(&self) -> Option<Arc<dyn PinnedBlob>> {
         let pin = self.space.keep().filter(|_| !self.space.is_suspect())?;
         self.space.used();
         Some(Arc::new(PinnedReplica { path: self.path.clone(), _pin: pin }))
@@ -163,8 +163,8 @@ impl Drop for Replica {
     }
 }
 
-impl LocalFile for PinnedReplica {
-    fn link(&self, to: &Path) -> bbb_store::Result<()> {
+impl PinnedBlob for PinnedReplica {
+    fn place_at(&self, to: &Path) -> bbb_store::Result<()> {
         let link = || {
             // As in the store, a write from outside shows in the modification time.
             if self.path.symlink_metadata()?.modified()? != input_mtime() {

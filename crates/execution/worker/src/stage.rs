@@ -5,10 +5,11 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use bbb_disk::{ExternalEntries, LocalFiles};
+use bbb_disk::ExternalEntries;
 use bbb_reapi::{NodeProperties, OutputPath};
 use bbb_sandbox::ExecRoot;
 use bbb_scheduler::Staged;
+use bbb_store::LocalFiles;
 
 use crate::{
     bases::Bases,

@@ -222,13 +222,11 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         let cas = near.cas(name);
         let cache = Arc::new(TreeCache::new(64 << 20));
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), cache));
-        Stores { cas, action_cache: near.action_cache(name), trees }
+        Stores { cas, action_cache: near.action_cache(name), records: near.records(name), trees }
     }));
     let near = Arc::clone(&disk);
     let reach = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
-    let records = Box::new(move |name: &InstanceName| near.assets(name));
-    let assets =
-        Assets::new(instances, records, disk, Origins::from_env(reach), LIMIT_BYTES, &tasks);
+    let assets = Assets::new(instances, disk, Origins::from_env(reach), LIMIT_BYTES, &tasks);
     let uris = vec![AssetUri::parse("uris", url)?];
     let kind = if kind == "blob" { Kind::Blob } else { Kind::Directory };
     let wanted = Fetch {

@@ -5,9 +5,9 @@
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_disk::Disk;
+use bbb_disk::{Disk, Received};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionCache, Complete, Error, Instances};
+use bbb_store::{Complete, Error, Instances, Namespace, RecordName, Records};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
 use tokio::{
@@ -25,7 +25,6 @@ use crate::{
     git,
     key::key,
     record::{Origin, Standing, Validators},
-    spool::Spooled,
 };
 
 /// The maximum number of concurrent record reads or writes per request.
@@ -38,16 +37,12 @@ const UNPACKED_AT_ONCE: usize = 2;
 /// The maximum number of concurrent git fetches. Each runs several processes.
 const CLONED_AT_ONCE: usize = 4;
 
-/// Returns an instance's store for asset records, which are encoded as action results.
-pub type RecordsOf = Box<dyn Fn(&InstanceName) -> Arc<dyn ActionCache> + Send + Sync>;
-
 /// The assets of all instances. Cheap to clone.
 #[derive(Clone)]
 pub struct Assets(Arc<Shared>);
 
 struct Shared {
     instances: Arc<Instances>,
-    records: RecordsOf,
     disk: Arc<Disk>,
     origins: Origins,
     /// The maximum size of a fetched asset.
@@ -65,11 +60,10 @@ impl fmt::Debug for Assets {
 }
 
 impl Assets {
-    /// Creates a service that stores content in `instances` and records in `records`. Fetches run
+    /// Creates a service that stores content and records in `instances`. Fetches run
     /// in `tasks`, use the scratch directory of `disk` and are limited to `limit_bytes`.
     pub fn new(
         instances: Arc<Instances>,
-        records: RecordsOf,
         disk: Arc<Disk>,
         origins: Origins,
         limit_bytes: u64,
@@ -78,8 +72,7 @@ impl Assets {
         let fetches = InFlightFetches::new(tasks.clone());
         let unpacking = Arc::new(Semaphore::new(UNPACKED_AT_ONCE));
         let cloning = Semaphore::new(CLONED_AT_ONCE);
-        let shared =
-            Shared { instances, records, disk, origins, limit_bytes, fetches, unpacking, cloning };
+        let shared = Shared { instances, disk, origins, limit_bytes, fetches, unpacking, cloning };
         Self(Arc::new(shared))
     }
 
@@ -126,7 +119,7 @@ impl Assets {
     ///
     /// # Errors
     /// [`Error::Incomplete`] if its content or references are missing from the CAS. Otherwise as
-    /// [`ActionCache::put`].
+    /// [`Records::put`].
     pub async fn push(&self, push: Push, now: SystemTime) -> Result<(), Error> {
         let Push { instance, uris, qualifiers, kind, content, blobs, directories, expires } = push;
         let record = Record {
@@ -139,10 +132,13 @@ impl Assets {
             origin: Origin::Pushed,
         };
         let records = &self.0.records(&instance);
-        let result = &record.to_result();
-        let key = |uri| key(kind, content.function(), uri, &qualifiers);
-        let keys: Vec<Digest> = uris.iter().map(key).collect();
-        let writes = keys.into_iter().map(|key| records.put(key, result.clone()));
+        let stored = &record.encode();
+        let name = |uri| RecordName::from(key(kind, content.function(), uri, &qualifiers));
+        let names: Vec<RecordName> = uris.iter().map(name).collect();
+        let writes = names
+            .iter()
+            .map(|name| records.put(Namespace::Assets, name, stored.clone()))
+            .collect::<Vec<_>>();
         stream::iter(writes).buffer_unordered(LOOKED_UP_AT_ONCE).try_collect().await
     }
 }
@@ -156,21 +152,22 @@ enum LookedUp {
 
 impl Shared {
     /// An instance's record store, wrapped in a completeness check.
-    fn records(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
+    fn records(&self, instance: &InstanceName) -> Arc<dyn Records> {
         let stores = self.instances.get(instance);
-        Arc::new(Complete::new((self.records)(instance), stores.cas, stores.trees))
+        Arc::new(Complete::records(stores.records, stores.cas, stores.trees))
     }
 
     async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<LookedUp, Error> {
         let records = &self.records(&fetch.instance);
-        let key = |uri| key(fetch.kind, fetch.function, uri, &fetch.qualifiers);
-        let keys: Vec<Digest> = fetch.uris.iter().map(key).collect();
-        let looks = keys.into_iter().map(|key| records.get(key));
+        let name = |uri| RecordName::from(key(fetch.kind, fetch.function, uri, &fetch.qualifiers));
+        let names: Vec<RecordName> = fetch.uris.iter().map(name).collect();
+        let lookups =
+            names.iter().map(|name| records.get(Namespace::Assets, name)).collect::<Vec<_>>();
         // Preserve the order, which is the client's preference.
-        let known: Vec<_> = stream::iter(looks).buffered(LOOKED_UP_AT_ONCE).try_collect().await?;
+        let known: Vec<_> = stream::iter(lookups).buffered(LOOKED_UP_AT_ONCE).try_collect().await?;
         let mut stale = Vec::new();
-        for (index, result) in known.into_iter().enumerate() {
-            let record = result.and_then(|r| Record::from_result(fetch.kind, fetch.function, &r));
+        for (index, stored) in known.into_iter().enumerate() {
+            let record = stored.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
             let Some(record) = record else { continue };
             let may_be_given = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
             match standing(&record, fetch, now) {
@@ -261,16 +258,16 @@ impl Shared {
         if !fetch.qualifiers.may_be_shared() {
             return Ok(());
         }
-        let key = key(fetch.kind, fetch.function, uri, &fetch.qualifiers);
+        let name = key(fetch.kind, fetch.function, uri, &fetch.qualifiers).into();
         let records = self.records(&fetch.instance);
         // Do not overwrite a usable record written during the fetch: it may be an acknowledged
         // push.
-        let current = records.get(key).await?;
-        let current = current.and_then(|r| Record::from_result(fetch.kind, fetch.function, &r));
+        let current = records.get(Namespace::Assets, &name).await?;
+        let current = current.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
         if current.is_some_and(|current| standing(&current, fetch, now) == Standing::Usable) {
             return Ok(());
         }
-        records.put(key, record.to_result()).await
+        records.put(Namespace::Assets, &name, record.encode()).await
     }
 
     /// Downloads one URL, or revalidates `known`. Returns the content's digest and validators.
@@ -302,8 +299,8 @@ impl Shared {
                 Failed::Aborted,
                 "the server answered 304 to an unconditional request",
             )),
-            (Downloaded::Bytes(spooled, validators), _) => {
-                Ok((self.store_download(fetch, spooled).await?, validators))
+            (Downloaded::Bytes(received, validators), _) => {
+                Ok((self.store_download(fetch, received).await?, validators))
             }
         }
     }
@@ -325,12 +322,12 @@ impl Shared {
     }
 
     /// Stores a download as a blob, or unpacks it into a tree.
-    async fn store_download(&self, fetch: &Fetch, spooled: Spooled) -> Result<Digest, Failure> {
+    async fn store_download(&self, fetch: &Fetch, received: Received) -> Result<Digest, Failure> {
         let cas = self.instances.get(&fetch.instance).cas;
         match fetch.kind {
             Kind::Blob => {
-                let digest = spooled.hashed().digest();
-                cas.put(digest, spooled.hashed().clone().into()).await?;
+                let digest = received.digest();
+                cas.put(digest, received.source()).await?;
                 Ok(digest)
             }
             Kind::Directory => {
@@ -341,7 +338,7 @@ impl Shared {
                 let permit = Arc::clone(&self.unpacking).acquire_owned().await;
                 let permit = permit
                     .map_err(|error| Error::unavailable("unpacking", io::Error::other(error)))?;
-                trees.store_archive(spooled, part, limits, permit).await
+                trees.store_archive(received, part, limits, permit).await
             }
         }
     }

@@ -6,13 +6,12 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    fs::File,
     io::{self, Read, Seek, SeekFrom},
     sync::{Arc, Weak},
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_disk::Disk;
+use bbb_disk::{Disk, Intake, Received};
 use bbb_reapi::{Directory, DirectoryNode, FileName, FileNode, SymlinkNode, ToProto as _};
 use bbb_store::{Cas, Error, Source};
 use bytes::Bytes;
@@ -26,11 +25,10 @@ use tokio::{
 use crate::{
     EntryPath, Qualifiers, Sink, UnpackError, UnpackLimits,
     failure::{Failed, Failure},
-    spool::{Spool, SpoolError, Spooled},
     unpack::unpack,
 };
 
-/// Files up to this size are buffered in memory. Larger ones are spooled to disk.
+/// Files up to this size are buffered in memory. Larger ones are received to disk.
 const SMALL_FILE_BYTES: usize = 512 << 10;
 
 /// The read size for large files.
@@ -64,7 +62,7 @@ impl Trees {
     /// future is dropped, the thread stops at its next read.
     pub(crate) async fn store_archive(
         &self,
-        archive: Spooled,
+        archive: Received,
         part: EntryPath,
         limits: UnpackLimits,
         permit: OwnedSemaphorePermit,
@@ -74,7 +72,7 @@ impl Trees {
         let stored = self.store(part, move |sink| {
             // Release the permit only after the archive is deleted.
             let (_permit, archive) = (permit, archive);
-            let file = File::open(archive.path()).map_err(UnpackError::Unreadable)?;
+            let file = archive.open().map_err(UnpackError::Unreadable)?;
             unpack(CancellableReader { file, wanted }, &limits, sink)
         });
         let stored = stored.await;
@@ -170,7 +168,7 @@ struct Blob {
     digest: Digest,
     source: Source,
     /// Keeps a large blob's scratch file alive until it is stored.
-    _spooled: Option<Spooled>,
+    _received: Option<Received>,
 }
 
 /// Builds a tree from unpacked entries. Reports storage errors through the queue.
@@ -267,33 +265,25 @@ impl TreeSink {
 
     fn queue_bytes(&mut self, bytes: Vec<u8>) -> io::Result<Digest> {
         let digest = Digest::of(self.function, &bytes);
-        self.queue(Blob { digest, source: bytes.into(), _spooled: None })?;
+        self.queue(Blob { digest, source: bytes.into(), _received: None })?;
         Ok(digest)
     }
 
     fn queue_large(&mut self, start: Vec<u8>, rest: &mut dyn Read) -> io::Result<Digest> {
-        let mut spool = self.wait(Spool::new(&self.disk, self.function, None))?;
+        let mut intake = self.wait(Intake::begin(&self.disk, self.function, None))?;
         let mut piece = start;
         while !piece.is_empty() {
             if self.blobs.is_closed() {
                 return Err(stopped());
             }
-            self.wait(spool.write(Bytes::from(piece)))?;
+            self.wait(intake.write(Bytes::from(piece)))?;
             piece = Vec::with_capacity(PIECE_BYTES);
             rest.take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
         }
-        let spooled = self.wait(async {
-            spool.finish().await.map_err(|error| match error {
-                SpoolError::Storage(error) => error,
-                // Unreachable: this spool has no checksum.
-                SpoolError::Checksum(_) => {
-                    Error::unavailable("writing a scratch file", io::Error::other(error))
-                }
-            })
-        })?;
-        let digest = spooled.hashed().digest();
-        let source = spooled.hashed().clone().into();
-        self.queue(Blob { digest, source, _spooled: Some(spooled) })?;
+        let received = self.wait(intake.finish())?;
+        let digest = received.digest();
+        let source = received.source();
+        self.queue(Blob { digest, source, _received: Some(received) })?;
         Ok(digest)
     }
 
@@ -443,9 +433,9 @@ mod tests {
     async fn cancellation_stops_unpacking_and_releases_the_permit() {
         let (_folder, trees) = trees(1 << 30, Failing(AtomicUsize::new(usize::MAX)));
         // A tar end marker followed by 1 TiB of zeros.
-        let mut spool = Spool::new(&trees.disk, Function::Sha256, None).await.unwrap();
-        spool.write(vec![0; 1 << 20].into()).await.unwrap();
-        let archive = spool.finish().await.map_err(|error| error.to_string()).unwrap();
+        let mut intake = Intake::begin(&trees.disk, Function::Sha256, None).await.unwrap();
+        intake.write(vec![0; 1 << 20].into()).await.unwrap();
+        let archive = intake.finish().await.map_err(|error| error.to_string()).unwrap();
         let sparse = std::fs::OpenOptions::new().write(true).open(archive.path()).unwrap();
         sparse.set_len(1 << 40).unwrap();
         let permits = Arc::new(tokio::sync::Semaphore::new(1));

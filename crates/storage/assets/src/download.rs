@@ -7,7 +7,7 @@ use std::{
 };
 
 use bbb_digest::Function;
-use bbb_disk::Disk;
+use bbb_disk::{Disk, Intake, Received};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 use url::{Position, Url};
@@ -17,7 +17,6 @@ use crate::{
     failure::{Failed, Failure},
     origin::Answer,
     redirects::{AttemptError, Tries, follow, refusal},
-    spool::{Spool, SpoolError, Spooled},
 };
 
 /// Longer `ETag` and `Last-Modified` values are ignored.
@@ -41,7 +40,7 @@ pub(crate) struct DownloadRequest<'a> {
 /// The result of a successful download.
 pub(crate) enum Downloaded {
     /// New content.
-    Bytes(Spooled, Validators),
+    Bytes(Received, Validators),
     /// The cached copy is still valid.
     Unchanged(Validators),
 }
@@ -53,9 +52,10 @@ pub(crate) async fn download(
     request: &DownloadRequest<'_>,
     now: SystemTime,
 ) -> Result<Downloaded, Failure> {
-    let spool = Spool::new(disk, request.function, request.integrity.cloned()).await;
+    let intake =
+        Intake::begin(disk, request.function, request.integrity.map(Integrity::function)).await;
     let mut download =
-        Download { origins, request, spool: spool.map_err(Failure::Storage)?, resume: None };
+        Download { origins, request, intake: intake.map_err(Failure::Storage)?, resume: None };
     let mut tries = Tries::new(request.url, origins.bounds(), request.retry_deadline);
     loop {
         match download.attempt(now).await {
@@ -63,15 +63,20 @@ pub(crate) async fn download(
                 return Ok(Downloaded::Unchanged(validators));
             }
             Ok(AttemptOutcome::All(validators)) => {
-                let spooled = download.spool.finish().await.map_err(|error| match error {
-                    SpoolError::Checksum(_) => Failure::new(Failed::Aborted, error.to_string()),
-                    SpoolError::Storage(error) => Failure::Storage(error),
-                });
-                return Ok(Downloaded::Bytes(spooled?, validators));
+                let received = download.intake.finish().await?;
+                verify_checksum(request.integrity, &received)?;
+                return Ok(Downloaded::Bytes(received, validators));
             }
             Err(attempt_error) => tries.again(attempt_error).await?,
         }
     }
+}
+
+fn verify_checksum(integrity: Option<&Integrity>, received: &Received) -> Result<(), Failure> {
+    integrity.map_or(Ok(()), |integrity| integrity.check(&received.checksum())).map_err(|actual| {
+        let what = format!("the checksum is {actual}, which differs from the requested one");
+        Failure::new(Failed::Aborted, what)
+    })
 }
 
 enum AttemptOutcome {
@@ -82,7 +87,7 @@ enum AttemptOutcome {
 struct Download<'a> {
     origins: &'a Origins,
     request: &'a DownloadRequest<'a>,
-    spool: Spool,
+    intake: Intake,
     /// Set if the partial download can be resumed.
     resume: Option<Resume>,
 }
@@ -97,17 +102,19 @@ struct Resume {
 
 impl Download<'_> {
     async fn attempt(&mut self, now: SystemTime) -> Result<AttemptOutcome, AttemptError> {
-        let is_resuming = self.resume.is_some() && self.spool.len() > 0;
+        let is_resuming = self.resume.is_some() && self.intake.size_bytes() > 0;
         let (location, mut answer) = self.follow(is_resuming).await?;
         let resume = resume(&location, &answer);
         let whole_bytes = match answer.status() {
             StatusCode::OK => {
-                self.spool.reset().await?;
+                self.intake.reset().await?;
                 None
             }
             StatusCode::PARTIAL_CONTENT if is_resuming && resume == self.resume => {
-                match total_len_if_remainder(answer.header(header::CONTENT_RANGE), self.spool.len())
-                {
+                match total_len_if_remainder(
+                    answer.header(header::CONTENT_RANGE),
+                    self.intake.size_bytes(),
+                ) {
                     Some(whole_bytes) => Some(whole_bytes),
                     None => {
                         return Err(
@@ -136,7 +143,7 @@ impl Download<'_> {
         self.resume = resume;
         let validators = validators(&answer, now);
         self.receive_body(&mut answer).await?;
-        if whole_bytes.is_some_and(|whole_bytes| whole_bytes != self.spool.len()) {
+        if whole_bytes.is_some_and(|whole_bytes| whole_bytes != self.intake.size_bytes()) {
             return Err(self.restart("the response length differs from its Content-Range"));
         }
         Ok(AttemptOutcome::All(validators))
@@ -163,7 +170,10 @@ impl Download<'_> {
             HeaderMap::new()
         };
         if let Some(resume) = self.resume.as_ref().filter(|_| is_resuming) {
-            headers.insert(header::RANGE, number_header(&format!("bytes={}-", self.spool.len())));
+            headers.insert(
+                header::RANGE,
+                number_header(&format!("bytes={}-", self.intake.size_bytes())),
+            );
             headers.insert(header::IF_RANGE, resume.etag.clone());
         } else if let Some(known) = self.request.known {
             let both = [
@@ -192,21 +202,21 @@ impl Download<'_> {
         };
         let announced =
             answer.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
-        if announced.is_some_and(|len| len.saturating_add(self.spool.len()) > limit_bytes) {
+        if announced.is_some_and(|len| len.saturating_add(self.intake.size_bytes()) > limit_bytes) {
             return Err(too_large());
         }
         loop {
             match answer.next().await {
                 Ok(Some(piece)) => {
-                    if self.spool.len() + piece.len() as u64 > limit_bytes {
+                    if self.intake.size_bytes() + piece.len() as u64 > limit_bytes {
                         return Err(too_large());
                     }
-                    self.spool.write(piece).await?;
+                    self.intake.write(piece).await?;
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => {
                     let mut attempt_error = AttemptError::from(error);
-                    let after = format!("after {} bytes", self.spool.len());
+                    let after = format!("after {} bytes", self.intake.size_bytes());
                     attempt_error.failure = attempt_error.failure.after(&after);
                     return Err(attempt_error);
                 }

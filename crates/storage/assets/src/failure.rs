@@ -152,12 +152,3 @@ impl UriFailures {
         FetchError::Outside { failed, uri, what: self.text }
     }
 }
-
-/// The storage error for failed work on scratch files. A full file system is [`Error::Full`], as it is for uploads.
-pub(crate) fn scratch_error(what: &str, size_bytes: u64, error: io::Error) -> Error {
-    if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-        return Error::unavailable(what, error);
-    }
-    let what = format!("{what}: {error}; free space on the file system of --cache_dir");
-    Error::Full { size_bytes, what }
-}

@@ -28,7 +28,7 @@ use url::Url;
 use crate::{
     EntryPath, Origins, Qualifiers, Sink, UnpackError, UnpackLimits,
     directory::{Trees, part},
-    failure::{Failed, Failure, scratch_error},
+    failure::{Failed, Failure},
     unpack::unpack_tar,
 };
 use program::{Git, GitError, bytes_in};
@@ -221,7 +221,7 @@ impl From<GitError> for Failure {
             }
             GitError::Failed(..) => Self::new(Failed::Aborted, with_causes(&error)),
             GitError::Broken(error) => {
-                Self::Storage(scratch_error("running git", RESERVE_STEP_BYTES, error))
+                Self::Storage(bbb_disk::scratch_error("running git", RESERVE_STEP_BYTES, error))
             }
         }
     }

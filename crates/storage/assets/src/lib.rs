@@ -24,12 +24,11 @@ mod qualifiers;
 mod record;
 mod redirects;
 mod request;
-mod spool;
 mod sri;
 mod unpack;
 mod uri;
 
-pub use assets::{Assets, RecordsOf};
+pub use assets::Assets;
 pub use credentials::Credentials;
 pub use failure::{Failed, Failure, FetchError};
 pub use fetch_policy::{FetchPolicy, IsOwn, Refused};

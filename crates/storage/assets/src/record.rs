@@ -1,13 +1,10 @@
 //! Records map an asset to its content digest and cache metadata. `Assets` reads and writes them.
 //!
-//! Like log pages, a record is stored as an `ActionResult`. It therefore has a result's checksum
-//! and lifetime, and is served only while all referenced blobs exist. The metadata is in
-//! `stdout_raw`.
+//! Each is stored as a named record that references the asset's blobs, and is served only while they all exist.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbb_digest::{Digest, Function};
-use bbb_reapi::{ToProto as _, digest, proto::reapi};
 use prost::Message as _;
 
 use crate::Kind;
@@ -75,7 +72,7 @@ struct RecordMetadata {
 
 impl Record {
     /// Encodes the record for storage.
-    pub(crate) fn to_result(&self) -> reapi::ActionResult {
+    pub(crate) fn encode(&self) -> bbb_store::Record {
         let mut metadata = RecordMetadata {
             version: VERSION,
             since_ms: to_ms(self.since),
@@ -88,43 +85,27 @@ impl Record {
             metadata.last_modified.clone_from(&validators.last_modified);
             metadata.fresh_until_ms = validators.fresh_until.map(to_ms);
         }
-        let file = |digest: &Digest| reapi::OutputFile {
-            digest: Some(digest.to_proto()),
-            ..reapi::OutputFile::default()
-        };
-        let directory = |digest: &Digest| reapi::OutputDirectory {
-            root_directory_digest: Some(digest.to_proto()),
-            ..reapi::OutputDirectory::default()
-        };
-        let mut files: Vec<_> = self.blobs.iter().map(file).collect();
-        let mut directories: Vec<_> = self.directories.iter().map(directory).collect();
+        let mut blobs = self.blobs.clone();
+        let mut directories = self.directories.clone();
         match self.kind {
-            Kind::Blob => files.insert(0, file(&self.content)),
-            Kind::Directory => directories.insert(0, directory(&self.content)),
+            Kind::Blob => blobs.insert(0, self.content),
+            Kind::Directory => directories.insert(0, self.content),
         }
-        reapi::ActionResult {
-            output_files: files,
-            output_directories: directories,
-            stdout_raw: metadata.encode_to_vec(),
-            ..reapi::ActionResult::default()
-        }
+        let unlabelled = blobs.into_iter().map(|digest| (String::new(), digest));
+        bbb_store::Record::new(metadata.encode_to_vec(), unlabelled, directories)
     }
 
     /// Decodes a stored record. Returns `None` if it is malformed or has another version.
-    pub(crate) fn from_result(
+    pub(crate) fn decode(
         kind: Kind,
         function: Function,
-        result: &reapi::ActionResult,
+        stored: &bbb_store::Record,
     ) -> Option<Self> {
-        let metadata = RecordMetadata::decode(&*result.stdout_raw)
+        let metadata = RecordMetadata::decode(stored.value())
             .ok()
             .filter(|metadata| metadata.version == VERSION)?;
-        let parse = |wire: &Option<reapi::Digest>| digest(function, wire.as_ref()?).ok();
-        let files = result.output_files.iter().map(|file| parse(&file.digest));
-        let mut blobs: Vec<Digest> = files.collect::<Option<_>>()?;
-        let roots = result.output_directories.iter();
-        let roots = roots.map(|directory| parse(&directory.root_directory_digest));
-        let mut directories: Vec<Digest> = roots.collect::<Option<_>>()?;
+        let mut blobs = stored.blobs(function)?;
+        let mut directories = stored.trees(function)?;
         let first = match kind {
             Kind::Blob => &mut blobs,
             Kind::Directory => &mut directories,
@@ -228,13 +209,13 @@ mod tests {
         for kind in [Kind::Blob, Kind::Directory] {
             for origin in [Origin::Pushed, validators(Some(150)), validators(None)] {
                 let record = record(kind, origin);
-                let result = record.to_result();
-                assert_eq!(Record::from_result(kind, Function::Blake3, &result), Some(record));
-                assert_eq!(Record::from_result(kind, Function::Sha1, &result), None);
+                let stored = record.encode();
+                assert_eq!(Record::decode(kind, Function::Blake3, &stored), Some(record));
+                assert_eq!(Record::decode(kind, Function::Sha1, &stored), None);
             }
         }
-        let nothing = reapi::ActionResult::default();
-        assert_eq!(Record::from_result(Kind::Blob, Function::Blake3, &nothing), None);
+        let nothing = bbb_store::Record::default();
+        assert_eq!(Record::decode(Kind::Blob, Function::Blake3, &nothing), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     Bucket,
-    existence::Id,
+    existence_cache::ObjectId,
     probe::VERSION_NAME,
     retry::{self, Failure},
     stats::Request,
@@ -69,7 +69,7 @@ impl Bucket {
         }
         let key = self.keys.meta(VERSION_NAME);
         let bucket = Arc::clone(self);
-        let id = Id::of(&key);
+        let id = ObjectId::of(&key);
         let look = async move {
             match bucket.store.head(&key).await {
                 Ok(_) => Ok(true),

@@ -12,7 +12,7 @@
 //! prefix, so 256 prefixes spread the load. Each is also a shard that can be listed separately.
 
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_store::segment;
+use bbb_store::{Namespace, segment};
 use object_store::path::Path;
 
 /// The layout version, which is part of every key.
@@ -51,6 +51,16 @@ impl Kind {
     }
 }
 
+impl From<Namespace> for Kind {
+    fn from(namespace: Namespace) -> Self {
+        match namespace {
+            Namespace::Results => Self::Result,
+            Namespace::LogPages => Self::Log,
+            Namespace::Assets => Self::Asset,
+        }
+    }
+}
+
 /// Builds and parses the keys below one prefix.
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
@@ -85,6 +95,11 @@ impl Keys {
     /// The prefix of all entries of one kind whose hash begins with the byte `shard`.
     pub(crate) fn shard(&self, shard: u8, kind: Kind) -> Path {
         raw(format!("{}/{shard:02x}/{}", self.root, kind.folder()))
+    }
+
+    /// The part of a [shard](Self::shard) that belongs to one instance.
+    pub(crate) fn instance_shard(&self, shard: u8, kind: Kind, instance: &InstanceName) -> Path {
+        raw(format!("{}/{}", self.shard(shard, kind), segment(instance, ESCAPE)))
     }
 
     /// The key of a metadata object. `name` consists of letters, digits, `-` and `/`.

@@ -20,7 +20,10 @@ use std::{
 
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionCache, Cas, Result, blocking, journal::JournalStore};
+use bbb_store::{
+    ActionCache, BackingStore, BackingStores, Cas, Existence, Records, Result, ResultRecords,
+    SharedStore, blocking, journal::JournalStore,
+};
 use object_store::{ObjectStore, path::Path};
 
 mod attempts;
@@ -33,6 +36,7 @@ mod connect;
 mod decompress;
 mod delete;
 mod existence;
+mod existence_cache;
 #[cfg(any(test, feature = "conformance"))]
 pub mod faulty;
 mod fetch;
@@ -52,9 +56,10 @@ mod marks;
 mod object;
 mod parts;
 mod probe;
+mod put;
 mod quarantine;
 mod read;
-mod results;
+mod records;
 mod retention;
 mod retry;
 mod same_key;
@@ -75,7 +80,7 @@ pub use stats::BucketStats;
 pub use store::Objects;
 
 use budget::Budget;
-use existence::Existence;
+use existence_cache::ExistenceCache;
 use identity_check::IdentityCheck;
 use keys::Keys;
 use lifetime::{Lifetime, Policy, Registry};
@@ -128,7 +133,7 @@ pub struct Bucket {
     settings: BucketSettings,
     keys: Keys,
     store: Arc<Store>,
-    existence: Existence,
+    existence: ExistenceCache,
     writes: MergedWrites,
     retention: Mutex<Option<Vec<RetentionFinding>>>,
     budget: Arc<Budget>,
@@ -231,7 +236,7 @@ impl Bucket {
         let budget = Arc::new(Budget::new(settings.buffer_bytes, settings.deadline));
         let policy = settings.expire_after.map_or(Policy::KEEP_ALL, Policy::clamped);
         Self {
-            existence: Existence::new(policy.existence_ttl()),
+            existence: ExistenceCache::new(policy.existence_ttl()),
             registry: Arc::new(Registry::new(&store, &keys, policy)),
             writes: MergedWrites::default(),
             retention: Mutex::default(),
@@ -253,17 +258,12 @@ impl Bucket {
 
     /// The results of an instance. They are not checked to be complete.
     pub fn action_cache(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results::new(self, instance, keys::Kind::Result))
+        Arc::new(ResultRecords(records::BucketRecords::new(self, instance)))
     }
 
-    /// The pages of an instance's logs, which have the form of results.
-    pub fn log_pages(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results::new(self, instance, keys::Kind::Log))
-    }
-
-    /// The records of an instance's remote assets, which have the form of results.
-    pub fn assets(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results::new(self, instance, keys::Kind::Asset))
+    /// The named records of an instance.
+    pub fn records(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Records> {
+        Arc::new(records::BucketRecords::new(self, instance))
     }
 
     /// The store for log journals.
@@ -311,6 +311,18 @@ impl Bucket {
     /// condition.
     pub const fn honours_conditions(&self) -> bool {
         self.honours_conditions
+    }
+}
+
+impl BackingStores for Bucket {
+    fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
+        BackingStore { cas: self.cas(instance), results: self.action_cache(instance) }
+    }
+}
+
+impl SharedStore for Bucket {
+    fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence> {
+        Arc::new(existence::HeadExistence { bucket: self, instance: instance.clone() })
     }
 }
 

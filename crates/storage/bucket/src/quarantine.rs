@@ -7,7 +7,7 @@ use object_store::{ObjectMeta, ObjectStoreExt as _, path::Path};
 
 use super::{
     Bucket,
-    existence::Id,
+    existence_cache::ObjectId,
     object::Damage,
     retry::Failure,
     stats::{Request, add},
@@ -61,7 +61,7 @@ impl Bucket {
         meta: &ObjectMeta,
     ) {
         add(&self.store.counters.damaged, 1);
-        self.existence.bar_damaged(Id::of(key));
+        self.existence.bar_damaged(ObjectId::of(key));
         tracing::warn!(%key, %damage, size_bytes = meta.size, "Bucket object is damaged; moving it to quarantine");
         match self.move_to_quarantine(key, meta).await {
             Ok(()) | Err(Failure::Missing) => {}

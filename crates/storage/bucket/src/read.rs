@@ -20,7 +20,7 @@ use object_store::{ObjectMeta, path::Path};
 use super::{
     Bucket, blocking,
     decompress::{Pulled, Unpacker},
-    existence::Id,
+    existence_cache::ObjectId,
     fetch::{RangeError, Ranges},
     keys::Kind,
     object::{
@@ -44,7 +44,7 @@ pub(super) struct BlobObject {
     pub(super) bucket: Arc<Bucket>,
     pub(super) digest: Digest,
     pub(super) key: Path,
-    pub(super) id: Id,
+    pub(super) id: ObjectId,
 }
 
 impl BlobObject {

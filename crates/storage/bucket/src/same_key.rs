@@ -14,7 +14,7 @@ use object_store::{ObjectStoreExt as _, PutPayload, path::Path};
 use tokio::{sync::Semaphore, time};
 
 use super::{
-    existence::Id,
+    existence_cache::ObjectId,
     keys::Kind,
     retry::{Failure, cause},
     stats::Request,
@@ -24,7 +24,7 @@ use super::{
 
 /// The keys that are being written. The callers' memory reservations bound their number.
 #[derive(Debug, Default)]
-pub(super) struct MergedWrites(Mutex<HashMap<Id, Arc<KeyWrites>>>);
+pub(super) struct MergedWrites(Mutex<HashMap<ObjectId, Arc<KeyWrites>>>);
 
 /// The writes of one key, numbered in the order of their arrival.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ struct State {
 /// One caller's write. The last one of a key removes the key from the table.
 struct QueuedWrite<'a> {
     table: &'a MergedWrites,
-    id: Id,
+    id: ObjectId,
     number: u64,
     writes: Arc<KeyWrites>,
 }
@@ -63,7 +63,7 @@ impl MergedWrites {
         deadline: Duration,
         send: impl FnOnce(PutPayload) -> F,
     ) -> Result<(), Failure> {
-        let queued = self.join(Id::of(key), object);
+        let queued = self.join(ObjectId::of(key), object);
         let writes = &queued.writes;
         let is_first = queued.number == 1;
         let written = async {
@@ -91,7 +91,7 @@ impl MergedWrites {
         })
     }
 
-    fn join(&self, id: Id, object: PutPayload) -> QueuedWrite<'_> {
+    fn join(&self, id: ObjectId, object: PutPayload) -> QueuedWrite<'_> {
         let mut table = lock(&self.0);
         let writes = table.entry(id).or_insert_with(|| {
             Arc::new(KeyWrites { sending: Semaphore::new(1), state: Mutex::default() })

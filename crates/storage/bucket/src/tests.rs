@@ -83,6 +83,10 @@ async fn put(cas: &Arc<dyn Cas>, digest: Digest, bytes: &Bytes) {
 async fn conforms(bucket: Arc<Bucket>) {
     conformance::cas(bucket.cas(&instance("one"))).await;
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
+    if bucket.honours_conditions() {
+        let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
+        conformance::records(&*one, &*other).await;
+    }
     let side = |name| (bucket.cas(&instance(name)), bucket.action_cache(&instance(name)));
     conformance::isolation(side("one"), side("other")).await;
     conformance::isolation(side(""), side("one")).await;

@@ -239,6 +239,7 @@ impl Parts {
                 return work.await;
             }
             tokio::select! {
+                biased;
                 done = &mut work => return done,
                 Some(sent) = self.sending.next() => self.note(sent)?,
             }

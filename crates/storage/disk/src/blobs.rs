@@ -1,4 +1,4 @@
-//! Implements `Cas` for one instance on the local disk. A file is checked before its blob is first
+//! Implements `Cas` and `LocalCache` for one instance on the local disk. A file is checked before its blob is first
 //! served or reported as present.
 
 use std::{
@@ -11,16 +11,17 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent, SourceStream, Wanted,
-    checked::Hashing,
+    Blob, Cas, Content, Encoding, Error, GrowingBlob, LocalCache, Result, Source, SourceContent,
+    SourceStream, Spool, Wanted,
+    checked::{Checked, Hashing},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 
 use super::{
-    SMALL_BLOB_BYTES, blocking, guard::ReadGuard, index::Key, layout::Kind, read::Opened,
-    verify::MetadataCheck, view::View,
+    SMALL_BLOB_BYTES, blocking, growing_blob::GrowingFile, guard::ReadGuard, hashing::UploadHash,
+    index::Key, layout::Kind, read::Opened, spool::SpoolWriter, verify::MetadataCheck, view::View,
 };
 
 /// The most attempts to read a blob whose file changes concurrently.
@@ -68,8 +69,8 @@ impl Cas for DiskCas {
                 }
                 Opened::File(file) => {
                     disk.counters.blob_hits.fetch_add(1, Ordering::Relaxed);
-                    let guard = ReadGuard { pin: Some(pin), checksums };
-                    let file = guard.attach(Arc::new(file), disk.path(&key), range);
+                    let guard = ReadGuard { path: disk.path(&key), pin: Some(pin), checksums };
+                    let file = guard.attach(Arc::new(file), range);
                     return Ok(blob(Content::File(file)));
                 }
                 Opened::Changed => disk.mark_unchecked(&key),
@@ -103,6 +104,46 @@ impl Cas for DiskCas {
         }
         remove_duplicates(&mut missing);
         Ok(missing)
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl LocalCache for DiskCas {
+    fn limit_bytes(&self) -> u64 {
+        self.0.disk.index().limit_bytes()
+    }
+
+    fn touch(&self, digests: &[Digest]) {
+        let Some(instance) = self.0.id() else { return };
+        for digests in digests.chunks(LOOKUPS_AT_ONCE) {
+            let mut index = self.0.disk.index();
+            for digest in digests {
+                index.use_entry(&Key { instance, kind: Kind::Blob, digest: *digest });
+            }
+        }
+    }
+
+    fn mark_read(&self, digest: Digest) {
+        if let Some(key) = self.0.key(Kind::Blob, digest) {
+            self.0.disk.index().read_entry(&key);
+        }
+    }
+
+    async fn put_checked(&self, blob: &Checked) -> Result<()> {
+        self.0.disk.refuse_when_closed()?;
+        let key = self.0.key_to_write(Kind::Blob, blob.digest());
+        self.0.disk.store_bytes(key, vec![blob.bytes().clone()], UploadHash::Skipped).await
+    }
+
+    async fn begin_blob(&self, digest: Digest, hashing: Hashing) -> Result<Box<dyn GrowingBlob>> {
+        self.0.disk.refuse_when_closed()?;
+        let key = self.0.key_to_write(Kind::Blob, digest);
+        Ok(Box::new(GrowingFile::begin(&self.0.disk, key, hashing).await?))
+    }
+
+    async fn spool(&self) -> Result<Box<dyn Spool>> {
+        Ok(Box::new(SpoolWriter::create(&self.0.disk).await?))
     }
 }
 

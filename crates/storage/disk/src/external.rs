@@ -9,12 +9,54 @@ use std::{
 use async_trait::async_trait;
 use bbb_store::Result;
 
-use crate::local::ExternalEntries;
-
 use super::{
     Disk, Reservation,
     index::{ExternalId, charge},
 };
+
+/// Lets other components keep files in the store's folder as external entries. These count against
+/// the store's limit and are evicted in the same LRU order as blobs.
+#[async_trait]
+pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
+    /// Adds an external entry of `bytes`, rounded up to whole blocks, as the most recently used.
+    /// Evicts other entries as needed.
+    ///
+    /// `leave` deletes the entry's files when it is evicted. It runs at most once, on a blocking
+    /// thread and without the index lock, and may be dropped without running. The space counts as
+    /// free when it returns, so it must finish the deletion and release its pins itself. It must
+    /// not wait for space, because reservations wait for it.
+    ///
+    /// # Errors
+    /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
+    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
+
+    /// Reserves space for files that cannot be evicted, until the reservation is dropped. Evicts
+    /// entries as needed.
+    ///
+    /// # Errors
+    /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
+    async fn reserve(&self, bytes: u64) -> Result<Reservation>;
+
+    /// Reports that `bytes` did not fit on the file system despite eviction. The store's health is then "full"
+    /// until that much is free.
+    fn report_full(&self, bytes: u64);
+
+    /// How often the file system has reported lost writes. Files written there before the count last changed
+    /// may read back wrong.
+    fn damage_count(&self) -> u64;
+
+    /// Evicts about `bytes` in LRU order even below the limit; less if the remaining entries are pinned.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`](bbb_store::Error::Unavailable) if the store is stopping.
+    async fn evict(&self, bytes: u64) -> Result<()>;
+
+    /// The size of all entries, without reservations.
+    fn stored_bytes(&self) -> u64;
+
+    /// The store's size limit.
+    fn limit_bytes(&self) -> u64;
+}
 
 /// Implements [`ExternalEntries`] for a [`Disk`].
 #[derive(Debug)]

@@ -186,9 +186,17 @@ pub(super) fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
 
 /// Opens a stored file for reading, without following a symlink or blocking on a special file. The
 /// caller must check the file type.
-pub fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     Ok(File::from(rustix::fs::open(path, flags, Mode::empty())?))
+}
+
+/// Copies a file into the empty file `to`, as a reflink where the file system has them.
+pub(super) fn copy(mut from: File, to: &mut File) -> io::Result<()> {
+    if rustix::fs::ioctl_ficlone(&*to, &from).is_err() {
+        io::copy(&mut from, to)?;
+    }
+    Ok(())
 }
 
 /// Whether a failed read means that the file is damaged: a bad sector (`EIO`), corrupt metadata (`EUCLEAN`), a

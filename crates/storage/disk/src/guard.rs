@@ -1,13 +1,18 @@
 //! Checks reads of the files that the store returns to callers.
 
-use std::{fs::File, io, ops::Range, path::PathBuf, sync::Arc};
+use std::{fmt, fs::File, io, ops::Range, path::PathBuf, sync::Arc};
 
 use bbb_store::{Error, FileGuard, PinnedFile};
 
-use super::{checksums::Checksums, file::is_damage, read::Pin};
+use super::{
+    checksums::Checksums,
+    file::{self, is_damage},
+    read::Pin,
+};
 
 /// Verifies reads of an unconfirmed file, and drops a blob whose file turns out to be damaged.
 pub(super) struct ReadGuard {
+    pub(super) path: PathBuf,
     /// None for a file that is not in the index.
     pub(super) pin: Option<Pin>,
     /// None if the file was confirmed when it was opened.
@@ -16,12 +21,22 @@ pub(super) struct ReadGuard {
 
 impl ReadGuard {
     /// Hands out a range of an open file under this guard.
-    pub(super) fn attach(self, file: Arc<File>, path: PathBuf, range: Range<u64>) -> PinnedFile {
-        PinnedFile { file, path: Arc::new(path), range, pin: Arc::new(self), fallback: None }
+    pub(super) fn attach(self, file: Arc<File>, range: Range<u64>) -> PinnedFile {
+        PinnedFile::new(file, range, Arc::new(self))
+    }
+}
+
+impl fmt::Display for ReadGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.display().fmt(f)
     }
 }
 
 impl FileGuard for ReadGuard {
+    fn copy_to(&self, to: &mut File) -> io::Result<()> {
+        file::copy(file::open(&self.path)?, to)
+    }
+
     fn is_confirmed(&self) -> bool {
         self.checksums.is_none()
     }

@@ -13,8 +13,8 @@
 //!
 //! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
 //! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
-//! writes that never reached the device. `blobs` and `results` implement the storage traits for one
-//! instance; `external` accounts for files that other components keep in the folder. See
+//! writes that never reached the device. `blobs`, `records` and `links` implement the storage traits for one
+//! instance, and `queue` keeps the pending write-backs; `external` accounts for files that other components keep in the folder. See
 //! `docs/durability.md`.
 
 mod batcher;
@@ -24,23 +24,25 @@ mod evictions;
 mod external;
 mod file;
 mod free_space;
-mod growing;
+mod growing_blob;
 mod guard;
 mod hashing;
 mod health;
 mod index;
 mod input;
+mod intake;
 mod layout;
 mod links;
 mod load;
-mod local;
+mod queue;
 mod read;
-mod results;
+mod records;
 mod scan;
 mod scrub;
 mod small;
 mod snapshot;
 mod space;
+mod spool;
 mod state;
 mod synced;
 mod verify;
@@ -61,7 +63,10 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionCache, ActionResult, Cas, Error, Result, blocking};
+use bbb_store::{
+    ActionCache, ActionResult, Cas, Error, LocalCache, LocalFiles, LocalStore, QueueStore, Records,
+    Result, ResultRecords, blocking,
+};
 use quick_cache::{Weighter, sync::Cache};
 use tokio::sync::{Notify, watch};
 
@@ -72,13 +77,10 @@ use snapshot::Snapshot;
 use view::{Segments, View};
 
 pub use evictions::Eviction;
-pub use external::{ExternalEntry, ExternalPin};
-pub use file::open as open_stored;
-pub use growing::{Growing, Spool};
+pub use external::{ExternalEntries, ExternalEntry, ExternalPin};
 pub use health::DiskHealth;
 pub use input::{input_mode, input_mtime};
-pub use local::{ExternalEntries, LocalFile, LocalFiles};
-pub use results::{decode as decode_result, encode as encode_result};
+pub use intake::{Intake, Received, scratch_error};
 pub use space::Reservation;
 pub use state::OpenError;
 pub use state::write_durably;
@@ -134,6 +136,8 @@ pub struct Disk {
     path_locks: [Mutex<()>; LOCK_STRIPES],
     /// Locks, striped by digest, that let concurrent callers share one hash or copy of a file.
     check_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
+    /// Makes the check and the write of `Records::put_if_absent` one step.
+    conditional_write: Arc<tokio::sync::Mutex<()>>,
     writers: writers::Writers,
     lanes: hashing::Lanes,
     /// Held for one batch of evictions, until its files are gone even if the caller stops waiting.
@@ -251,6 +255,7 @@ impl Disk {
             closed: AtomicBool::new(false),
             path_locks: [const { Mutex::new(()) }; LOCK_STRIPES],
             check_locks: [const { tokio::sync::Mutex::const_new(()) }; LOCK_STRIPES],
+            conditional_write: Arc::default(),
             writers: writers::Writers::new(),
             lanes: hashing::Lanes::new(),
             eviction: Arc::default(),
@@ -275,20 +280,15 @@ impl Disk {
     /// The results of an instance. Wrap them in [`Complete`](bbb_store::Complete) to check that their
     /// blobs exist.
     pub fn action_cache(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results(View::new(self, instance)))
+        Arc::new(ResultRecords(records::DiskRecords::new(self, instance)))
     }
 
-    /// The pages of an instance's logs, which have the form of results. No client reaches them.
-    pub fn log_pages(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results(View::beside(self, instance, "log")))
+    /// The named records of an instance.
+    pub fn records(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Records> {
+        Arc::new(records::DiskRecords::new(self, instance))
     }
 
-    /// The records of an instance's remote assets, which have the form of results.
-    pub fn assets(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(results::Results(View::beside(self, instance, "asset")))
-    }
-
-    /// The blobs of an instance as files to be hard-linked.
+    /// The blobs of an instance, for placing them in folders on this file system.
     pub fn local_files(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn LocalFiles> {
         Arc::new(links::Links(View::new(self, instance)))
     }
@@ -304,9 +304,12 @@ impl Disk {
         self.layout.scratch()
     }
 
-    /// The folder of the write-back journal. Its files are never evicted.
-    pub fn queue_dir(&self) -> PathBuf {
-        self.layout.queue()
+    /// Opens the queue of pending write-backs.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if its folder cannot be read or written.
+    pub async fn write_back_queue(self: &Arc<Self>) -> Result<Arc<dyn QueueStore>> {
+        Ok(Arc::new(queue::DiskQueue::open(self).await?))
     }
 
     /// The folder of the store.
@@ -393,6 +396,12 @@ impl Disk {
         } else {
             Ok(())
         }
+    }
+}
+
+impl LocalStore for Disk {
+    fn local_cache(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn LocalCache> {
+        Arc::new(blobs::DiskCas(View::new(&self, instance)))
     }
 }
 

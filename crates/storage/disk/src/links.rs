@@ -15,9 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_store::{Error, Result};
-
-use crate::{LocalFile, LocalFiles};
+use bbb_store::{Error, LocalFiles, PinnedBlob, Result};
 
 use super::{
     Disk, Reservation, blocking,
@@ -45,30 +43,35 @@ pub(super) struct Links(pub(super) View);
 
 #[async_trait]
 impl LocalFiles for Links {
-    async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn LocalFile>> {
-        let disk = &self.0.disk;
+    async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         let kind = if executable { Kind::Executable } else { Kind::Blob };
         if digest.is_empty() {
             return Ok(Arc::new(EmptyFile { kind }));
         }
+        Ok(Arc::new(self.pin_file(digest, kind).await?))
+    }
+}
+
+impl Links {
+    /// Pins the file of a blob that is not empty.
+    pub(super) async fn pin_file(&self, digest: Digest, kind: Kind) -> Result<Linkable> {
+        let disk = &self.0.disk;
         for _ in 0..ATTEMPTS {
             let Some(blob) = self.0.find_to_read(Kind::Blob, digest).await? else { break };
             let key = Key { kind, ..blob };
-            if executable {
+            if kind == Kind::Executable {
                 let Some(_source) = disk.pin(&blob) else { continue };
                 self.ensure_executable_copy(blob, key).await?;
             }
             let checksums = disk.write_out.checksums(&key);
             let Some(pin) = disk.pin(&key) else { continue };
             if checksums.is_none() || self.is_intact(key, checksums).await? {
-                return Ok(Arc::new(Linkable(pin)));
+                return Ok(Linkable(pin));
             }
         }
         Err(Error::Missing(digest))
     }
-}
 
-impl Links {
     /// Verifies an unconfirmed file, because reads through a link bypass the store.
     async fn is_intact(&self, key: Key, checksums: Option<Arc<Checksums>>) -> Result<bool> {
         let disk = &self.0.disk;
@@ -80,8 +83,8 @@ impl Links {
                 return Ok(false);
             }
         };
-        let guard = ReadGuard { pin: disk.pin(&key), checksums };
-        let file = guard.attach(file, disk.path(&key), 0..key.digest.size_bytes());
+        let guard = ReadGuard { path: disk.path(&key), pin: disk.pin(&key), checksums };
+        let file = guard.attach(file, 0..key.digest.size_bytes());
         match blocking("verifying a blob", move || file.verify_blocking()).await {
             Err(Error::Missing(_)) => Ok(false),
             verified => verified.map(|()| true),
@@ -139,12 +142,9 @@ impl Disk {
     }
 
     /// A sealed temporary copy of a file.
-    fn copy_of(&self, mut from: File, key: &Key) -> io::Result<Temporary> {
+    fn copy_of(&self, from: File, key: &Key) -> io::Result<Temporary> {
         let (mut to, temporary) = Temporary::create(self)?;
-        // Use a reflink where the file system supports it.
-        if rustix::fs::ioctl_ficlone(&to, &from).is_err() {
-            io::copy(&mut from, &mut to)?;
-        }
+        file::copy(from, &mut to)?;
         file::seal(&to, key.kind, self.mtime)?;
         Ok(temporary)
     }
@@ -169,13 +169,13 @@ impl Disk {
 
 /// A pinned file of the store. It holds only the pin, because staging keeps one for every file of a
 /// tree.
-struct Linkable(Pin);
+pub(super) struct Linkable(Pin);
 
 #[cfg(test)]
 pub(super) const LINKABLE_BYTES: usize = size_of::<Linkable>();
 
-impl LocalFile for Linkable {
-    fn link(&self, to: &Path) -> Result<()> {
+impl PinnedBlob for Linkable {
+    fn place_at(&self, to: &Path) -> Result<()> {
         let key = self.0.key()?;
         self.link_as_stored(to)?;
         // Through the link, because a put may have replaced the store's file.
@@ -184,8 +184,11 @@ impl LocalFile for Linkable {
             .or_else(|error| fs::remove_file(to).and(Err(error)))
             .map_err(|error| Error::unavailable(format!("linking {}", to.display()), error))
     }
+}
 
-    fn link_as_stored(&self, to: &Path) -> Result<()> {
+impl Linkable {
+    /// Creates a hard link that no action sees; blocks. The file keeps its time, which saves hashing it after a restart.
+    pub(super) fn link_as_stored(&self, to: &Path) -> Result<()> {
         let disk = self.0.disk();
         let key = &self.0.key()?;
         let path = disk.path(key);
@@ -237,8 +240,8 @@ struct EmptyFile {
     kind: Kind,
 }
 
-impl LocalFile for EmptyFile {
-    fn link(&self, to: &Path) -> Result<()> {
+impl PinnedBlob for EmptyFile {
+    fn place_at(&self, to: &Path) -> Result<()> {
         let file: io::Result<File> = OpenOptions::new().write(true).create_new(true).open(to);
         file.and_then(|file| set_input_metadata(&file, self.kind))
             .map_err(|error| Error::unavailable(format!("creating {}", to.display()), error))

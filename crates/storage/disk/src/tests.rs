@@ -26,6 +26,15 @@ struct Store {
 }
 
 impl Store {
+    async fn grow(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Result<Box<dyn bbb_store::GrowingBlob>> {
+        let cache = Arc::clone(&self.disk).local_cache(instance);
+        cache.begin_blob(digest, bbb_store::checked::Hashing::Needed).await
+    }
+
     fn open(dir: &Path, limit_bytes: u64) -> Self {
         let settings = DiskSettings::new(dir, limit_bytes);
         Self::open_with(DiskSettings { scrub_bytes_per_second: 0, ..settings })
@@ -152,6 +161,8 @@ async fn conforms() {
     let store = Store::open(dir.path(), 1 << 30);
     conformance::cas(store.cas()).await;
     conformance::action_cache(store.results()).await;
+    let [one, other] = ["one", "one%log"].map(|name| store.disk.records(&name.parse().unwrap()));
+    conformance::records(&*one, &*other).await;
     let names = ["", "a", "a/b", "a%2Fb"].map(|name| name.parse::<InstanceName>().unwrap());
     let sides = names.map(|name| (store.disk.cas(&name), store.disk.action_cache(&name)));
     for (at, one) in sides.iter().enumerate() {
@@ -364,9 +375,10 @@ async fn large_blob_is_returned_as_its_stored_file() {
     let range = Wanted::part(5, Some(10));
     let blob = store.cas().get(digest, range).await.unwrap();
     let Content::File(file) = blob.content else { panic!("{blob:?}") };
-    assert_eq!(*file.path, store.path(Kind::Blob, digest));
+    let path = store.path(Kind::Blob, digest);
+    assert!(format!("{file:?}").contains(path.to_str().unwrap()), "{file:?}");
     assert_eq!(file.range, 5..15);
-    assert_eq!(file.path.metadata().unwrap().permissions().mode() & 0o7777, 0o444);
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o7777, 0o444);
 }
 
 #[tokio::test(flavor = "multi_thread")]

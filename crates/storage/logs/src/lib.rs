@@ -30,7 +30,6 @@ use futures::stream::BoxStream;
 
 pub use journal::JournalFolder;
 pub use local::{ActionLogs, LocalLogs, LogStores};
-pub use pages::PagesOf;
 
 /// Log errors, classified by how the caller should react.
 #[derive(Debug, thiserror::Error)]

@@ -24,7 +24,7 @@ use super::{
     LogBytes, LogError, LogPiece, Logs, Written,
     growing::{Growing, LogStatus},
     journal::{Journal, MIN_LOG_AGE},
-    pages::{Pages, PagesOf},
+    pages::Pages,
     tail,
     writer::{Totals, Writer},
 };
@@ -44,10 +44,8 @@ const JOURNAL_WITHIN: Duration = Duration::from_secs(1);
 /// The minimum pause between entries when there is no backlog, however slow the store is.
 const MIN_JOURNAL_PERIOD: Duration = Duration::from_millis(500);
 
-/// The stores that logs use besides the CAS.
+/// The stores that logs use besides those of their instance.
 pub struct LogStores {
-    /// Returns the page store of an instance.
-    pub pages: PagesOf,
     /// The journal store.
     pub journals: Arc<dyn JournalStore>,
     /// Reserves disk cache space for client-written logs.
@@ -96,8 +94,8 @@ impl LocalLogs {
             _ => fs::create_dir_all(&folder)?,
         }
         let host = LogHost::of_node(node);
-        let LogStores { pages, journals, external_entries } = stores;
-        let pages = Pages::new(pages);
+        let LogStores { journals, external_entries } = stores;
+        let pages = Pages::new(Arc::clone(&instances));
         let journal = Arc::new(Journal::new(host, journals));
         let written = Arc::default();
         let table = Mutex::default();

@@ -4,8 +4,8 @@
 //! many short actions share one request. A group's pages are numbered, and readers scan them in
 //! order.
 //!
-//! A page is an `ActionResult` with one file per log, under a key derived from the log's name. It
-//! has the checksum and lifetime of a result, so it expires before the blobs it references.
+//! A page is a named record with one labelled blob per log, under a name derived from the group. Like
+//! every record, it expires before the blobs it references.
 
 use std::{
     collections::BTreeMap,
@@ -14,8 +14,8 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_reapi::{LogHost, LogId, LogResource, ToProto as _, proto::reapi};
-use bbb_store::{ActionCache, Result};
+use bbb_reapi::{LogHost, LogId, LogResource};
+use bbb_store::{Instances, Namespace::LogPages, Record, RecordName, Result};
 
 /// The maximum number of logs queued for a page. Further logs can be found only while the node has
 /// their digests in memory.
@@ -27,14 +27,11 @@ const MAX_IN_PAGE: usize = 4096;
 /// The maximum number of pages per group.
 const MAX_PAGES: u32 = 1024;
 
-/// Returns the page store of an instance.
-pub type PagesOf = Box<dyn Fn(&InstanceName) -> Arc<dyn ActionCache> + Send + Sync>;
-
 /// The instance, node and start second that the logs of a page share.
 type Group = (InstanceName, LogHost, u32);
 
 pub(super) struct Pages {
-    store_for: PagesOf,
+    instances: Arc<Instances>,
     pending: Mutex<PendingLogs>,
 }
 
@@ -45,8 +42,8 @@ struct PendingLogs {
 }
 
 impl Pages {
-    pub(super) fn new(store_for: PagesOf) -> Self {
-        Self { store_for, pending: Mutex::default() }
+    pub(super) fn new(instances: Arc<Instances>) -> Self {
+        Self { instances, pending: Mutex::default() }
     }
 
     /// Queues a log for the next flush. Returns false if the queue is full.
@@ -85,20 +82,16 @@ impl Pages {
     }
 
     async fn write(&self, group: &Group, logs: &[(LogId, Digest)]) -> Result<()> {
-        let pages = (self.store_for)(&group.0);
+        let pages = self.instances.get(&group.0).records;
         let mut number = 0;
         // Skip existing pages, from this run or a previous one.
-        while number < MAX_PAGES && pages.get(key(group, number)).await?.is_some() {
+        while number < MAX_PAGES && pages.get(LogPages, &page_name(group, number)).await?.is_some()
+        {
             number += 1;
         }
-        let files = logs.iter().map(|(log, digest)| reapi::OutputFile {
-            path: name(*log, digest.function()),
-            digest: Some(digest.to_proto()),
-            ..reapi::OutputFile::default()
-        });
-        let page =
-            reapi::ActionResult { output_files: files.collect(), ..reapi::ActionResult::default() };
-        pages.put(key(group, number), page).await
+        let blobs = logs.iter().map(|(log, digest)| (label(*log, digest.function()), *digest));
+        let page = Record::new(Vec::new(), blobs, []);
+        pages.put(LogPages, &page_name(group, number), page).await
     }
 
     /// Looks up the digest of a finished log in the queue and the stored pages.
@@ -109,10 +102,12 @@ impl Pages {
         {
             return Ok(Some(*digest));
         }
-        let pages = (self.store_for)(&log.instance);
+        let pages = self.instances.get(&log.instance).records;
         for number in 0..MAX_PAGES {
-            let Some(page) = pages.get(key(&group, number)).await? else { return Ok(None) };
-            let found = page.output_files.iter().find_map(|file| digest_of(log.id, file));
+            let Some(page) = pages.get(LogPages, &page_name(&group, number)).await? else {
+                return Ok(None);
+            };
+            let found = page.find_blob(|label| function_if_labelled(log.id, label));
             if found.is_some() {
                 return Ok(found);
             }
@@ -129,20 +124,18 @@ fn group(log: &LogResource) -> Group {
     (log.instance.clone(), log.id.host, log.id.began())
 }
 
-/// The file name of a log in a page, which also records the digest function.
-fn name(log: LogId, function: Function) -> String {
+/// The label of a log in a page, which also records the digest function.
+fn label(log: LogId, function: Function) -> String {
     format!("{log}/{function}")
 }
 
-/// Returns the digest of `file` if it is the entry for `log`.
-fn digest_of(log: LogId, file: &reapi::OutputFile) -> Option<Digest> {
-    let (id, function) = file.path.split_once('/')?;
-    let function = Function::from_name(function).filter(|_| LogId::parse(id) == Some(log))?;
-    bbb_reapi::digest(function, file.digest.as_ref()?).ok()
+/// The digest function in `label`, if that is the label of `log`.
+fn function_if_labelled(log: LogId, label: &str) -> Option<Function> {
+    let (id, function) = label.split_once('/')?;
+    Function::from_name(function).filter(|_| LogId::parse(id) == Some(log))
 }
 
-/// The action cache key of a page. No real action has this digest.
-fn key((_, host, began): &Group, number: u32) -> Digest {
+fn page_name((_, host, began): &Group, number: u32) -> RecordName {
     let name = format!("log page {:016x} {began:08x} {number}", host.0);
-    Digest::of(Function::Sha256, name.as_bytes())
+    Digest::of(Function::Sha256, name.as_bytes()).into()
 }

@@ -11,39 +11,17 @@ use bbb_digest::{Digest, Function};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, CasExt as _, Complete, HashedFile, Instances,
-    Result as Stored, Source, SourceContent, Stores, TreeCache, Trees, Wanted,
-    conformance::one_thread, journal::JournalStore,
+    Blob, Cas, CasExt as _, Complete, HashedFile, Instances, Namespace, Result as Stored, Source,
+    SourceContent, Stores, TreeCache, Trees, Wanted, conformance::one_thread,
+    journal::JournalStore,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
 
-#[derive(Debug, Default)]
-struct MemoryPages(Mutex<HashMap<Digest, Arc<ActionResult>>>);
-
-impl fmt::Display for MemoryPages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("shelf")
-    }
-}
-
-#[async_trait]
-impl ActionCache for MemoryPages {
-    async fn get(&self, action: Digest) -> Stored<Option<Arc<ActionResult>>> {
-        Ok(self.0.lock().unwrap().get(&action).cloned())
-    }
-
-    async fn put(&self, action: Digest, result: ActionResult) -> Stored<()> {
-        self.0.lock().unwrap().insert(action, Arc::new(result));
-        Ok(())
-    }
-}
-
 struct Rig {
     folder: tempfile::TempDir,
     instances: Arc<Instances>,
-    page_store: Arc<MemoryPages>,
     logs: Option<Arc<LocalLogs>>,
     group: TaskGroup,
     disk: Arc<Disk>,
@@ -67,10 +45,9 @@ impl Rig {
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
             let complete =
                 Complete::new(near.action_cache(name), Arc::clone(&cas), Arc::clone(&trees));
-            Stores { cas, action_cache: Arc::new(complete), trees }
+            Stores { cas, action_cache: Arc::new(complete), records: near.records(name), trees }
         }));
-        let page_store = Arc::new(MemoryPages::default());
-        let mut rig = Self { folder, instances, page_store, logs: None, group, disk };
+        let mut rig = Self { folder, instances, logs: None, group, disk };
         rig.logs = Some(rig.start_logs("a", &rig.group));
         rig
     }
@@ -81,13 +58,10 @@ impl Rig {
 
     /// Starts the logs of a node that shares this rig's stores.
     fn start_logs(&self, node: &str, group: &TaskGroup) -> Arc<LocalLogs> {
-        let page_store = Arc::clone(&self.page_store);
         let folder = self.folder.path().join(node);
-        let pages = move |_: &InstanceName| Arc::clone(&page_store) as Arc<dyn ActionCache>;
         let external_entries = self.disk.external_entries();
         let leaving = group.stop();
-        let stores =
-            LogStores { pages: Box::new(pages), journals: self.journals(), external_entries };
+        let stores = LogStores { journals: self.journals(), external_entries };
         let instances = Arc::clone(&self.instances);
         LocalLogs::start(node, folder, instances, stores, group, leaving).unwrap()
     }
@@ -153,7 +127,8 @@ async fn action_log_streams_live_and_is_later_readable_through_another_node() {
     rig.group.shut_down(std::time::Duration::from_secs(5)).await;
     let group = TaskGroup::new("after");
     let other = rig.start_logs("b", &group);
-    assert_eq!(rig.page_store.0.lock().unwrap().len(), 1);
+    let records = rig.instances.get(&InstanceName::default()).records;
+    assert_eq!(records.list(Namespace::LogPages, "").await.unwrap().len(), 1);
     assert_eq!(all(other.read(&name, 0).await.unwrap()).await.unwrap(), b"one two");
     assert_eq!(all(other.read(&empty, 0).await.unwrap()).await.unwrap(), b"");
 }

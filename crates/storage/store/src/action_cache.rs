@@ -1,4 +1,4 @@
-//! The trait that every action cache tier and layer implements.
+//! The trait that every action cache layer implements, and its implementation over named records.
 
 use std::{fmt, sync::Arc};
 
@@ -7,7 +7,7 @@ use bbb_digest::Digest;
 
 pub use bbb_reapi::proto::reapi::ActionResult;
 
-use crate::Result;
+use crate::{Namespace, Record, Records, Result};
 
 /// Stores action results by action digest.
 ///
@@ -27,4 +27,29 @@ pub trait ActionCache: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// [`Error::Full`](crate::Error::Full) if there is no space,
     /// [`Error::Unavailable`](crate::Error::Unavailable) on any other fault.
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()>;
+}
+
+/// The action cache that the namespace [`Namespace::Results`] of a store forms.
+#[derive(Debug)]
+pub struct ResultRecords<R>(pub R);
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<R: Records> ActionCache for ResultRecords<R> {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        let name = action.into();
+        let record = self.0.get(Namespace::Results, &name).await?;
+        Ok(record.map(|record| record.into_message(&name)))
+    }
+
+    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
+        let record = Record::from_message(Arc::new(result));
+        self.0.put(Namespace::Results, &action.into(), record).await
+    }
+}
+
+impl<R: Records> fmt::Display for ResultRecords<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
 }

@@ -1,6 +1,6 @@
 //! The request and response types of `Cas::get`.
 
-use std::{fmt, fs::File, io, ops::Range, path::PathBuf, sync::Arc};
+use std::{fmt, fs::File, io, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -37,26 +37,37 @@ pub enum Content {
     Stream(BoxStream<'static, Result<Bytes>>),
 }
 
-/// An open local file that holds a whole uncompressed blob and is pinned against eviction.
+/// A whole uncompressed blob on the local disk, open for reading and pinned against eviction.
 #[derive(Clone)]
 pub struct PinnedFile {
-    /// The open file. Its offset is shared, so use positional reads.
-    pub file: Arc<File>,
-    /// The file's path. Callers may link to the file but must never write to it.
-    pub path: Arc<PathBuf>,
+    /// Its offset is shared, so reads are positional.
+    pub(crate) file: Arc<File>,
     /// The requested byte range.
     pub range: Range<u64>,
-    /// Keeps the file from eviction until dropped, and checks reads of it.
-    pub pin: Arc<dyn FileGuard>,
+    pub(crate) guard: Arc<dyn FileGuard>,
     /// Another source of the same bytes, used if the file cannot be read.
     pub fallback: Option<Arc<Fallback>>,
+}
+
+impl PinnedFile {
+    /// For stores: hands out a range of an open file.
+    pub fn new(file: Arc<File>, range: Range<u64>, guard: Arc<dyn FileGuard>) -> Self {
+        Self { file, range, guard, fallback: None }
+    }
 }
 
 /// Streams a range of a blob, decoded.
 type Fallback = dyn Fn(Range<u64>) -> BoxStream<'static, Result<Bytes>> + Send + Sync;
 
-/// The store's side of a [`PinnedFile`].
-pub trait FileGuard: Send + Sync {
+/// The store's side of a [`PinnedFile`]: it prevents eviction until it is dropped, and checks reads. `Display` names
+/// the file in errors.
+pub trait FileGuard: Send + Sync + fmt::Display {
+    /// Copies the whole blob into the empty file `to`, without checks; blocks.
+    ///
+    /// # Errors
+    /// If the blob cannot be read or `to` cannot be written.
+    fn copy_to(&self, to: &mut File) -> io::Result<()>;
+
     /// Whether the file is known to be on the device, so that reads need no verification.
     fn is_confirmed(&self) -> bool;
 
@@ -108,7 +119,7 @@ impl Wanted {
 
 impl fmt::Debug for PinnedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PinnedFile").field("path", &self.path).field("range", &self.range).finish()
+        write!(f, "PinnedFile({}, {:?})", self.guard, self.range)
     }
 }
 

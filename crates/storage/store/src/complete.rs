@@ -1,25 +1,36 @@
-//! Completeness checking for action results and asset records.
+//! Completeness checking: a layer for action results and other records.
 
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
 
-use crate::{ActionCache, ActionResult, Cas, Error, Result, Trees, trees::TreeError};
+use crate::{
+    ActionCache, ActionResult, Cas, Error, Namespace, Record, RecordName, Records, Result, Trees,
+    trees::TreeError,
+};
 
-/// An action cache layer that stores and serves a result only if all the blobs it references are in
-/// the CAS. Serving a result counts as a use of those blobs.
-pub struct Complete {
-    results: Arc<dyn ActionCache>,
+/// Wraps an [`ActionCache`] or [`Records`]. It stores and serves an entry only if all the blobs that the entry
+/// references are in the CAS. Serving an entry counts as a use of those blobs.
+///
+/// References must have the digest function of the entry's key.
+pub struct Complete<T: ?Sized = dyn ActionCache> {
+    entries: Arc<T>,
     cas: Arc<dyn Cas>,
     trees: Arc<Trees>,
     on_incomplete: Box<dyn Fn(Digest) + Send + Sync>,
 }
 
+/// The blobs that an entry references, and those among them that are not stored.
+struct References {
+    all: Vec<Digest>,
+    missing: Vec<Digest>,
+}
+
 impl Complete {
     /// Wraps `results`. `trees` must read from `cas`.
     pub fn new(results: Arc<dyn ActionCache>, cas: Arc<dyn Cas>, trees: Arc<Trees>) -> Self {
-        Self { results, cas, trees, on_incomplete: Box::new(|_| ()) }
+        Self { entries: results, cas, trees, on_incomplete: Box::new(|_| ()) }
     }
 
     /// Calls `report` with each action whose result is withheld because a blob is missing.
@@ -27,17 +38,52 @@ impl Complete {
     pub fn on_incomplete(self, report: impl Fn(Digest) + Send + Sync + 'static) -> Self {
         Self { on_incomplete: Box::new(report), ..self }
     }
+}
 
-    /// Lists the blobs that a result references and finds the missing ones. Counts as a use of the
-    /// rest.
-    async fn look_up(&self, action: Digest, result: &ActionResult) -> Result<Needs> {
-        match self.trees.closure(action, result).await {
-            Ok(needed) => {
-                let missing = self.touch(&needed).await?;
-                Ok(Needs { needed, missing })
+impl Complete<dyn Records> {
+    /// Wraps `records`. `trees` must read from `cas`.
+    pub fn records(records: Arc<dyn Records>, cas: Arc<dyn Cas>, trees: Arc<Trees>) -> Self {
+        Self { entries: records, cas, trees, on_incomplete: Box::new(|_| ()) }
+    }
+}
+
+impl<T: ?Sized> Complete<T> {
+    /// Whether an entry that was read may be served.
+    async fn is_complete(&self, action: Digest, result: &ActionResult) -> Result<bool> {
+        match self.references(action, result).await {
+            Ok(References { missing, .. }) if missing.is_empty() => Ok(true),
+            Ok(References { missing, .. }) => {
+                tracing::debug!(%action, missing = missing.len(), "Result references missing blobs; reporting a miss");
+                (self.on_incomplete)(action);
+                Ok(false)
+            }
+            // A result with invalid messages can never be served, so treat it as a miss.
+            Err(Error::Unreadable { digest, what }) => {
+                tracing::warn!(%action, %digest, what, "Result is unreadable; reporting a miss");
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the blobs of an entry that is about to be written, or [`Error::Incomplete`].
+    ///
+    /// Touch them again after the write, so that an LRU store evicts the entry before them. A read detects any blob
+    /// that was lost in between.
+    async fn require(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
+        let References { all, missing } = self.references(key, entry).await?;
+        if missing.is_empty() { Ok(all) } else { Err(Error::Incomplete(missing)) }
+    }
+
+    /// Counts as a use of the blobs that exist.
+    async fn references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
+        match self.trees.closure(key, entry).await {
+            Ok(all) => {
+                let missing = self.touch(&all).await?;
+                Ok(References { all, missing })
             }
             Err(TreeError::Storage(Error::Missing(digest))) => {
-                Ok(Needs { needed: vec![digest], missing: vec![digest] })
+                Ok(References { all: vec![digest], missing: vec![digest] })
             }
             Err(TreeError::Storage(error)) => Err(error),
             Err(TreeError::Invalid { digest, invalid }) => {
@@ -52,52 +98,63 @@ impl Complete {
     }
 }
 
-struct Needs {
-    needed: Vec<Digest>,
-    missing: Vec<Digest>,
-}
-
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for Complete {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let Some(result) = self.results.get(action).await? else { return Ok(None) };
-        match self.look_up(action, &result).await {
-            Ok(Needs { missing, .. }) if missing.is_empty() => Ok(Some(result)),
-            Ok(Needs { missing, .. }) => {
-                tracing::debug!(%action, missing = missing.len(), "Result references missing blobs; reporting a miss");
-                (self.on_incomplete)(action);
-                Ok(None)
-            }
-            // A result with invalid messages can never be served, so treat it as a miss.
-            Err(Error::Unreadable { digest, what }) => {
-                tracing::warn!(%action, %digest, what, "Result is unreadable; reporting a miss");
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
+        let Some(result) = self.entries.get(action).await? else { return Ok(None) };
+        Ok(self.is_complete(action, &result).await?.then_some(result))
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        let Needs { needed, missing } = self.look_up(action, &result).await?;
-        if !missing.is_empty() {
-            return Err(Error::Incomplete(missing));
-        }
-        self.results.put(action, result).await?;
-        // Touch the blobs again, so that an LRU store evicts the result before them. `get` detects
-        // any blob that was lost in between.
-        self.touch(&needed).await?;
-        Ok(())
+        let blobs = self.require(action, &result).await?;
+        self.entries.put(action, result).await?;
+        self.touch(&blobs).await.map(drop)
     }
 }
 
-impl fmt::Display for Complete {
+/// An incomplete record keeps its name: it is listed, and `put_if_absent` does not replace it.
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Records for Complete<dyn Records> {
+    async fn get(&self, namespace: Namespace, name: &RecordName) -> Result<Option<Record>> {
+        let Some(record) = self.entries.get(namespace, name).await? else { return Ok(None) };
+        Ok(self.is_complete(name.key(), record.message()).await?.then_some(record))
+    }
+
+    async fn put(&self, namespace: Namespace, name: &RecordName, record: Record) -> Result<()> {
+        let blobs = self.require(name.key(), record.message()).await?;
+        self.entries.put(namespace, name, record).await?;
+        self.touch(&blobs).await.map(drop)
+    }
+
+    async fn put_if_absent(
+        &self,
+        namespace: Namespace,
+        name: &RecordName,
+        record: Record,
+    ) -> Result<bool> {
+        let blobs = self.require(name.key(), record.message()).await?;
+        let is_stored = self.entries.put_if_absent(namespace, name, record).await?;
+        self.touch(&blobs).await.map(|_| is_stored)
+    }
+
+    async fn delete(&self, namespace: Namespace, name: &RecordName) -> Result<()> {
+        self.entries.delete(namespace, name).await
+    }
+
+    async fn list(&self, namespace: Namespace, prefix: &str) -> Result<Vec<RecordName>> {
+        self.entries.list(namespace, prefix).await
+    }
+}
+
+impl<T: ?Sized + fmt::Display> fmt::Display for Complete<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "complete({})", self.results)
+        write!(f, "complete({})", self.entries)
     }
 }
 
-impl fmt::Debug for Complete {
+impl<T: ?Sized + fmt::Display> fmt::Debug for Complete<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }

@@ -1,4 +1,4 @@
-//! Conformance tests that every `Cas` and `ActionCache` implementation must pass.
+//! Conformance tests that every `Cas`, `ActionCache` and `Records` implementation must pass.
 //!
 //! A failed check panics. Each run generates its own blobs, so checks may run concurrently and
 //! repeatedly on one store.
@@ -28,7 +28,12 @@ use crate::{
 };
 
 pub mod killed;
+mod memory_records;
 pub mod one_thread;
+mod records;
+
+pub use memory_records::MemoryRecords;
+pub use records::records;
 
 /// Blob sizes around the thresholds that tiers are likely to have.
 const SIZES: [usize; 9] =
@@ -323,7 +328,12 @@ async fn assert_there(cas: &dyn Cas, digest: Digest, bytes: &[u8]) {
     let blob = cas.get(digest, Wanted::ALL).await.unwrap();
     assert_eq!(blob.size_bytes, bytes.len() as u64);
     if let (Content::File(file), Encoding::Identity) = (&blob.content, blob.encoding) {
-        assert!(std::fs::read(&*file.path).unwrap() == bytes, "{cas}: the file of {digest}");
+        let name = Digest::of(Function::Sha256, &data(32));
+        let path = std::env::temp_dir().join(format!("conformance-{}", name.hex()));
+        file.copy_to(&mut std::fs::File::create_new(&path).unwrap()).unwrap();
+        let copy = std::fs::read(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        assert!(copy == bytes, "{cas}: the file of {digest}");
     }
     assert!(read_all(blob).await.unwrap() == bytes, "{cas} gives other bytes for {digest}");
     assert!(cas.get_bytes(digest, bytes.len() as u64).await.unwrap() == bytes);

@@ -8,15 +8,17 @@ use std::{
 
 use bbb_digest::InstanceName;
 
-use crate::{ActionCache, Cas, Trees};
+use crate::{ActionCache, Cas, Records, Trees};
 
 /// The stores of one instance.
 #[derive(Clone, Debug)]
 pub struct Stores {
-    /// Its blobs.
+    /// Blobs by digest.
     pub cas: Arc<dyn Cas>,
-    /// Its results.
+    /// Action results, behind all the node's layers for them.
     pub action_cache: Arc<dyn ActionCache>,
+    /// Named records, straight from the bucket or else the disk. Use `action_cache` for results.
+    pub records: Arc<dyn Records>,
     /// The file trees among its blobs.
     pub trees: Arc<Trees>,
 }

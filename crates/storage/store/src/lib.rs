@@ -1,4 +1,7 @@
-//! The storage traits, [`Cas`] and [`ActionCache`], the blob types they exchange, and directory trees read through them.
+//! The storage traits, the blob types that they exchange, and directory trees read through them.
+//!
+//! [`Cas`] stores blobs, [`Records`] named values, and [`ActionCache`] the results among those. [`LocalStore`] and
+//! [`QueueStore`] are what a node asks of its own disk, [`BackingStores`] and [`Existence`] what it asks of the bucket.
 //!
 //! Every implementation promises that it serves no byte whose hash was not checked on the way in, never reports a
 //! fault as a miss, and bounds every buffer. The `conformance` feature has the test suite for these promises.
@@ -6,14 +9,19 @@
 //! The stores themselves are in `bbb-disk` and `bbb-bucket`; `bbb-tiers` combines them.
 
 mod action_cache;
+mod backing;
 mod blob;
 mod blocking;
 mod buffer;
 mod cas;
 mod complete;
 mod error;
+mod file_source;
 mod instances;
+mod local;
+mod queue;
 mod read;
+mod records;
 mod segment;
 mod source;
 mod trees;
@@ -25,14 +33,19 @@ pub mod conformance;
 pub mod journal;
 pub mod zstd;
 
-pub use action_cache::{ActionCache, ActionResult};
+pub use action_cache::{ActionCache, ActionResult, ResultRecords};
+pub use backing::{BackingStore, BackingStores, Existence, SharedStore};
 pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, Wanted};
 pub use blocking::blocking;
 pub use cas::{Cas, CasExt};
 pub use complete::Complete;
 pub use error::{Error, Result};
+pub use file_source::open_as_source;
 pub use instances::{Instances, Stores};
+pub use local::{GrowingBlob, LocalCache, LocalFiles, LocalStore, PinnedBlob, Spool};
+pub use queue::{EntryKind, OnAdded, QueueEntry, QueueStore, RetainedSpace};
 pub use read::READ_CHUNK_BYTES;
+pub use records::{Namespace, Record, RecordName, Records, list_by_reading};
 pub use segment::segment;
 pub use source::{HashedFile, Source, SourceContent, SourceStream};
 pub use trees::{

@@ -1,5 +1,5 @@
 //! Reads a `Blob` of any form as uncompressed bytes. The store verifies file reads through the
-//! file's `pin` (a `FileGuard`). If a read fails, it continues from the file's fallback, if any:
+//! file's `FileGuard`. If a read fails, it continues from the file's fallback, if any:
 //! another source of the same blob.
 
 use std::{
@@ -102,20 +102,29 @@ impl PinnedFile {
         }
     }
 
-    /// Checks that a copy just made from [`Self::path`] got the right bytes; blocks. Reads nothing if the
+    /// Fills the empty file `to` with the whole blob, as a reflink where the file system has them; blocks. The store
+    /// drops a blob that turns out to be damaged, so that the next read fetches it anew.
+    ///
+    /// # Errors
+    /// If the copy fails, or has wrong bytes.
+    pub fn copy_to(&self, to: &mut File) -> io::Result<()> {
+        let copied = self.guard.copy_to(to);
+        let checked =
+            if copied.is_ok() { self.verify_blocking() } else { self.diagnose_blocking() };
+        copied.and(checked.map_err(io::Error::other))
+    }
+
+    /// Checks that a reader which bypasses the store gets the right bytes; blocks. Reads nothing if the
     /// store knows that the file is on the device.
     ///
     /// # Errors
-    /// As [`Self::diagnose_blocking`].
+    /// [`Error::Missing`] if the file was dropped, [`Error::Unavailable`] on any other fault.
     pub fn verify_blocking(&self) -> Result<()> {
-        if self.pin.is_confirmed() { Ok(()) } else { self.diagnose_blocking() }
+        if self.guard.is_confirmed() { Ok(()) } else { self.diagnose_blocking() }
     }
 
     /// Reads the whole range, so that the store drops the file if it is unreadable; blocks.
-    ///
-    /// # Errors
-    /// [`Error::Missing`] if the file was dropped, [`Error::Unavailable`] on any other fault.
-    pub fn diagnose_blocking(&self) -> Result<()> {
+    fn diagnose_blocking(&self) -> Result<()> {
         for start in self.range.clone().step_by(READ_CHUNK_BYTES as usize) {
             let len = READ_CHUNK_BYTES.min(self.range.end - start);
             self.fill(Buffer::take(len as usize), 0, start)?;
@@ -127,7 +136,7 @@ impl PinnedFile {
         let mut buffer = Buffer::take((part.end - part.start) as usize);
         let is_small = buffer.len() as u64 <= READ_CHUNK_BYTES;
         let read = if is_small { read_now(&self.file, &mut buffer, part.start) } else { 0 };
-        if read == buffer.len() && self.pin.verify(&self.file, part.start, &buffer).is_ok() {
+        if read == buffer.len() && self.guard.verify(&self.file, part.start, &buffer).is_ok() {
             return Ok(buffer.into_bytes());
         }
         let file = self.clone();
@@ -138,11 +147,12 @@ impl PinnedFile {
     /// Completes and verifies a buffer that begins at `offset` of the file and has its first `read` bytes.
     fn fill(&self, mut buffer: Buffer, read: usize, offset: u64) -> Result<Bytes> {
         let filled = self.file.read_exact_at(&mut buffer[read..], offset + read as u64);
-        match filled.and_then(|()| self.pin.verify(&self.file, offset, &buffer)) {
+        match filled.and_then(|()| self.guard.verify(&self.file, offset, &buffer)) {
             Ok(()) => Ok(buffer.into_bytes()),
-            Err(error) => Err(self.pin.read_failed(&self.file, &error).unwrap_or_else(|| {
-                Error::unavailable(format!("reading {}", self.path.display()), error)
-            })),
+            Err(error) => Err(self
+                .guard
+                .read_failed(&self.file, &error)
+                .unwrap_or_else(|| Error::unavailable(format!("reading {}", self.guard), error))),
         }
     }
 

@@ -50,12 +50,7 @@ impl HashedFile {
     /// # Errors
     /// If the file cannot be read or is not a regular file.
     pub fn hash(function: Function, path: &Path) -> io::Result<Self> {
-        let flags = rustix::fs::OFlags::RDONLY
-            | rustix::fs::OFlags::NOFOLLOW
-            | rustix::fs::OFlags::NONBLOCK
-            | rustix::fs::OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?);
-        Self::hash_open(function, file, path)
+        Self::hash_open(function, open_regular(path)?, path)
     }
 
     fn hash_open(function: Function, mut file: File, path: &Path) -> io::Result<Self> {
@@ -88,6 +83,13 @@ impl HashedFile {
     pub fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// Opens a file for reading, without following a symlink or blocking on a special file.
+pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
 impl From<Bytes> for Source {

@@ -1,41 +1,50 @@
-//! A node's storage: [`Tiered`] combines the local cache on disk with a backing store, the bucket or a peer.
+//! Combines a node's local cache with a backing store that all nodes share. The node serves clients, workers and peers
+//! from the result.
 //!
-//! The crate also re-exports the traits (`bbb-store`), both stores (`bbb-disk`, `bbb-bucket`) and the logs (`bbb-logs`)
-//! for code that assembles them. It knows nothing of gRPC or workers.
+//! Guarantees:
+//! - A write is acknowledged, and a blob is reported as present, only if it is durable in the
+//!   backing store.
+//! - Cache hits do not contact the backing store, so its outages affect only calls that need it.
+//! - Concurrent readers of an uncached blob share one fetch, and read a large blob while it
+//!   arrives.
+//! - A failure of the local cache does not fail a call that the backing store can serve.
+//! - A fault of the backing store is never reported as a miss.
+//!
+//! A blob's digest is verified before its last bytes are served and before it is cached. That is
+//! impossible for a range of a large uncached blob, so the backing store must verify ranges itself.
+//! The bucket does so with chunk hashes.
+//!
+//! The local cache holds only copies. They can be evicted at any time, and do not prove that the
+//! backing store still has the blob. Pending write-backs are the exception to this and to the first
+//! guarantee; see `write_back`.
+//!
+//! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiered`] stacks them, outermost
+//! first:
+//!
+//! | layer | its one job |
+//! |---|---|
+//! | `write_back` | acknowledges writes from the local store, and uploads them later |
+//! | `by_owner` | in a cluster, picks the route: to the bucket for digests that this node owns, else to their owner |
+//! | `read_once` | keeps small blobs of other owners off the disk until they are read again |
+//! | `write_through` | writes a blob to the local cache and the backing store at once |
+//! | `read_through` | reads from the local cache, and fills it on a miss |
+//! | `recent_results` | serves results from memory for a moment |
+//!
+//! The crate knows the local and the backing store only by the traits of `bbb-store`.
 
-mod tiered;
+mod by_owner;
+mod direct;
+mod read_once;
+mod read_through;
+mod recent_results;
+mod stack;
+#[cfg(test)]
+mod tests;
+mod write_back;
+mod write_through;
 
-pub use bbb_bucket::{
-    Bucket, BucketError, BucketLocation, BucketSettings, BucketStats, LocationError,
-    MIN_EXPIRE_AFTER, Mark, MarkError, Objects, RetentionFinding, RetentionKind, aws_endpoint,
-    aws_region, inspection,
+pub use by_owner::Owners;
+pub use stack::{Tiered, TieredSettings, Upstream};
+pub use write_back::{
+    PendingEntries, PendingSince, PendingWriteBacks, WriteBackQueue, WriteBackSettings,
 };
-pub use bbb_disk::{
-    Disk, DiskHealth, DiskSettings, DiskStats, ExternalEntries, ExternalEntry, ExternalPin,
-    LocalFile, LocalFiles, OpenError, Reservation, SMALL_BLOB_BYTES, Synced, write_durably,
-};
-pub use bbb_logs::{
-    ActionLogs, JournalFolder, LocalLogs, LogBytes, LogError, LogPiece, LogStores, Logs, PagesOf,
-    Written,
-};
-pub use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, CasExt, Complete, Content, Encoding, Error, Found,
-    HashedFile, Instances, MAX_MESSAGE_BYTES, PinnedFile, READ_CHUNK_BYTES, Result, Source,
-    SourceContent, Stores, Subtree, Totals, TreeCache, TreeError, Trees, Walk, Wanted,
-    journal::{EntryName, JournalStore},
-    zstd,
-};
-pub use tiered::{
-    BackingStore, PendingEntries, PendingSince, PendingWriteBacks, Tiered, TieredSettings,
-    WriteBackSettings,
-};
-
-/// The conformance suites of the traits and a bucket that fails on demand, for tests.
-#[cfg(feature = "conformance")]
-pub mod conformance {
-    pub use bbb_bucket::{
-        faulty::{Faults, Faulty},
-        hostile,
-    };
-    pub use bbb_store::conformance::*;
-}

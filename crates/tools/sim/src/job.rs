@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
 use bbb_scheduler::{Outcome, Progress, Staged, Task};
-use bbb_tiers::{ActionCache, ActionResult, Cas, Error};
+use bbb_store::{ActionCache, ActionResult, Cas, Error};
 use bbb_worker::{Executor, Report};
 use bytes::Bytes;
 use tokio::time;

@@ -9,8 +9,8 @@ use bbb_node_rpc::work::{Ends, Work};
 use bbb_scheduler::{
     Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
+use bbb_store::Cas;
 use bbb_sync::lock;
-use bbb_tiers::Cas;
 use bytes::Bytes;
 use tokio::{
     sync::{mpsc, watch},
@@ -190,7 +190,7 @@ impl Node {
         for digest in blobs {
             match self.store.read(digest).await {
                 Ok(_) => {}
-                Err(bbb_tiers::Error::Missing(digest)) => return Response::Missing(digest),
+                Err(bbb_store::Error::Missing(digest)) => return Response::Missing(digest),
                 Err(error) => return Response::Refused(error.to_string()),
             }
         }

@@ -12,11 +12,11 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
-use bbb_sync::lock;
-use bbb_tiers::{
+use bbb_store::{
     ActionCache, ActionResult, Blob, Cas, Content, Encoding, Error, Result, Source, SourceContent,
     Wanted,
 };
+use bbb_sync::lock;
 use bytes::Bytes;
 use tokio::time;
 

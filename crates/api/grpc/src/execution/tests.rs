@@ -105,7 +105,12 @@ async fn rig(enabled: bool) -> Rig {
         let memory = Arc::new(Memory::default());
         let cas: Arc<dyn Cas> = Arc::<Memory>::clone(&memory);
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&trees)));
-        Stores { cas, action_cache: memory, trees }
+        Stores {
+            cas,
+            action_cache: memory,
+            records: Arc::new(bbb_store::conformance::MemoryRecords::default()),
+            trees,
+        }
     }));
     let scheduler = Scheduler::start(&group, Limits::default());
     let dispatch: Arc<dyn Dispatch> = Arc::<Scheduler>::clone(&scheduler);

@@ -59,7 +59,12 @@ impl Rig {
         let instances = Arc::new(Instances::new(move |name| {
             let cas = near.cas(name);
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
-            Stores { cas, action_cache: near.action_cache(name), trees }
+            Stores {
+                cas,
+                action_cache: near.action_cache(name),
+                records: near.records(name),
+                trees,
+            }
         }));
         let stores = instances.get(&InstanceName::default());
         let reach = FetchPolicy::new(
@@ -75,8 +80,7 @@ impl Rig {
             .with_no_client_auth();
         let origins = Origins::with(reach, system_lookup(), Arc::new(tls));
         let near = Arc::clone(&disk);
-        let records = Box::new(move |name: &InstanceName| near.assets(name));
-        let assets = Assets::new(Arc::clone(&instances), records, disk, origins, 1 << 20, &tasks);
+        let assets = Assets::new(Arc::clone(&instances), disk, origins, 1 << 20, &tasks);
         let mut asset = Asset::new(assets, takes_pushes);
         if let Some(forwarder) = forwarder {
             asset = asset.with_forwarder(forwarder);

@@ -26,7 +26,7 @@ async fn start(dir: &std::path::Path, tasks: &TaskGroup) -> Client {
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&trees)));
         let results = disk.action_cache(name);
         let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees));
-        Stores { cas, action_cache: Arc::new(complete), trees }
+        Stores { cas, action_cache: Arc::new(complete), records: disk.records(name), trees }
     }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

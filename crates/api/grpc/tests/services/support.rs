@@ -209,7 +209,12 @@ pub(crate) fn memories() -> (Memories, Arc<Instances>) {
         let cas: Arc<dyn Cas> = Arc::clone(&memory) as Arc<dyn Cas>;
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&trees)));
         let complete = Complete::new(memory, Arc::clone(&cas), Arc::clone(&trees));
-        Stores { cas, action_cache: Arc::new(complete), trees }
+        Stores {
+            cas,
+            action_cache: Arc::new(complete),
+            records: Arc::new(bbb_store::conformance::MemoryRecords::default()),
+            trees,
+        }
     });
     (memories, Arc::new(instances))
 }

@@ -1,6 +1,6 @@
 //! `find_missing` for the peer tier: groups digests by owner and asks each owner in batches.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use bbb_digest::{Digest, Function};
 use bbb_membership::MemberId;
@@ -8,7 +8,7 @@ use bbb_reapi::{
     ToProto as _, digest, function_code,
     proto::reapi::{FindMissingBlobsRequest, FindMissingBlobsResponse},
 };
-use bbb_tiers::Result;
+use bbb_store::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{CallError, call::WaitsFor, stats::add};
@@ -32,9 +32,9 @@ impl InstanceTier {
     /// duplicates. Falls back to the bucket for an owner that fails.
     pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut seen = HashSet::with_capacity(digests.len());
-        let unknown = self.tier.bucket.unknown(&self.instance, digests);
+        let unknown = self.existence.unknown(digests);
         let unknown = unknown.into_iter().filter(|digest| seen.insert(*digest));
-        let mut batches: HashMap<BatchKey, Vec<Digest>> = HashMap::new();
+        let mut batches: BTreeMap<BatchKey, Vec<Digest>> = BTreeMap::new();
         {
             let view = self.tier.view.borrow();
             for digest in unknown {

@@ -9,8 +9,7 @@ use std::fmt;
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
-use bbb_store::SourceStream;
-use bbb_tiers::{Blob, Cas, Result, Source, Wanted};
+use bbb_store::{Blob, Cas, Result, Source, SourceStream, Wanted};
 
 use crate::{CallError, call::WaitsFor, proto, stats::add, wire};
 

@@ -8,10 +8,11 @@ use std::{collections::HashSet, fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_tiers::{ActionCache, ActionResult, Blob, Error, PendingSince, Result, Wanted};
+use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted};
+use bbb_tiers::PendingSince;
 
 use super::{InstanceTier, fetch::PeerRead};
-use crate::pending::{EntryKind, Pending, PendingEntry};
+use crate::pending::{Pending, PendingEntry};
 
 /// How many nodes with the same pending blob are tried before the bucket.
 const MAX_WRITERS_READ: usize = 3;
@@ -46,13 +47,13 @@ impl InstanceTier {
     /// Returns the blobs that are neither pending on a node nor in the bucket.
     pub(super) async fn missing_everywhere(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
-            return self.bucket.find_missing(digests).await;
+            return self.existence.find_missing(digests).await;
         }
-        let mut unknown = self.tier.bucket.unknown(&self.instance, digests);
+        let mut unknown = self.existence.unknown(digests);
         let pending = self.pending(EntryKind::Blob, &unknown).await;
         let pending: HashSet<Digest> = pending.entries.iter().map(|entry| entry.digest).collect();
         unknown.retain(|digest| !pending.contains(digest));
-        self.bucket.find_missing(&unknown).await
+        self.existence.find_missing(&unknown).await
     }
 
     async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> Pending {

@@ -4,8 +4,9 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_store::{SourceStream, checked::verify_read};
-use bbb_tiers::{Blob, Cas, Encoding, Error, Result, Source, Wanted};
+use bbb_store::{
+    Blob, Cas, Encoding, Error, Result, Source, SourceStream, Wanted, checked::verify_read,
+};
 
 use crate::stats::add;
 
@@ -37,7 +38,7 @@ impl Cas for Blobs {
                 PeerRead::Missing => {
                     // Otherwise the existence cache would make this node skip the next upload of
                     // the blob.
-                    self.shared.tier.bucket.note_missing(&self.shared.instance, digest);
+                    self.shared.existence.note_missing(digest);
                     return Err(Error::Missing(digest));
                 }
                 // Try the second owner, which received the same hints and never forwards the read

@@ -13,7 +13,7 @@ use bbb_reapi::{
     ToProto as _, function_code,
     proto::reapi::{GetActionResultRequest, UpdateActionResultRequest},
 };
-use bbb_tiers::{ActionCache, ActionResult, Result};
+use bbb_store::{ActionCache, ActionResult, Result};
 use tonic::Code;
 
 use crate::{CallError, call::WaitsFor, stats::add};
@@ -28,7 +28,6 @@ pub(super) struct Results {
     pub(super) shared: InstanceTier,
     /// The action cache that this node serves to peers.
     pub(super) own: Arc<dyn ActionCache>,
-    pub(super) bucket: Arc<dyn ActionCache>,
 }
 
 impl Results {
@@ -93,7 +92,7 @@ impl ActionCache for Results {
             Ok(result) => Ok(result.map(Arc::new)),
             Err(error) => {
                 self.fall_back(&owner, action, &error);
-                self.bucket.get(action).await
+                self.shared.bucket_results.get(action).await
             }
         }
     }
@@ -109,7 +108,7 @@ impl ActionCache for Results {
             // The owner may have stored the result, but writing it again is harmless.
             Err(error) => {
                 self.fall_back(&owner, action, &error);
-                self.bucket.put(action, result).await
+                self.shared.bucket_results.put(action, result).await
             }
         }
     }
@@ -117,6 +116,6 @@ impl ActionCache for Results {
 
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "owners({})", self.bucket)
+        write!(f, "owners({})", self.shared.bucket_results)
     }
 }

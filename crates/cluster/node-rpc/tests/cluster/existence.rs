@@ -1,7 +1,7 @@
 //! Existence checks through owners.
 
 use bbb_digest::Digest;
-use bbb_tiers::{Error, Wanted};
+use bbb_store::{Error, Wanted};
 
 use crate::rig::{Rig, blob, instance};
 

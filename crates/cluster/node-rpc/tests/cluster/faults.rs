@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use bbb_tiers::{Error, Wanted, conformance, conformance::Faults};
+use bbb_bucket::faulty::Faults;
+use bbb_store::{Error, Wanted, conformance};
 use futures::{StreamExt as _, future::join_all};
 use tokio::time::Instant;
 

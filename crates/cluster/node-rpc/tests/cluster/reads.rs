@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbb_node_rpc::Bounds;
-use bbb_tiers::{Error, Wanted, conformance};
+use bbb_store::{Error, Wanted, conformance};
 use futures::{
     StreamExt as _,
     future::{join_all, try_join_all},

@@ -1,7 +1,7 @@
 //! Action results are consistent across nodes.
 
 use bbb_digest::Digest;
-use bbb_tiers::ActionResult;
+use bbb_store::ActionResult;
 
 use crate::rig::{Rig, blob};
 

@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_bucket::{Bucket, BucketSettings, Objects, faulty::Faulty};
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{Budgets, Port, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties};
@@ -13,11 +15,10 @@ use bbb_node_rpc::{
     work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
 use bbb_reapi::proto::asset::fetch_server::FetchServer;
-use bbb_tiers::{
-    ActionCache, BackingStore, Bucket, BucketSettings, Cas, Disk, DiskSettings, Instances, Objects,
-    Stores, Tiered, TieredSettings, TreeCache, Trees, Wanted, WriteBackSettings,
-    conformance::{self, Faulty},
+use bbb_store::{
+    ActionCache, BackingStore, Cas, Instances, Stores, TreeCache, Trees, Wanted, conformance,
 };
+use bbb_tiers::{Tiered, TieredSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore as _, ObjectStoreExt as _, memory::InMemory};
@@ -219,7 +220,7 @@ impl Node {
         let writers = Writers::new(Arc::clone(&connections), &group);
         let peers = PeerTier::new(
             &PeerTierSettings::default(),
-            Arc::clone(&bucket),
+            bucket.clone(),
             seen,
             Arc::clone(&connections),
             Arc::clone(&writers),
@@ -234,7 +235,7 @@ impl Node {
             Introductions::new(Arc::clone(&bucket), mark, own, connections, writers);
 
         let service =
-            NodeService::new(Arc::clone(&near), Arc::clone(&peers), Arc::clone(&introductions));
+            NodeService::new(near.clone(), Arc::clone(&peers), Arc::clone(&introductions));
         let tiered = Arc::new(tiered);
         let fetches = FetchServer::from_arc(Arc::clone(&origin));
         let port = port(&tiered, &near, (service, work_service, fetches), &tls);
@@ -337,23 +338,15 @@ async fn tiered(
     write_back: bool,
     group: &TaskGroup,
 ) -> Tiered {
-    let own = Arc::clone(peers);
-    let others = Arc::clone(peers);
-    let is_own = Arc::clone(peers);
     let settings = TieredSettings { buffer_bytes: 64 << 20, ..TieredSettings::default() };
-    let tiered = Tiered::new(&settings, near, move |name| own.own(name), group)
-        .with_remote_owned(
-            64 << 20,
-            move |digest| is_own.is_own(digest),
-            move |name, own| others.others(name, own),
-            group,
-        )
-        .with_first_reads(8 << 20);
-    if !write_back {
-        return tiered;
+    let queue =
+        if write_back { WriteBackSettings::default() } else { WriteBackSettings::leftovers() };
+    let queue = WriteBackQueue::open(queue, near.write_back_queue().await.unwrap()).await.unwrap();
+    let upstream = Upstream::Cluster(peers.clone());
+    let tiered = Tiered::start(&settings, near.clone(), upstream, queue, group);
+    if let Some(pending) = tiered.pending_entries() {
+        peers.share_pending(pending, group);
     }
-    let tiered = tiered.with_write_back(WriteBackSettings::default(), group).await.unwrap();
-    peers.share_pending(tiered.pending_entries().unwrap(), group);
     tiered
 }
 
@@ -402,7 +395,12 @@ fn instances(
     Arc::new(Instances::new(move |name| {
         let BackingStore { cas, results } = stores(name);
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
-        Stores { cas, action_cache: results, trees }
+        Stores {
+            cas,
+            action_cache: results,
+            records: Arc::new(conformance::MemoryRecords::default()),
+            trees,
+        }
     }))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbb_tiers::conformance;
+use bbb_store::conformance;
 
 use crate::rig::Rig;
 

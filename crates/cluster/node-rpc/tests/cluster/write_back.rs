@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use bbb_bucket::faulty::Faults;
 use bbb_digest::Digest;
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
-use bbb_tiers::{ActionResult, Error, Wanted, conformance::Faults};
+use bbb_store::{ActionResult, Error, Wanted};
 use bytes::Bytes;
 use futures::future::join_all;
 

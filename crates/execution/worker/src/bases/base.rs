@@ -6,9 +6,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bbb_disk::{ExternalEntry, ExternalPin, LocalFile};
+use bbb_disk::{ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::remove_tree;
+use bbb_store::PinnedBlob;
 use tokio::sync::mpsc;
 
 use crate::{inodes::UsedInodes, place::TreeWriter};
@@ -48,7 +49,7 @@ pub(crate) struct BasePins {
     /// Space for files that were copied because they could not be linked.
     pub(crate) _copies: Option<(ExternalPin, ExternalEntry)>,
     /// Linked blobs stay pinned, because evicting them would free no space.
-    pub(crate) _pins: Box<[Arc<dyn LocalFile>]>,
+    pub(crate) _pins: Box<[Arc<dyn PinnedBlob>]>,
 }
 
 /// Pins a base for an action.

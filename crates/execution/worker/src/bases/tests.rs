@@ -6,9 +6,11 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_disk::{Disk, DiskSettings, LocalFile, LocalFiles};
+use bbb_disk::{Disk, DiskSettings};
 use bbb_reapi::{ToProto as _, proto::reapi};
-use bbb_store::{Complete, Instances, Result as Stored, Stores, TreeCache, Trees};
+use bbb_store::{
+    Complete, Instances, LocalFiles, PinnedBlob, Result as Stored, Stores, TreeCache, Trees,
+};
 use prost::Message as _;
 use tokio::sync::Semaphore;
 
@@ -32,15 +34,15 @@ struct Files {
 #[derive(Debug)]
 struct Elsewhere;
 
-impl LocalFile for Elsewhere {
-    fn link(&self, _: &Path) -> Stored<()> {
+impl PinnedBlob for Elsewhere {
+    fn place_at(&self, _: &Path) -> Stored<()> {
         Err(Storage::unavailable("linking", io::ErrorKind::CrossesDevices.into()))
     }
 }
 
 #[async_trait]
 impl LocalFiles for Files {
-    async fn pin(&self, digest: Digest, executable: bool) -> Stored<Arc<dyn LocalFile>> {
+    async fn pin(&self, digest: Digest, executable: bool) -> Stored<Arc<dyn PinnedBlob>> {
         self.pins.fetch_add(1, Ordering::Relaxed);
         let _pass = self.gate.acquire().await;
         let fails = |left: u32| left.checked_sub(1);
@@ -90,7 +92,7 @@ impl Fixture {
             let trees = Arc::new(trees);
             let results = of.action_cache(name);
             let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees));
-            Stores { cas, action_cache: Arc::new(complete), trees }
+            Stores { cas, action_cache: Arc::new(complete), records: of.records(name), trees }
         });
         let stores = instances.get(&InstanceName::default());
         let files = Files {

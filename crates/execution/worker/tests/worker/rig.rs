@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_disk::{Disk, DiskSettings, LocalFile, LocalFiles};
+use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{
     ToProto as _,
@@ -19,8 +19,8 @@ use bbb_reapi::{
 use bbb_sandbox::{Config, Launched, Mode};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
 use bbb_store::{
-    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, Result, Source, Stores,
-    TreeCache, Trees, Wanted,
+    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, LocalFiles, PinnedBlob,
+    Result, Source, Stores, TreeCache, Trees, Wanted,
 };
 use bbb_worker::{Executor as _, Local, Report, Settings};
 use prost::Message as _;
@@ -87,7 +87,7 @@ struct Elsewhere;
 
 #[async_trait]
 impl LocalFiles for Unlinkable {
-    async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn LocalFile>> {
+    async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         self.0.pin(digest, executable).await?;
         match digest.hash()[0] % 2 {
             0 => Ok(Arc::new(Elsewhere)),
@@ -96,8 +96,8 @@ impl LocalFiles for Unlinkable {
     }
 }
 
-impl LocalFile for Elsewhere {
-    fn link(&self, _: &Path) -> Result<()> {
+impl PinnedBlob for Elsewhere {
+    fn place_at(&self, _: &Path) -> Result<()> {
         Err(Error::unavailable("linking", io::ErrorKind::CrossesDevices.into()))
     }
 }
@@ -267,7 +267,7 @@ impl Rig {
                 let trees = Arc::new(trees);
                 let results = disk.action_cache(name);
                 let complete = Complete::new(results, Arc::clone(&cas), Arc::clone(&trees));
-                Stores { cas, action_cache: Arc::new(complete), trees }
+                Stores { cas, action_cache: Arc::new(complete), records: disk.records(name), trees }
             }
         };
         let instances = Arc::new(Instances::new(build));

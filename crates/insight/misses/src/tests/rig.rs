@@ -44,7 +44,12 @@ impl Cluster {
             let cas = disk.cas(name);
             let trees =
                 Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::new(TreeCache::new(0))));
-            Stores { cas, action_cache: disk.action_cache(name), trees }
+            Stores {
+                cas,
+                action_cache: disk.action_cache(name),
+                records: disk.records(name),
+                trees,
+            }
         });
         let objects = Arc::<InMemory>::default();
         Self {

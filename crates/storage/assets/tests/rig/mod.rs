@@ -214,13 +214,17 @@ impl Rig {
             let cas = near.cas(name);
             let cache = Arc::new(TreeCache::new(1 << 20));
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), cache));
-            Stores { cas, action_cache: near.action_cache(name), trees }
+            Stores {
+                cas,
+                action_cache: near.action_cache(name),
+                records: near.records(name),
+                trees,
+            }
         }));
         let stores = instances.get(&InstanceName::default());
         let near = Arc::clone(&disk);
         let assets = Assets::new(
             instances,
-            Box::new(move |name| near.assets(name)),
             Arc::clone(&disk),
             origins,
             LIMIT_BYTES,

@@ -29,7 +29,7 @@ use super::{
     policy::{CLOCK_ERROR, MAX_DELETE_DELAY, Window},
 };
 use crate::{
-    existence::Id,
+    existence_cache::ObjectId,
     keys::Keys,
     retry::Failure,
     store::{Part, Store},
@@ -56,13 +56,13 @@ pub(super) struct Schedule {
     /// The first window that was not over.
     window: Window,
     /// The keys announced for that window; `None` while announcements could still arrive.
-    announced: Option<HashSet<Id>>,
-    in_flight: HashSet<Id>,
+    announced: Option<HashSet<ObjectId>>,
+    in_flight: HashSet<ObjectId>,
 }
 
 impl Schedule {
     /// Whether a delete may hit an object that was written at `written`, judged at `now`.
-    fn endangers(&self, id: Id, written: SystemTime, now: SystemTime) -> bool {
+    fn endangers(&self, id: ObjectId, written: SystemTime, now: SystemTime) -> bool {
         let is_announced = self.announced.as_ref().is_some_and(|ids| ids.contains(&id));
         let unknown = if self.announced.is_some() { self.window.next() } else { self.window };
         self.in_flight.contains(&id)
@@ -122,12 +122,12 @@ impl Deletions {
     /// Whether a delete may hit, or have hit, a write that began under `schedule` and has just ended.
     pub(super) fn endangers_write(&self, schedule: &Schedule, key: &Path) -> bool {
         let now = self.clock.now();
-        schedule.endangers(Id::of(key), now, now)
+        schedule.endangers(ObjectId::of(key), now, now)
     }
 
     /// Whether a delete may hit, or have hit, an object that a read has just returned.
     pub(super) fn endangers(&self, meta: &ObjectMeta) -> bool {
-        let id = Id::of(&meta.location);
+        let id = ObjectId::of(&meta.location);
         let now = self.clock.now();
         // Last-Modified is rounded down to seconds.
         let written = SystemTime::from(meta.last_modified) + Duration::from_secs(1);
@@ -177,7 +177,7 @@ impl Deletions {
 
     /// Writes a list.
     pub(super) async fn publish(&self, list: &Path, keys: &[Path]) -> Result<(), Failure> {
-        let ids: Vec<u8> = keys.iter().flat_map(|key| Id::of(key).bytes()).collect();
+        let ids: Vec<u8> = keys.iter().flat_map(|key| ObjectId::of(key).bytes()).collect();
         self.store.put(list, ids.into()).await
     }
 
@@ -200,15 +200,15 @@ impl Deletions {
     }
 
     /// Reads the lists in a folder that still count.
-    async fn read(&self, folder: Path) -> Result<HashSet<Id>, Failure> {
+    async fn read(&self, folder: Path) -> Result<HashSet<ObjectId>, Failure> {
         let mut lists: Vec<_> = self.store.list(folder).try_collect().await?;
         lists.retain(|list| self.clock.age(list.last_modified.into()) < MAX_DELETE_DELAY);
-        let limit_bytes = (MAX_LISTED * Id::LEN) as u64;
+        let limit_bytes = (MAX_LISTED * ObjectId::LEN) as u64;
         let mut ids = HashSet::new();
         for list in lists {
             match self.store.get(&list.location, Part::All, limit_bytes, None).await {
                 Ok(read) => {
-                    ids.extend(read.bytes.as_chunks().0.iter().copied().map(Id::from_bytes));
+                    ids.extend(read.bytes.as_chunks().0.iter().copied().map(ObjectId::from_bytes));
                 }
                 Err(Failure::Missing) => {}
                 Err(failure) => return Err(failure),

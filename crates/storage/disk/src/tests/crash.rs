@@ -222,7 +222,7 @@ async fn inputs_keep_their_time_and_are_hashed_after_each_machine_crash() {
         for digest in [good, bad] {
             let link = store.disk.scratch().join(digest.hex().as_str());
             let files = store.disk.local_files(&InstanceName::default());
-            files.pin(digest, false).await.unwrap().link(&link).unwrap();
+            files.pin(digest, false).await.unwrap().place_at(&link).unwrap();
             assert!(store.reads(digest).await);
             assert_eq!(link.metadata().unwrap().modified().unwrap(), input_mtime());
         }

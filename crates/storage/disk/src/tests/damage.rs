@@ -62,7 +62,7 @@ async fn an_upload_that_lost_bytes_before_its_end_is_refused() {
     let store = open_without_tasks(&dir);
     let bytes = Bytes::from(vec![7; 100_000]);
     let digest = Digest::of(Function::Sha256, &bytes);
-    let growing = store.disk.grow(&InstanceName::default(), digest).await.unwrap();
+    let growing = store.grow(&InstanceName::default(), digest).await.unwrap();
     let growing = growing.append(vec![bytes]).await.unwrap();
     change_unseen(&growing.reader().path);
     assert!(growing.reader().read(0..10).await.is_err());

@@ -83,7 +83,7 @@ async fn commit_evicts_when_no_folder_can_be_made(dir: &Path) {
         store.put(100).await;
     }
     let digest = Digest::of(Function::Sha256, b"data");
-    let upload = store.disk.grow(&"new".parse().unwrap(), digest).await.unwrap();
+    let upload = store.grow(&"new".parse().unwrap(), digest).await.unwrap();
     let upload = upload.append(vec!["data".into()]).await.unwrap();
     let has_no_inodes = (0..2048).any(|name| fs::write(dir.join(name.to_string()), "").is_err());
     assert!(has_no_inodes);

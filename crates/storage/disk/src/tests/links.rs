@@ -16,11 +16,11 @@ async fn blobs_are_linked_and_executables_are_copies_of_their_own() {
             let file = files.pin(digest, executable).await.unwrap();
             for name in ["one", "two"] {
                 let to = to(&format!("{name}-{executable}"));
-                file.link(&to).unwrap();
+                file.place_at(&to).unwrap();
                 assert_eq!(Digest::of(Function::Sha256, &fs::read(&to).unwrap()), digest);
                 let mode = to.metadata().unwrap().permissions().mode() & 0o7777;
                 assert_eq!(mode, if executable { 0o755 } else { 0o644 });
-                assert!(file.link(&to).is_err(), "there is one already");
+                assert!(file.place_at(&to).is_err(), "there is one already");
             }
         }
         let inode = |name: &str| fs::metadata(to(name)).unwrap().ino();
@@ -49,7 +49,7 @@ async fn a_damaged_file_is_never_linked() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(&path, "other").unwrap();
         let to = store.disk.scratch().join(digest.hex().as_str());
-        assert!(matches!(file.link(&to), Err(Error::Missing(_))));
+        assert!(matches!(file.place_at(&to), Err(Error::Missing(_))));
         assert!(!to.exists());
         // The next pin recreates a damaged executable copy from the intact blob.
         assert_eq!(files.pin(digest, executable).await.is_ok(), executable);
@@ -83,7 +83,7 @@ async fn file_at_the_link_limit_is_replaced_by_a_copy() {
     let inode = path.metadata().unwrap().ino();
     let file = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
     for name in ["more", "and more"] {
-        file.link(&scratch.join(name)).unwrap();
+        file.place_at(&scratch.join(name)).unwrap();
         assert_eq!(fs::read(scratch.join(name)).unwrap(), fs::read(scratch.join("0")).unwrap());
     }
     let is_new = path.metadata().unwrap().ino() != inode;
@@ -158,7 +158,7 @@ async fn link_succeeds_while_the_file_is_being_replaced() {
         let disk = Arc::clone(&store.disk);
         move || {
             for at in 0..500 {
-                file.link(&disk.scratch().join(format!("link-{at}"))).unwrap();
+                file.place_at(&disk.scratch().join(format!("link-{at}"))).unwrap();
             }
         }
     });

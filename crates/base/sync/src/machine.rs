@@ -1,0 +1,37 @@
+//! The wall clock and chance, through a hook that lets a simulation replace them. A real node sets no hook.
+
+use std::{cell::RefCell, rc::Rc, time::SystemTime};
+
+thread_local! {
+    static SIMULATED: RefCell<Option<Rc<dyn SimulatedMachine>>> = const { RefCell::new(None) };
+}
+
+/// Stands in for the machine on one thread. While it does, [`spawn_blocking`](crate::spawn_blocking) uses no other
+/// thread.
+pub trait SimulatedMachine {
+    /// The time by this machine's clock, which may be wrong.
+    fn wall_clock(&self) -> SystemTime;
+
+    /// A random number that follows from the simulation's seed.
+    fn random(&self) -> u64;
+}
+
+/// Sets this thread's machine and returns the previous one.
+pub fn replace_machine(
+    machine: Option<Rc<dyn SimulatedMachine>>,
+) -> Option<Rc<dyn SimulatedMachine>> {
+    SIMULATED.replace(machine)
+}
+
+/// [`SystemTime::now`], for code that also runs in the simulation.
+pub fn wall_clock() -> SystemTime {
+    simulated().map_or_else(SystemTime::now, |machine| machine.wall_clock())
+}
+
+pub(crate) fn random() -> u64 {
+    simulated().map_or_else(rand::random, |machine| machine.random())
+}
+
+pub(crate) fn simulated() -> Option<Rc<dyn SimulatedMachine>> {
+    SIMULATED.with_borrow(Clone::clone)
+}

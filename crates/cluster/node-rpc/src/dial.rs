@@ -1,0 +1,72 @@
+//! How calls reach another node: the trait [`Dialer`], and its implementation by HTTP/2 over mutual TLS.
+
+mod connector;
+
+use std::sync::Arc;
+
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::MemberId;
+use rustls::pki_types::ServerName;
+use tonic::{body::Body, transport::Endpoint};
+use tower::{BoxError, ServiceExt as _, util::BoxCloneSyncService};
+
+use self::connector::Connector;
+use crate::Bounds;
+
+/// HTTP/2 receive windows, per stream and per connection.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+/// The largest accepted HTTP/2 frame.
+const MAX_FRAME_BYTES: u32 = 256 << 10;
+
+/// Sends gRPC requests to one node. An error means that the node was not reached, or that its answer was lost.
+pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, BoxError>;
+
+/// Opens channels to other nodes. The simulation has its own.
+pub trait Dialer: Send + Sync + 'static {
+    /// A new channel, which connects on first use and again after a failure. `bounds` has the timeouts for that.
+    fn dial(&self, to: &MemberId, bounds: Bounds) -> PeerChannel;
+}
+
+/// Dials the port of a node.
+pub(crate) struct TlsDialer {
+    pub(crate) tls: Arc<rustls::ClientConfig>,
+    pub(crate) server_name: ServerName<'static>,
+    pub(crate) group: TaskGroup,
+}
+
+impl Dialer for TlsDialer {
+    fn dial(&self, to: &MemberId, bounds: Bounds) -> PeerChannel {
+        let tls = Arc::clone(&self.tls);
+        let server_name = self.server_name.clone();
+        // The URI is a placeholder; the connector supplies the address and TLS.
+        let channel = Endpoint::from_static("http://node")
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(MAX_FRAME_BYTES)
+            .http2_keep_alive_interval(bounds.ping_after)
+            .keep_alive_timeout(bounds.ping)
+            .executor(Executor { group: self.group.clone() })
+            .connect_with_connector_lazy(Connector::new(to.port, tls, server_name, bounds));
+        PeerChannel::new(channel.map_err(BoxError::from))
+    }
+}
+
+/// Runs hyper's connection tasks in a task group.
+#[derive(Clone)]
+struct Executor {
+    group: TaskGroup,
+}
+
+impl<F> hyper::rt::Executor<F> for Executor
+where
+    F: Future + Send + 'static,
+{
+    fn execute(&self, task: F) {
+        let stop = self.group.stop();
+        self.group.spawn("peer connection", async move {
+            stop.until_requested(task).await;
+        });
+    }
+}

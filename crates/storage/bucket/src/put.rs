@@ -1,0 +1,58 @@
+//! Writes objects so that expiry cannot undo the write: a delete meant for an object's expired predecessor may be in
+//! flight (see `lifetime`).
+
+use object_store::{PutPayload, path::Path};
+
+use super::{Bucket, keys::Kind, retry::Failure};
+
+/// How often an object is written if a delete meant for its expired predecessor removes it.
+const MAX_WRITES: u32 = 3;
+
+impl Bucket {
+    /// Runs `write`, which makes an object visible, and checks that no concurrent delete removed
+    /// it. Returns `false` if the object must be written again.
+    pub(super) async fn keep<F>(&self, kind: Kind, key: &Path, write: F) -> Result<bool, Failure>
+    where
+        F: Future<Output = Result<(), Failure>>,
+    {
+        let Some(lifetime) = &self.lifetime else { return write.await.map(|()| true) };
+        let begun = lifetime.begin_write();
+        write.await?;
+        lifetime.end_write(kind, key, begun).await
+    }
+
+    /// Writes a whole object, together with concurrent writes of the same key.
+    pub(super) async fn put(
+        &self,
+        kind: Kind,
+        key: &Path,
+        object: PutPayload,
+    ) -> Result<(), Failure> {
+        let send = |object| self.put_until_kept(kind, key, object);
+        self.writes.write(kind, key, object, self.settings.deadline, send).await
+    }
+
+    /// Repeats a write if a concurrent delete removed the object.
+    async fn put_until_kept(
+        &self,
+        kind: Kind,
+        key: &Path,
+        object: PutPayload,
+    ) -> Result<(), Failure> {
+        // A collector does not delete the new object again once its deletion window is over.
+        for _ in 0..MAX_WRITES {
+            let put = async {
+                match kind {
+                    Kind::Blob => self.store.put_shared(key, object.clone()).await,
+                    Kind::Result | Kind::Log | Kind::Asset => {
+                        self.store.put(key, object.clone()).await
+                    }
+                }
+            };
+            if self.keep(kind, key, put).await? {
+                return Ok(());
+            }
+        }
+        Err(Failure::unknown("the object was deleted each time that it was written"))
+    }
+}

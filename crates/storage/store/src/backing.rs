@@ -1,0 +1,52 @@
+//! The traits of what stands behind a node's local cache: the bucket, or other nodes in front of it.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+
+use crate::{ActionCache, Cas, Result};
+
+/// The backing store of one instance.
+#[derive(Clone, Debug)]
+pub struct BackingStore {
+    /// The blobs. This store must verify the ranges that it returns; the cache in front verifies whole blobs unless
+    /// the store [does that too](Cas::verifies_reads).
+    pub cas: Arc<dyn Cas>,
+    /// The action results, without a check that their blobs exist.
+    pub results: Arc<dyn ActionCache>,
+}
+
+/// A backing store for all instances.
+pub trait BackingStores: Send + Sync + 'static {
+    /// The view of one instance. Cheap, and stores nothing.
+    fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore;
+}
+
+/// The store that all nodes share. It has the last word on what exists.
+pub trait SharedStore: BackingStores {
+    /// Which blobs of an instance exist.
+    fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence>;
+}
+
+/// Knows which blobs of one instance are in the shared store, and records their use, which delays their expiry.
+///
+/// The two belong together, because a blob that is reported as present must stay readable.
+#[async_trait]
+pub trait Existence: Send + Sync + fmt::Debug + 'static {
+    /// Returns the digests that are not stored, without duplicates. Records a use of the others, which stay readable
+    /// for the store's guaranteed lifetime.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>>;
+
+    /// Returns the digests for which [`Self::find_missing`] would have to ask the store. All others are present.
+    fn unknown(&self, digests: &[Digest]) -> Vec<Digest>;
+
+    /// Learns that the store has just acknowledged another node's writes of these blobs.
+    fn note_written(&self, digests: &[Digest]);
+
+    /// Learns that another node has just found a blob missing.
+    fn note_missing(&self, digest: Digest);
+}

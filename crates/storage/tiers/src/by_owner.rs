@@ -1,0 +1,109 @@
+//! Routes each call to one of two stores, depending on whether this node owns the digest.
+//!
+//! Ownership is evaluated on every call, because it changes with membership. Both routes lead to
+//! the same data, so an answer stays valid when the owner changes.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::{Digest, InstanceName};
+use bbb_store::{
+    ActionCache, ActionResult, BackingStore, BackingStores, Blob, Cas, LocalFiles, PinnedBlob,
+    Result, Source, SourceStream, Wanted,
+};
+
+/// A cluster in which each digest has an owner, so that only one node fetches a blob from the bucket.
+///
+/// As [`BackingStores`] it serves the digests that this node owns, and the requests of peers.
+pub trait Owners: BackingStores {
+    /// Whether this node owns a digest, as it sees the cluster now.
+    fn is_own(&self, digest: &Digest) -> bool;
+
+    /// The backing store for the digests that other nodes own. It may delegate to `own`, the stores that this node
+    /// serves to peers.
+    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore;
+}
+
+/// Two implementations of one storage trait, selected by ownership.
+pub(crate) struct ByOwner<T: ?Sized> {
+    owners: Arc<dyn Owners>,
+    own: Arc<T>,
+    others: Arc<T>,
+}
+
+impl<T: ?Sized> ByOwner<T> {
+    pub(crate) fn new(owners: &Arc<dyn Owners>, own: Arc<T>, others: Arc<T>) -> Self {
+        Self { owners: Arc::clone(owners), own, others }
+    }
+
+    fn route(&self, digest: &Digest) -> &T {
+        if self.owners.is_own(digest) { &self.own } else { &self.others }
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Cas for ByOwner<dyn Cas> {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        self.route(&digest).get(digest, wanted).await
+    }
+
+    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        self.route(&digest).put(digest, source).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.route(&digest).put_verified(digest, stream).await
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        let (own, others): (Vec<Digest>, Vec<Digest>) =
+            digests.iter().partition(|digest| self.owners.is_own(digest));
+        match (own.is_empty(), others.is_empty()) {
+            (_, true) => self.own.find_missing(&own).await,
+            (true, false) => self.others.find_missing(&others).await,
+            (false, false) => {
+                let both = (self.own.find_missing(&own), self.others.find_missing(&others));
+                let (mut missing, of_others) = tokio::try_join!(both.0, both.1)?;
+                missing.extend(of_others);
+                Ok(missing)
+            }
+        }
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.own.verifies_reads() && self.others.verifies_reads()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for ByOwner<dyn ActionCache> {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        self.route(&action).get(action).await
+    }
+
+    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
+        self.route(&action).put(action, result).await
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl LocalFiles for ByOwner<dyn LocalFiles> {
+    async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
+        self.route(&digest).pin(digest, executable).await
+    }
+}
+
+impl<T: ?Sized + fmt::Display> fmt::Display for ByOwner<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "by owner({}, {})", self.own, self.others)
+    }
+}
+
+impl<T: ?Sized + fmt::Display> fmt::Debug for ByOwner<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,261 @@
+//! Stacks the layers of this crate for each instance, and owns what they share between instances.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use bbb_digest::InstanceName;
+use bbb_lifecycle::TaskGroup;
+use bbb_store::{
+    ActionCache, BackingStore, BackingStores, Cas, Complete, LocalFiles, LocalStore, TreeCache,
+    Trees,
+};
+
+use crate::{
+    by_owner::{ByOwner, Owners},
+    read_once::{FirstReads, ReadOnce},
+    read_through::{Fetches, FetchingFiles, ReadThrough},
+    recent_results::{RecentResults, ResultMemory},
+    write_back::{
+        PendingEntries, PendingWriteBacks, QueuedBlobs, QueuedResults, UploadTarget, WriteBackQueue,
+    },
+    write_through::WriteThrough,
+};
+
+/// The size of the tree cache used for writing back results.
+const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
+
+/// The settings of [`Tiered`].
+#[derive(Clone, Debug)]
+pub struct TieredSettings {
+    /// The memory for all running fetches of digests that this node owns; outside a cluster, of all digests.
+    pub buffer_bytes: u64,
+    /// The memory for all running fetches from other owners.
+    pub peer_buffer_bytes: u64,
+    /// The memory for small blobs of other owners that were read once.
+    pub first_reads_bytes: u64,
+    /// How many bytes of results are kept in memory.
+    pub results_bytes: u64,
+    /// How long a result is served from memory. Another node may replace it in that time.
+    pub results_fresh: Duration,
+}
+
+impl Default for TieredSettings {
+    fn default() -> Self {
+        Self {
+            buffer_bytes: 128 << 20,
+            peer_buffer_bytes: 64 << 20,
+            first_reads_bytes: 8 << 20,
+            results_bytes: 16 << 20,
+            results_fresh: Duration::from_secs(2),
+        }
+    }
+}
+
+/// What stands behind the local cache.
+#[derive(Clone)]
+pub enum Upstream {
+    /// One store for all digests.
+    Bucket(Arc<dyn BackingStores>),
+    /// One store for the digests that this node owns, and another for the rest.
+    Cluster(Arc<dyn Owners>),
+}
+
+/// The local cache and the backing store, for all instances.
+#[derive(Clone)]
+pub struct Tiered {
+    local: Arc<dyn LocalStore>,
+    /// The backing store of the digests that this node owns; outside a cluster, of all digests.
+    owned: Arc<dyn BackingStores>,
+    pub(crate) fetches: Arc<Fetches>,
+    result_memory: Arc<ResultMemory>,
+    remote_owned: Option<RemoteOwned>,
+    queue: Option<Arc<WriteBackQueue>>,
+    write_back_trees: Arc<TreeCache>,
+}
+
+/// The state of the route for digests that other nodes own. It caches no results, because their owners do.
+#[derive(Clone)]
+struct RemoteOwned {
+    owners: Arc<dyn Owners>,
+    /// These fetches may wait for a fetch on any node's own route, never the reverse. A table and a memory budget of
+    /// their own rule out deadlock.
+    fetches: Arc<Fetches>,
+    first_reads: Arc<FirstReads>,
+}
+
+/// One instance's way to a backing store, without write-back.
+struct Route {
+    backing_store: BackingStore,
+    read_through: ReadThrough,
+    /// The backing store behind all layers of the route.
+    cached: BackingStore,
+}
+
+impl Tiered {
+    /// Puts the cache `local` in front of `upstream`. With a `queue`, the local store acknowledges writes.
+    ///
+    /// Background tasks run in `group`. Stop it after all readers and writers, and before the two stores.
+    pub fn start(
+        settings: &TieredSettings,
+        local: Arc<dyn LocalStore>,
+        upstream: Upstream,
+        queue: Option<Arc<WriteBackQueue>>,
+        group: &TaskGroup,
+    ) -> Self {
+        let (owned, remote_owned) = match upstream {
+            Upstream::Bucket(bucket) => (bucket, None),
+            Upstream::Cluster(owners) => {
+                let fetches = Arc::new(Fetches::new(settings.peer_buffer_bytes, group));
+                let first_reads = Arc::new(FirstReads::new(settings.first_reads_bytes));
+                (Arc::clone(&owners) as _, Some(RemoteOwned { owners, fetches, first_reads }))
+            }
+        };
+        let tiered = Self {
+            local,
+            owned,
+            fetches: Arc::new(Fetches::new(settings.buffer_bytes, group)),
+            result_memory: Arc::new(ResultMemory::new(
+                settings.results_bytes,
+                settings.results_fresh,
+            )),
+            remote_owned,
+            queue,
+            write_back_trees: Arc::new(TreeCache::new(WRITE_BACK_TREE_BYTES)),
+        };
+        if let Some(queue) = tiered.queue.clone() {
+            let tiered = tiered.clone();
+            let target = move |instance: &InstanceName| tiered.upload_target(instance);
+            group.spawn("write back", queue.run(target, group.stop()));
+        }
+        tiered
+    }
+
+    /// The blobs of an instance.
+    pub fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
+        let owned = self.owned_route(instance);
+        let blobs: Arc<dyn Cas> = match &self.remote_owned {
+            None => owned.cached.cas,
+            Some(remote) => {
+                let route = self.remote_route(remote, instance, &owned);
+                let read_once = ReadOnce {
+                    instance: instance.clone(),
+                    inner: route.cached.cas,
+                    local: route.read_through.local,
+                    backing_store: route.backing_store.cas,
+                    first_reads: Arc::clone(&remote.first_reads),
+                };
+                Arc::new(ByOwner::new(&remote.owners, owned.cached.cas, Arc::new(read_once)))
+            }
+        };
+        let Some(queue) = self.queue.clone() else { return blobs };
+        let local = Arc::clone(&self.local).local_cache(instance);
+        Arc::new(QueuedBlobs { inner: blobs, local, queue, target: self.upload_target(instance) })
+    }
+
+    /// The results of an instance. Wrap them in [`Complete`] to check that their blobs exist.
+    pub fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
+        let inner = self.by_owner(instance, |route| route.cached).results;
+        let Some(queue) = self.queue.clone() else { return inner };
+        Arc::new(QueuedResults { inner, queue, target: self.upload_target(instance) })
+    }
+
+    /// Makes `local`, the instance's files in the local store, fetch the blobs that it lacks.
+    pub fn local_files(
+        &self,
+        instance: &InstanceName,
+        local: Arc<dyn LocalFiles>,
+    ) -> Arc<dyn LocalFiles> {
+        let files = |route: Route| -> Arc<dyn LocalFiles> {
+            Arc::new(FetchingFiles { local: Arc::clone(&local), read_through: route.read_through })
+        };
+        let owned = self.owned_route(instance);
+        let Some(remote) = &self.remote_owned else { return files(owned) };
+        let others = files(self.remote_route(remote, instance, &owned));
+        Arc::new(ByOwner::new(&remote.owners, files(owned), others))
+    }
+
+    /// The stores that answer peers. They always use this node's own route, so that requests cannot loop. They do not
+    /// look into the write-back queue; peers find that through [`Self::pending_entries`].
+    pub fn for_peers(&self, instance: &InstanceName) -> BackingStore {
+        self.owned_route(instance).cached
+    }
+
+    /// Counts of pending write-backs.
+    pub fn waiting(&self) -> PendingWriteBacks {
+        self.queue.as_ref().map(|queue| queue.waiting()).unwrap_or_default()
+    }
+
+    /// The pending write-backs, for peers that ask. `None` if there are none and will be none.
+    pub fn pending_entries(&self) -> Option<PendingEntries> {
+        self.queue.clone().map(PendingEntries)
+    }
+
+    /// Whether write-backs are pending, not counting those that the backing store keeps refusing.
+    pub fn is_writing_back(&self) -> bool {
+        self.queue.as_ref().is_some_and(|queue| !queue.is_stalled())
+    }
+
+    fn owned_route(&self, instance: &InstanceName) -> Route {
+        let backing_store = Arc::clone(&self.owned).backing_store(instance);
+        let mut route = self.route(instance, backing_store, &self.fetches);
+        route.cached.results = Arc::new(RecentResults {
+            instance: instance.clone(),
+            inner: route.cached.results,
+            memory: Arc::clone(&self.result_memory),
+        });
+        route
+    }
+
+    fn remote_route(&self, remote: &RemoteOwned, instance: &InstanceName, owned: &Route) -> Route {
+        let backing_store = Arc::clone(&remote.owners).remote_owned(instance, owned.cached.clone());
+        self.route(instance, backing_store, &remote.fetches)
+    }
+
+    fn route(
+        &self,
+        instance: &InstanceName,
+        backing_store: BackingStore,
+        fetches: &Arc<Fetches>,
+    ) -> Route {
+        let local = Arc::clone(&self.local).local_cache(instance);
+        let read_through = ReadThrough {
+            instance: instance.clone(),
+            local: Arc::clone(&local),
+            backing_store: Arc::clone(&backing_store.cas),
+            fetches: Arc::clone(fetches),
+        };
+        let cas = Arc::new(WriteThrough { inner: Arc::new(read_through.clone()), local });
+        let cached = BackingStore { cas, results: Arc::clone(&backing_store.results) };
+        Route { backing_store, read_through, cached }
+    }
+
+    /// Takes the same part of each route, and chooses between them by a digest's owner.
+    fn by_owner(&self, instance: &InstanceName, part: fn(Route) -> BackingStore) -> BackingStore {
+        let owned = self.owned_route(instance);
+        let Some(remote) = &self.remote_owned else { return part(owned) };
+        let others = part(self.remote_route(remote, instance, &owned));
+        let owned = part(owned);
+        BackingStore {
+            cas: Arc::new(ByOwner::new(&remote.owners, owned.cas, others.cas)),
+            results: Arc::new(ByOwner::new(&remote.owners, owned.results, others.results)),
+        }
+    }
+
+    fn upload_target(&self, instance: &InstanceName) -> UploadTarget {
+        // Reads may come from the local cache; presence is the backing store's alone.
+        let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);
+        let cache = Arc::clone(&self.write_back_trees);
+        let trees = Arc::new(Trees::new(instance.clone(), Arc::clone(&cas), cache));
+        UploadTarget {
+            instance: instance.clone(),
+            cas: self.by_owner(instance, |route| route.backing_store).cas,
+            results: Arc::new(Complete::new(results, cas, Arc::clone(&trees))),
+            trees,
+        }
+    }
+}
+
+impl fmt::Debug for Tiered {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tiered").finish_non_exhaustive()
+    }
+}

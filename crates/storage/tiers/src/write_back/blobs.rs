@@ -1,0 +1,100 @@
+//! The `Cas` layer of write-back. A write returns once the blob is in the queue, or else in the backing store.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_store::{
+    Blob, Cas, Error, LocalCache, Result, Source, SourceContent, SourceStream, Wanted,
+};
+
+use super::queue::{Claim, UploadTarget, WriteBackQueue};
+use crate::write_through::upload_from_local;
+
+/// The layer for one instance.
+pub(crate) struct QueuedBlobs {
+    /// Reads the local cache first, and writes through.
+    pub(crate) inner: Arc<dyn Cas>,
+    pub(crate) local: Arc<dyn LocalCache>,
+    pub(crate) queue: Arc<WriteBackQueue>,
+    pub(crate) target: UploadTarget,
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Cas for QueuedBlobs {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        self.inner.get(digest, wanted).await
+    }
+
+    /// Stores a blob in the local cache and queues its write-back. Writes through if that is not possible.
+    async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        let Self { queue, target, .. } = self;
+        if digest.is_empty() {
+            return self.inner.put(digest, source).await;
+        }
+        let slot = match queue.claim(&target.instance, digest) {
+            Claim::QueueSlot(slot) => slot,
+            Claim::AlreadyPending => return Ok(()),
+            Claim::Full => return self.inner.put(digest, source).await,
+        };
+        // Check for space first, because a stream cannot be replayed after a failed local write.
+        if !queue.store.has_space(digest.size_bytes()).await {
+            queue.back_off();
+            return self.inner.put(digest, source).await;
+        }
+        let replayable: Option<Source> = match &source.content {
+            SourceContent::Bytes(bytes) => {
+                let content = SourceContent::Bytes(bytes.clone());
+                Some(Source { encoding: source.encoding, content })
+            }
+            SourceContent::File(file) => Some(file.clone().into()),
+            SourceContent::Stream(_) => None,
+        };
+        match self.local.put(digest, source).await {
+            Ok(()) => {}
+            Err(error @ (Error::Full { .. } | Error::Unavailable { .. })) => {
+                tracing::warn!(%digest, %error, "Failed to store a blob for write-back; writing it to the bucket directly");
+                queue.back_off();
+                return match replayable {
+                    Some(source) => self.inner.put(digest, source).await,
+                    None => Err(error),
+                };
+            }
+            Err(error) => return Err(error),
+        }
+        let Err(error) = queue.add_blob(&target.instance, digest, slot).await else {
+            return Ok(());
+        };
+        tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly");
+        queue.back_off();
+        upload_from_local(&*self.local, &*target.cas, digest).await
+    }
+
+    async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
+        self.put(digest, stream.into()).await
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        // Check the queue first: a blob that is uploaded meanwhile is then found in the backing store.
+        let (pending, others) = self.queue.partition_pending(&self.target.instance, digests);
+        self.local.touch(&pending);
+        if others.is_empty() { Ok(Vec::new()) } else { self.inner.find_missing(&others).await }
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.inner.verifies_reads()
+    }
+}
+
+impl fmt::Display for QueuedBlobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "queued({})", self.inner)
+    }
+}
+
+impl fmt::Debug for QueuedBlobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

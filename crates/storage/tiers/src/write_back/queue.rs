@@ -1,0 +1,276 @@
+//! The queue of write-back: admits entries to its store and to the backlog, within the limits.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bbb_digest::{Digest, InstanceName};
+use bbb_store::{
+    ActionCache, ActionResult, Cas, EntryKind, Error, QueueEntry, QueueStore, Result, TreeError,
+    Trees,
+};
+use bbb_sync::wall_clock;
+use prost::Message as _;
+use tokio::{sync::Notify, time::Instant};
+
+use super::backlog::{Backlog, PendingWriteBacks};
+
+/// The limit on pending entries. Each takes a few hundred bytes of memory.
+const MAX_WAITING: usize = 50_000;
+
+/// How long blobs are written through after the local disk has failed to take one.
+const BACKOFF: Duration = Duration::from_secs(10);
+
+/// Settings of write-back.
+#[derive(Clone, Debug)]
+pub struct WriteBackSettings {
+    /// The limit on the size of pending blobs, capped at half of the cache size.
+    pub limit_bytes: u64,
+    /// How many uploads run at once.
+    pub concurrency: usize,
+    /// How long uploads continue after a stop request. The rest resumes at the next start.
+    pub drain: Duration,
+}
+
+impl Default for WriteBackSettings {
+    fn default() -> Self {
+        Self { limit_bytes: 4 << 30, concurrency: 16, drain: Duration::from_secs(8) }
+    }
+}
+
+impl WriteBackSettings {
+    /// For a node without `--write_back`: it only uploads the entries of a previous run.
+    pub fn leftovers() -> Self {
+        Self { limit_bytes: 0, ..Self::default() }
+    }
+}
+
+/// The backing store of one instance, as write-back uses it.
+#[derive(Clone)]
+pub(crate) struct UploadTarget {
+    pub(crate) instance: InstanceName,
+    pub(crate) cas: Arc<dyn Cas>,
+    /// Stores and serves only results whose blobs are in the backing store.
+    pub(crate) results: Arc<dyn ActionCache>,
+    /// Reads the local cache first, so it also finds pending blobs.
+    pub(crate) trees: Arc<Trees>,
+}
+
+/// All pending write-backs of a node.
+pub struct WriteBackQueue {
+    pub(super) settings: WriteBackSettings,
+    pub(super) store: Arc<dyn QueueStore>,
+    state: Mutex<QueueState>,
+    /// Wakes the uploader when an entry is added or a claim ends.
+    pub(super) changed: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct QueueState {
+    pub(super) backlog: Backlog,
+    /// The number and size of the blobs that are about to be added.
+    claims: usize,
+    claimed_bytes: u64,
+    backoff_until: Option<Instant>,
+    is_closing: bool,
+}
+
+/// The queue's answer to a new blob.
+pub(crate) enum Claim {
+    /// The blob fits.
+    QueueSlot(QueueSlot),
+    /// The blob is already pending.
+    AlreadyPending,
+    /// The blob must be written through.
+    Full,
+}
+
+/// A slot in the queue, released when dropped.
+pub(crate) struct QueueSlot {
+    queue: Arc<WriteBackQueue>,
+    bytes: u64,
+}
+
+impl Drop for QueueSlot {
+    fn drop(&mut self) {
+        let mut state = self.queue.state();
+        state.claimed_bytes -= self.bytes;
+        state.claims -= 1;
+        self.queue.changed.notify_one();
+    }
+}
+
+impl WriteBackQueue {
+    /// Resumes the entries that the previous run left in `store`. Call it right after opening the disk. Returns `None`
+    /// for [`WriteBackSettings::leftovers`] if there are none.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the store fails.
+    pub async fn open(
+        mut settings: WriteBackSettings,
+        store: Arc<dyn QueueStore>,
+    ) -> Result<Option<Arc<Self>>> {
+        let leftovers = store.resume().await?;
+        if settings.limit_bytes == 0 && leftovers.is_empty() {
+            return Ok(None);
+        }
+        settings.limit_bytes = settings.limit_bytes.min(store.limit_bytes() / 2);
+        let mut state = QueueState::default();
+        for (entry, space) in leftovers {
+            state.backlog.insert(entry, space, None);
+        }
+        let waiting = state.backlog.waiting();
+        if waiting.blobs + waiting.results > 0 {
+            tracing::info!(?waiting, "Resuming write-back of entries left by the previous run");
+        }
+        Ok(Some(Arc::new(Self { settings, store, state: state.into(), changed: Notify::new() })))
+    }
+
+    pub(crate) fn waiting(&self) -> PendingWriteBacks {
+        self.state().backlog.waiting()
+    }
+
+    /// Splits blobs into those that are pending and the others.
+    pub(super) fn partition_pending(
+        &self,
+        instance: &InstanceName,
+        digests: &[Digest],
+    ) -> (Vec<Digest>, Vec<Digest>) {
+        let backlog = &self.state().backlog;
+        digests
+            .iter()
+            .partition(|digest| backlog.find(instance, EntryKind::Blob, **digest).is_some())
+    }
+
+    /// Reserves a slot for a blob that is about to enter the local cache.
+    pub(crate) fn claim(self: &Arc<Self>, instance: &InstanceName, digest: Digest) -> Claim {
+        let mut state = self.state();
+        if state.backlog.find(instance, EntryKind::Blob, digest).is_some() {
+            return Claim::AlreadyPending;
+        }
+        let bytes = digest.size_bytes();
+        let taken_bytes = state.backlog.waiting().bytes + state.claimed_bytes;
+        let is_backing_off = state.backoff_until.is_some_and(|until| Instant::now() < until);
+        if is_backing_off
+            || state.is_closing
+            || state.is_full()
+            || taken_bytes.saturating_add(bytes) > self.settings.limit_bytes
+        {
+            return Claim::Full;
+        }
+        state.claimed_bytes += bytes;
+        state.claims += 1;
+        Claim::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
+    }
+
+    /// Adds a blob from the local cache. On return, the entry survives the end of the process.
+    pub(crate) async fn add_blob(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        digest: Digest,
+        slot: QueueSlot,
+    ) -> Result<()> {
+        let queue = Arc::clone(self);
+        let added = move |entry, space| {
+            // A concurrent put of the same blob may have been faster.
+            let is_new = queue.state().backlog.insert(entry, space, Some(wall_clock()));
+            drop(slot);
+            is_new
+        };
+        self.store.add_blob(instance, digest, Box::new(added)).await
+    }
+
+    /// Whether the queue takes results that could also be written through.
+    pub(super) fn takes_results(&self) -> bool {
+        let state = self.state();
+        self.settings.limit_bytes > 0 && !state.is_full() && !state.is_closing
+    }
+
+    /// Adds a result. On return, the entry survives the end of the process.
+    pub(super) async fn add_result(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<()> {
+        if self.state().is_full() {
+            let what = format!("{MAX_WAITING} write-backs are pending");
+            return Err(Error::Full { size_bytes: result.encoded_len() as u64, what });
+        }
+        let queue = Arc::clone(self);
+        let added = move |entry, space| {
+            let is_new = queue.state().backlog.insert(entry, space, Some(wall_clock()));
+            queue.changed.notify_one();
+            is_new
+        };
+        self.store.add_result(instance, action, result, Box::new(added)).await
+    }
+
+    /// The latest pending result of an action.
+    pub(super) fn pending_result(
+        &self,
+        instance: &InstanceName,
+        action: Digest,
+    ) -> Option<QueueEntry> {
+        self.state().backlog.find(instance, EntryKind::Result, action).cloned()
+    }
+
+    /// Whether a result in the backing store takes precedence over this pending one.
+    pub(super) fn is_stale(&self, entry: &QueueEntry) -> bool {
+        self.state().backlog.is_stale(entry, wall_clock())
+    }
+
+    /// The number of the latest pending blob that a result needs.
+    pub(super) async fn pending_blob_of(
+        &self,
+        target: &UploadTarget,
+        action: Digest,
+        result: &ActionResult,
+    ) -> Result<Option<u64>> {
+        if self.waiting().blobs == 0 {
+            return Ok(None);
+        }
+        let needed = match target.trees.closure(action, result).await {
+            Ok(needed) => needed,
+            Err(TreeError::Storage(Error::Missing(digest))) => vec![digest],
+            Err(TreeError::Storage(error)) => return Err(error),
+            // The target rejects such a result.
+            Err(TreeError::Invalid { .. }) => Vec::new(),
+        };
+        let state = self.state();
+        let pending = needed
+            .iter()
+            .filter_map(|digest| state.backlog.find(&target.instance, EntryKind::Blob, *digest));
+        Ok(pending.map(|entry| entry.number).max())
+    }
+
+    /// Begins the drain: new writes go through, and every deferred entry gets another attempt.
+    pub(super) fn close(&self) {
+        let mut state = self.state();
+        state.is_closing = true;
+        state.backlog.retry_all();
+    }
+
+    /// Whether nothing is left that a drain should wait for.
+    pub(crate) fn is_stalled(&self) -> bool {
+        let state = self.state();
+        state.claims == 0 && state.backlog.is_stalled()
+    }
+
+    /// Writes blobs through for a while, because the local cache has failed to take one.
+    pub(crate) fn back_off(&self) {
+        self.state().backoff_until = Some(Instant::now() + BACKOFF);
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl QueueState {
+    fn is_full(&self) -> bool {
+        let PendingWriteBacks { blobs, results, .. } = self.backlog.waiting();
+        blobs + results + self.claims >= MAX_WAITING
+    }
+}

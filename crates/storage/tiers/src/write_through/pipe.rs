@@ -1,0 +1,81 @@
+//! Carries the pieces of a client's upload to a store, and notices when the client is slow.
+
+use std::{io, time::Duration};
+
+use bbb_store::SourceStream;
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::{
+    sync::mpsc,
+    time::{self, Instant},
+};
+
+/// The most pieces of a stream that are buffered for each tier.
+const PIPE_PIECES: usize = 2;
+
+/// The total time that an upload waits for the client per [`STRETCH_BYTES`] of input.
+const CLIENT_WAIT_BUDGET: Duration = Duration::from_secs(5);
+const STRETCH_BYTES: u64 = 8 << 20;
+
+/// The rest of a stream, which goes only to the local cache.
+pub(super) struct Rest {
+    pub(super) input: SourceStream,
+    pub(super) local: mpsc::Sender<io::Result<Bytes>>,
+}
+
+impl Rest {
+    pub(super) async fn forward(mut self) {
+        while let Some(piece) = self.input.next().await
+            && self.local.send(piece).await.is_ok()
+        {}
+    }
+}
+
+/// A client's stream with its remaining wait budget.
+pub(super) struct TimedInput {
+    pub(super) input: SourceStream,
+    wait_left: Duration,
+    /// The bytes still to arrive before the wait budget is reset.
+    stretch_bytes: u64,
+}
+
+/// The client has used up its wait budget, and the local cache still accepts its input.
+pub(super) struct IsSlow;
+
+impl TimedInput {
+    pub(super) fn new(input: SourceStream) -> Self {
+        Self { input, wait_left: CLIENT_WAIT_BUDGET, stretch_bytes: STRETCH_BYTES }
+    }
+
+    /// Returns the next piece. Waits without a limit if the pipe to the local cache is closed.
+    pub(super) async fn next(
+        &mut self,
+        local: &mpsc::Sender<io::Result<Bytes>>,
+    ) -> Option<Result<io::Result<Bytes>, IsSlow>> {
+        let began = Instant::now();
+        let piece = match time::timeout(self.wait_left, self.input.next()).await {
+            Ok(piece) => piece?,
+            Err(_) if !local.is_closed() => return Some(Err(IsSlow)),
+            Err(_) => self.input.next().await?,
+        };
+        self.wait_left = self.wait_left.saturating_sub(began.elapsed());
+        self.stretch_bytes =
+            self.stretch_bytes.saturating_sub(piece.as_ref().map_or(0, |piece| piece.len() as u64));
+        if self.stretch_bytes == 0 {
+            (self.wait_left, self.stretch_bytes) = (CLIENT_WAIT_BUDGET, STRETCH_BYTES);
+        }
+        Some(Ok(piece))
+    }
+}
+
+pub(super) fn copy(piece: &io::Result<Bytes>) -> io::Result<Bytes> {
+    match piece {
+        Ok(bytes) => Ok(bytes.clone()),
+        Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+    }
+}
+
+pub(super) fn pipe() -> (mpsc::Sender<io::Result<Bytes>>, SourceStream) {
+    let (sender, mut receiver) = mpsc::channel(PIPE_PIECES);
+    (sender, stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+}
