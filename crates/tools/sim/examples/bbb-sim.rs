@@ -6,7 +6,7 @@
 use std::{process::ExitCode, str::FromStr, time::Instant};
 
 use anyhow::Context as _;
-use bbb_sim::{Verdict, simulate};
+use bbb_sim::{Sabotage, Verdict, simulate};
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
@@ -31,6 +31,9 @@ struct Flags {
     /// Goes on after a seed that failed.
     #[arg(long)]
     keep_going: bool,
+    /// Hides pending write-backs from peers, which the simulation must notice.
+    #[arg(long)]
+    hide_pending: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,10 +64,11 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut failed = 0;
     let mut count = 0;
     for seed in seeds {
-        let verdict = run(seed, flags.trace)?;
+        let sabotage = flags.hide_pending.then_some(Sabotage::HidePendingWriteBacks);
+        let verdict = run(seed, flags.trace, sabotage)?;
         count += 1;
         show(&verdict, flags.list || flags.seed.is_some(), flags.trace);
-        if !verdict.wrongs.is_empty() {
+        if !verdict.violations.is_empty() {
             failed += 1;
             if !flags.keep_going {
                 break;
@@ -75,22 +79,22 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run(seed: u64, prints: bool) -> anyhow::Result<Verdict> {
+fn run(seed: u64, prints: bool, sabotage: Option<Sabotage>) -> anyhow::Result<Verdict> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    Ok(runtime.block_on(simulate(seed, prints)))
+    Ok(runtime.block_on(simulate(seed, prints, sabotage)))
 }
 
 fn show(verdict: &Verdict, is_listed: bool, is_printed: bool) {
-    let Verdict { seed, wrongs, hash, events, lasted, tally, .. } = verdict;
-    if is_listed || !wrongs.is_empty() {
+    let Verdict { seed, violations, hash, events, lasted, tally, .. } = verdict;
+    if is_listed || !violations.is_empty() {
         let lasted = lasted.as_secs_f64();
         println!("seed {seed}: {events} events in {lasted:.1} s, hash {hash:016x}, {tally:?}");
     }
-    if !wrongs.is_empty() {
+    if !violations.is_empty() {
         if !is_printed {
             verdict.last.iter().for_each(|event| println!("{event}"));
         }
-        wrongs.iter().for_each(|wrong| println!("seed {seed} FAILED: {wrong}"));
+        violations.iter().for_each(|violation| println!("seed {seed} FAILED: {violation}"));
     }
 }

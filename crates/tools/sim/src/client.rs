@@ -133,7 +133,7 @@ impl Clients {
                 Outcome::Cached(outputs) => {
                     note!(world, "{name} got a cache hit");
                     self.cluster.judge.count(|tally| tally.cached += 1);
-                    return self.check_outputs(name, host, outputs);
+                    return self.check_outputs(host, outputs);
                 }
                 Outcome::Ended(state, is_recent) => {
                     if self.accept(name, host, action_request, &state, is_recent) {
@@ -219,7 +219,7 @@ impl Clients {
                     note!(self.cluster.world, "{name} is refused by {host}: {reason}");
                     return Outcome::Broken;
                 }
-                Some(Response::Done | Response::Missing(_)) | None => return Outcome::Broken,
+                Some(Response::Done) | None => return Outcome::Broken,
             }
         }
     }
@@ -253,7 +253,7 @@ impl Clients {
                 note!(world, "{name} is done");
                 self.cluster.judge.count(|tally| tally.decided += 1);
                 match action_request.job.read_outcome(outcome) {
-                    Some(outputs) => self.check_outputs(name, host, outputs),
+                    Some(outputs) => self.check_outputs(host, outputs),
                     None => {
                         world.report_violation(format!("{name} got the outcome of another action"));
                     }
@@ -288,27 +288,19 @@ impl Clients {
     }
 
     /// Records outputs reported to a client and starts checking that they are readable.
-    fn check_outputs(self: &Arc<Self>, name: &str, host: Host, outputs: Vec<Digest>) {
+    fn check_outputs(self: &Arc<Self>, host: Host, outputs: Vec<Digest>) {
         lock(&self.promised).extend(outputs.iter().copied());
         let clients = Arc::clone(self);
-        let name = name.to_owned();
-        self.cluster.world.spawn("reader", async move { clients.read(&name, host, outputs).await });
+        self.cluster.world.spawn("reader", async move { clients.read(host, outputs).await });
     }
 
-    /// Reads blobs from `host`, retrying on random nodes. A missing blob is a violation.
-    pub(crate) async fn read(&self, name: &str, mut host: Host, outputs: Vec<Digest>) {
-        loop {
-            if let Ok(mut answer) = self.cluster.call(host, Request::Read(outputs.clone())).await {
-                match answer.from.recv().await {
-                    Some(Response::Done) => return,
-                    Some(Response::Missing(digest)) => {
-                        let world = &self.cluster.world;
-                        return world.report_violation(format!(
-                            "output {digest} reported to {name} is missing"
-                        ));
-                    }
-                    _ => {}
-                }
+    /// Reads blobs from `host`, retrying on random nodes. The node reports a missing blob as a violation.
+    pub(crate) async fn read(&self, mut host: Host, outputs: Vec<Digest>) {
+        while !self.cluster.world.has_violations() {
+            if let Ok(mut answer) = self.cluster.call(host, Request::Read(outputs.clone())).await
+                && let Some(Response::Done) = answer.from.recv().await
+            {
+                return;
             }
             self.pause().await;
             host = self.random_host();

@@ -1,12 +1,12 @@
 //! Per-machine wall clocks with skew, and seeded operation ids.
 
 use std::{
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
 use bbb_scheduler::{Ids, OperationId};
-use bbb_sync::lock;
+use bbb_sync::{SimulatedMachine, lock};
 
 use crate::world::World;
 
@@ -41,5 +41,18 @@ impl Ids for Clock {
 
     fn wall(&self) -> SystemTime {
         self.now()
+    }
+}
+
+/// Gives the code of a node its machine's clock, and chance from the seed.
+pub(crate) struct MachineHook(pub(crate) Arc<Clock>);
+
+impl SimulatedMachine for MachineHook {
+    fn wall_clock(&self) -> SystemTime {
+        self.0.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.0.world.bits() as u64
     }
 }

@@ -2,18 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_sync::lock;
 use tokio::time;
 
 use crate::{
     net::{CLIENTS, Host},
     node::Cluster,
-    store::StoreFaults,
     world::note,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+pub(crate) enum Fault {
     /// A node is killed, and starts again a while later.
     Kill,
     /// A machine goes down without closing its connections, and sometimes loses its disk.
@@ -28,7 +26,7 @@ enum Fault {
     OneWay,
     /// The clock of a machine jumps.
     ClockJump,
-    /// A disk is slow, fails or returns corrupt data.
+    /// A disk is slow, fails or has damaged blobs.
     BadDisk,
     /// The bucket is slow, fails, loses responses or returns corrupt data.
     BadBucket,
@@ -36,17 +34,19 @@ enum Fault {
 
 use Fault::{BadBucket, BadDisk, ClockJump, Isolate, Kill, OneWay, Pause, PowerOff, Split};
 
-const FAULTS: [Fault; 9] =
-    [Kill, PowerOff, Pause, Isolate, Split, OneWay, ClockJump, BadDisk, BadBucket];
+pub(crate) const ALL_FAULTS: &[Fault] =
+    &[Kill, PowerOff, Pause, Isolate, Split, OneWay, ClockJump, BadDisk, BadBucket];
+/// The faults that leave the cluster stable.
+pub(crate) const BUCKET_AND_CLOCK_FAULTS: &[Fault] = &[ClockJump, BadBucket];
 
-/// Injects a fault about every `every_ms` for the time `lasts`. Returns when all faults have ended.
-pub(crate) async fn run(cluster: &Arc<Cluster>, lasts: Duration, every_ms: u64) {
+/// Injects one of `kinds` about every `every_ms` for the time `lasts`. Returns when all faults have ended.
+pub(crate) async fn run(cluster: &Arc<Cluster>, kinds: &[Fault], lasts: Duration, every_ms: u64) {
     let world = &cluster.world;
     let ends = world.now() + lasts;
     let mut open = Vec::new();
     while world.now() < ends {
         time::sleep(world.millis(every_ms / 10, every_ms * 2)).await;
-        let fault = FAULTS[world.below(FAULTS.len())];
+        let fault = kinds[world.below(kinds.len())];
         let host = world.below(cluster.machines.len());
         let duration = match world.below(4) {
             0 => world.millis(50, 1000),
@@ -85,7 +85,8 @@ impl Cluster {
                 let links = self.links_around(&[host], true, true);
                 self.cut(&links);
                 self.kill(host);
-                if world.one_in(3) {
+                // Losing the disk would lose acknowledged write-backs.
+                if world.one_in(3) && !self.machines[host].has_write_back {
                     self.machines[host].disk.wipe();
                 }
                 time::sleep(duration).await;
@@ -116,30 +117,27 @@ impl Cluster {
                     clock.jump(Duration::ZERO, off);
                 }
             }
-            BadDisk => {
-                let faults = self.random_store_faults();
-                *lock(&self.machines[host].disk.faults) = faults;
-                time::sleep(duration).await;
-                *lock(&self.machines[host].disk.faults) = StoreFaults::default();
-            }
+            BadDisk => self.break_disk(host, duration).await,
             BadBucket => {
-                *lock(&self.bucket.faults) = self.random_store_faults();
+                self.object_server.begin_fault(world);
                 time::sleep(duration).await;
-                *lock(&self.bucket.faults) = StoreFaults::default();
+                self.object_server.heal();
             }
         }
     }
 
-    fn random_store_faults(&self) -> StoreFaults {
-        let mut faults = StoreFaults::default();
-        match self.world.below(4) {
-            0 => faults.slow_ms = 3000,
-            1 => faults.refuses = 2,
-            2 => faults.loses = 2,
-            _ => faults.corrupts = 2,
+    async fn break_disk(&self, host: Host, duration: Duration) {
+        let machine = &self.machines[host];
+        // Without write-back, nothing depends on the disk.
+        if machine.has_write_back {
+            self.judge.fault_began(host);
         }
-        note!(self.world, "{faults:?}");
-        faults
+        machine.disk.begin_fault();
+        time::sleep(duration).await;
+        machine.disk.heal();
+        if machine.has_write_back {
+            self.judge.fault_ended(host);
+        }
     }
 
     async fn pause(&self, host: Host, duration: Duration) {

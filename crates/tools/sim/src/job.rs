@@ -6,16 +6,16 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
 use bbb_scheduler::{Outcome, Progress, Staged, Task};
-use bbb_store::{ActionCache, ActionResult, Cas, Error};
+use bbb_store::{ActionResult, Error};
 use bbb_worker::{Executor, Report};
 use bytes::Bytes;
 use tokio::time;
 
 use crate::{
-    judge::Judge,
     net::Host,
-    store::Store,
-    world::{World, note},
+    node::Cluster,
+    storage::NodeStorage,
+    world::note,
 };
 
 /// An action, identified by the digest of its text encoding.
@@ -41,11 +41,9 @@ pub(crate) struct ExecutorFaults {
 /// The executor of one node.
 #[derive(Debug)]
 pub(crate) struct SimulatedExecutor {
-    pub(crate) world: World,
-    pub(crate) judge: Arc<Judge>,
+    pub(crate) cluster: Arc<Cluster>,
     pub(crate) host: Host,
-    pub(crate) store: Arc<Store>,
-    pub(crate) executor_faults: ExecutorFaults,
+    pub(crate) storage: Arc<NodeStorage>,
 }
 
 impl Job {
@@ -103,42 +101,45 @@ fn digest_of(bytes: &[u8]) -> Digest {
 
 impl SimulatedExecutor {
     async fn run(&self, task: &Task, report: &Report) -> Result<Outcome, Error> {
+        let Cluster { world, judge, machines, executor_faults, .. } = &*self.cluster;
+        let stores = &self.storage.stores;
         report.progress(Progress::Fetching);
         let action = task.submission.key.action;
-        let text = self.store.read(action).await?;
+        let text = self.cluster.read(&self.storage, action).await?;
         let Some(job) = Job::parse(&text) else {
-            self.world.report_violation("an action blob is corrupt".to_owned());
+            world.report_violation("an action blob is corrupt".to_owned());
             return Ok(Outcome::Failed("unreadable".into()));
         };
         let mut staged = Staged::default();
         for (digest, _) in job.blobs() {
             staged.needed_bytes += digest.size_bytes();
-            if !self.store.is_on_disk(digest) {
+            if !machines[self.host].disk.has(digest) {
                 staged.fetched_bytes += digest.size_bytes();
             }
-            self.store.read(digest).await?;
+            self.cluster.read(&self.storage, digest).await?;
         }
         report.staged(staged);
         report.wait_for_slot().await;
-        let running = self.judge.began(task, self.host, job.number);
+        let running = judge.began(task, self.host, job.number);
         report.progress(Progress::Running);
-        if self.world.one_in(self.executor_faults.hangs) {
-            note!(self.world, "job {} hangs on {}", job.number, self.host);
+        if world.one_in(executor_faults.hangs) {
+            note!(world, "job {} hangs on {}", job.number, self.host);
             std::future::pending::<()>().await;
         }
         time::sleep(job.runs_for).await;
-        if self.world.one_in(self.executor_faults.gives_up) {
+        if world.one_in(executor_faults.gives_up) {
             return Ok(Outcome::Failed("simulated failure".into()));
         }
         drop(running);
         report.progress(Progress::Uploading);
         let mut result = ActionResult::default();
         for (digest, bytes) in job.output_blobs() {
-            Cas::put(&*self.store, digest, bytes.into()).await?;
+            stores.cas.put(digest, bytes.into()).await?;
+            let path = digest.hex().to_string();
             let digest = Some(digest.to_proto());
-            result.output_files.push(OutputFile { digest, ..OutputFile::default() });
+            result.output_files.push(OutputFile { path, digest, ..OutputFile::default() });
         }
-        ActionCache::put(&*self.store, action, result).await?;
+        stores.action_cache.put(action, result).await?;
         Ok(Outcome::Decided(job.outcome()))
     }
 }

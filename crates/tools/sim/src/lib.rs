@@ -1,18 +1,21 @@
 //! Deterministic simulation of whole clusters in one process, with fault injection.
 //!
-//! Nodes use the real scheduler, cluster dispatch and worker slots. Machines, disks, the bucket,
-//! the network, membership, time and clients are simulated. The seed determines cluster, workload
+//! Nodes use the real scheduler, cluster dispatch, worker slots, tiers, write-back, bucket client and cluster cache.
+//! Machines, disks, the object store, the network, membership, time and clients are simulated. The seed determines cluster, workload
 //! and faults, so failures are reproducible. [`simulate`] needs a single-threaded runtime with
 //! paused time.
 //!
 //! Checked invariants:
 //! - Every client that waits gets the expected result; nothing hangs.
 //! - No action runs twice at once in a stable cluster.
-//! - Outputs reported to a client are readable.
-//! - No operation or command remains at the end.
+//! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable cluster.
+//! - No operation, command or pending write-back remains at the end.
 
+mod bucket;
 mod client;
 mod clock;
+mod dialer;
+mod disk;
 mod faults;
 mod job;
 mod judge;
@@ -20,7 +23,7 @@ mod net;
 mod node;
 mod process;
 mod startup;
-mod store;
+mod storage;
 mod trace;
 mod transport;
 mod views;
@@ -47,7 +50,7 @@ pub struct Verdict {
     /// The seed.
     pub seed: u64,
     /// The invariant violations.
-    pub wrongs: Vec<String>,
+    pub violations: Vec<String>,
     /// A hash of all events in order.
     pub hash: u64,
     /// The number of events.
@@ -60,14 +63,21 @@ pub struct Verdict {
     pub tally: Tally,
 }
 
+/// A mechanism that is taken out of the nodes, to show that the simulation notices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sabotage {
+    /// Nodes with write-back do not let their peers find what is not uploaded yet.
+    HidePendingWriteBacks,
+}
+
 /// Runs the simulation for `seed`. Prints every event if `prints` is set.
-pub async fn simulate(seed: u64, prints: bool) -> Verdict {
+pub async fn simulate(seed: u64, prints: bool, sabotage: Option<Sabotage>) -> Verdict {
     let world = World::new(seed, prints);
     let (sender, receiver) = oneshot::channel();
     let simulated = world.clone();
     world.spawn("simulation", async move {
         // Fails only if the caller dropped this future.
-        let _ = sender.send(run(&simulated).await);
+        let _ = sender.send(run(&simulated, sabotage).await);
     });
     let tally = receiver.await.unwrap_or_default();
     world.panics().into_iter().for_each(|message| world.report_violation(message));
@@ -78,19 +88,19 @@ pub async fn simulate(seed: u64, prints: bool) -> Verdict {
         events: trace.count(),
         last: trace.last(),
         lasted: world.now(),
-        wrongs: world.take_violations(),
+        violations: world.take_violations(),
         tally,
     }
 }
 
-async fn run(world: &World) -> Tally {
+async fn run(world: &World, sabotage: Option<Sabotage>) -> Tally {
     let plan = workload::Plan::generate(world);
-    let cluster = Arc::new(plan.cluster(world));
+    let cluster = Arc::new(plan.cluster(world, sabotage));
     (0..cluster.machines.len()).for_each(|host| cluster.start(host));
     world.spawn("views", views::run(Arc::clone(&cluster)));
     let clients = Clients::new(&cluster);
     plan.start(world, &clients);
-    faults::run(&cluster, plan.faults_for, plan.fault_every_ms).await;
+    faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;
     settle(world, &cluster, &clients).await;
     for machine in &cluster.machines {
         if let Some(node) = machine.node() {
@@ -116,7 +126,7 @@ async fn settle(world: &World, cluster: &Cluster, clients: &Clients) {
     }
     let promised: Vec<_> = lock(&clients.promised).iter().copied().collect();
     for machine in &cluster.machines {
-        clients.read("the last reader", machine.host, promised.clone()).await;
+        clients.read(machine.host, promised.clone()).await;
     }
     let forgotten = until(world, FORGETS_WITHIN, || Box::pin(has_nothing_left(cluster))).await;
     if let Err(left) = forgotten {
@@ -128,6 +138,9 @@ async fn settle(world: &World, cluster: &Cluster, clients: &Clients) {
 
 async fn has_nothing_left(cluster: &Cluster) -> Result<(), String> {
     for machine in &cluster.machines {
+        if let pending @ 1.. = machine.disk.pending_write_backs() {
+            return Err(format!("{}: {pending} pending write-backs", machine.host));
+        }
         let Some(node) = machine.node() else { continue };
         node.is_empty().await.map_err(|left| format!("{}: {left}", machine.host))?;
     }

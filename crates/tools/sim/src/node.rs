@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
-use bbb_digest::Digest;
+use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::work::{Ends, Work};
 use bbb_scheduler::{
     Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
-use bbb_store::Cas;
+use bbb_store::{ActionResult, CasExt as _, Error};
 use bbb_sync::lock;
 use bytes::Bytes;
 use tokio::{
@@ -23,7 +23,10 @@ use crate::{
     judge::Judge,
     net::{Broken, CLIENTS, Host, Net},
     process::Process,
-    store::{Bucket, Disk, Store},
+    Sabotage,
+    bucket::ObjectServer,
+    disk::Disk,
+    storage::NodeStorage,
     world::{World, note},
 };
 
@@ -36,9 +39,10 @@ pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) net: Net,
     pub(crate) judge: Arc<Judge>,
-    pub(crate) bucket: Arc<Bucket>,
+    pub(crate) object_server: ObjectServer,
     pub(crate) machines: Vec<Machine>,
     pub(crate) executor_faults: ExecutorFaults,
+    pub(crate) sabotage: Option<Sabotage>,
 }
 
 /// The state that survives a node's death.
@@ -46,6 +50,7 @@ pub(crate) struct Cluster {
 pub(crate) struct Machine {
     pub(crate) host: Host,
     pub(crate) disk: Arc<Disk>,
+    pub(crate) has_write_back: bool,
     pub(crate) offer: WorkerOffer,
     pub(crate) clock: Arc<Clock>,
     pub(crate) node: Mutex<Option<Arc<Node>>>,
@@ -62,7 +67,7 @@ pub(crate) struct Node {
     pub(crate) work: Arc<dyn Work>,
     pub(crate) tasks: TaskGroup,
     pub(crate) dispatch: Arc<dyn Dispatch>,
-    pub(crate) store: Arc<Store>,
+    pub(crate) storage: Arc<NodeStorage>,
 }
 
 /// A client request.
@@ -83,8 +88,6 @@ pub(crate) enum Request {
 #[derive(Debug)]
 pub(crate) enum Response {
     Done,
-    /// A requested blob does not exist.
-    Missing(Digest),
     /// An action cache hit, with its outputs.
     Cached(Vec<Digest>),
     /// An operation's state and the time it was sent. Delivery may take long.
@@ -96,9 +99,9 @@ pub(crate) enum Response {
 }
 
 impl Machine {
-    pub(crate) fn new(world: &World, host: Host, offer: WorkerOffer) -> Self {
+    pub(crate) fn new(world: &World, host: Host, offer: WorkerOffer, has_write_back: bool) -> Self {
         let clock = Arc::new(Clock::new(world));
-        Self { host, disk: Arc::default(), offer, clock, node: Mutex::default() }
+        Self { host, disk: Arc::new(Disk::new(world)), has_write_back, offer, clock, node: Mutex::default() }
     }
 
     /// The running node, if any.
@@ -124,10 +127,34 @@ impl Cluster {
         }
     }
 
+    /// Reads an acknowledged blob through a node's storage, and reports a violation if it is missing.
+    ///
+    /// A pending write-back exists on one machine only. It may seem missing while that machine is out of reach.
+    pub(crate) async fn read(&self, storage: &NodeStorage, digest: Digest) -> Result<Bytes, Error> {
+        let was_reachable = self.is_every_blob_reachable();
+        let read = storage.stores.cas.get_bytes(digest, digest.size_bytes()).await;
+        if matches!(read, Err(Error::Missing(_))) && was_reachable && self.is_every_blob_reachable() {
+            self.world.report_violation(format!("the acknowledged blob {digest} is missing"));
+        }
+        read
+    }
+
+    fn is_every_blob_reachable(&self) -> bool {
+        let is_settled = |machine: &Machine| {
+            self.judge.is_stable(machine.host)
+                && machine.node().is_some_and(|node| node.storage.has_met_all())
+        };
+        !self.has_write_back() || self.machines.iter().all(is_settled)
+    }
+
+    pub(crate) fn has_write_back(&self) -> bool {
+        self.machines.iter().any(|machine| machine.has_write_back)
+    }
+
     /// Sends a client request to `host`. Responses arrive while the caller holds both returned
     /// ends.
     pub(crate) async fn call(
-        &self,
+        self: &Arc<Self>,
         host: Host,
         request: Request,
     ) -> Result<Ends<(), Response>, Broken> {
@@ -135,7 +162,8 @@ impl Cluster {
         let node = self.machines[host].node().ok_or(Broken)?;
         let (client, server) = Ends::pair(1, BUFFERED_RESPONSES);
         let serving = Arc::clone(&node);
-        node.spawn("client call", async move { serving.serve(request, server).await });
+        let cluster = Arc::clone(self);
+        node.spawn("client call", async move { serving.serve(&cluster, request, server).await });
         Ok(self.net.join(CLIENTS, host, client))
     }
 }
@@ -151,11 +179,11 @@ impl Node {
     }
 
     /// Serves one call, as long as its client listens.
-    async fn serve(&self, request: Request, client: Ends<Response, ()>) {
+    async fn serve(&self, cluster: &Cluster, request: Request, client: Ends<Response, ()>) {
         let answer = async {
             let last = match request {
                 Request::Write(blobs) => self.write(blobs).await,
-                Request::Read(blobs) => self.read(blobs).await,
+                Request::Read(blobs) => self.read(cluster, blobs).await,
                 Request::Execute(submission) => self.execute(*submission, &client.to).await,
                 Request::Wait(id) => match self.dispatch.find(id).await {
                     Ok(Some(watch)) => follow(watch, &client.to).await,
@@ -179,18 +207,17 @@ impl Node {
 
     async fn write(&self, blobs: Vec<(Digest, Bytes)>) -> Response {
         for (digest, bytes) in blobs {
-            if let Err(error) = Cas::put(&*self.store, digest, bytes.into()).await {
+            if let Err(error) = self.storage.stores.cas.put(digest, bytes.into()).await {
                 return Response::Refused(error.to_string());
             }
         }
         Response::Done
     }
 
-    async fn read(&self, blobs: Vec<Digest>) -> Response {
+    async fn read(&self, cluster: &Cluster, blobs: Vec<Digest>) -> Response {
         for digest in blobs {
-            match self.store.read(digest).await {
+            match cluster.read(&self.storage, digest).await {
                 Ok(_) => {}
-                Err(bbb_store::Error::Missing(digest)) => return Response::Missing(digest),
                 Err(error) => return Response::Refused(error.to_string()),
             }
         }
@@ -199,8 +226,8 @@ impl Node {
 
     async fn execute(&self, submission: Submission, client: &mpsc::Sender<Response>) -> Response {
         if submission.mergeable {
-            match self.store.result(submission.key.action).await {
-                Ok(Some(outputs)) => return Response::Cached(outputs),
+            match self.storage.stores.action_cache.get(submission.key.action).await {
+                Ok(Some(result)) => return Response::Cached(outputs(&result)),
                 Ok(None) => {}
                 Err(error) => return Response::Refused(error.to_string()),
             }
@@ -222,6 +249,11 @@ impl Node {
             }
         }
     }
+}
+
+fn outputs(result: &ActionResult) -> Vec<Digest> {
+    let digests = result.output_files.iter().filter_map(|file| file.digest.as_ref());
+    digests.filter_map(|digest| bbb_reapi::digest(Function::Sha256, digest).ok()).collect()
 }
 
 fn refused(error: &DispatchError) -> Response {

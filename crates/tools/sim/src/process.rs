@@ -17,7 +17,9 @@ use std::{
 };
 
 use bbb_lifecycle::{BoxedTask, TaskHost, replace_host};
-use bbb_sync::lock;
+use bbb_sync::{SimulatedMachine, lock, replace_machine};
+
+use crate::clock::{Clock, MachineHook};
 
 /// A deterministic scheduler for the tasks of all processes in a simulation. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -80,8 +82,10 @@ impl DeterministicQueue {
 /// A simulated process. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
-    turns: DeterministicQueue,
+    run_queue: DeterministicQueue,
     state: Arc<Mutex<State>>,
+    /// The clock of a node's machine. `None` for the process of clients and faults.
+    clock: Option<Arc<Clock>>,
 }
 
 #[derive(Debug, Default)]
@@ -102,13 +106,19 @@ enum Status {
 
 impl Process {
     /// Creates a running process without tasks.
-    pub(crate) fn new(turns: &DeterministicQueue) -> Self {
-        Self { turns: turns.clone(), state: Arc::default() }
+    pub(crate) fn new(run_queue: &DeterministicQueue) -> Self {
+        Self { run_queue: run_queue.clone(), state: Arc::default(), clock: None }
+    }
+
+    /// Puts the process on the machine that has this clock.
+    pub(crate) fn with_clock(self, clock: &Arc<Clock>) -> Self {
+        Self { clock: Some(Arc::clone(clock)), ..self }
     }
 
     /// Runs `work` in this process, so that the tasks it spawns belong to the process.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _restore = Entered(replace_host(Some(Rc::new(self.clone()))));
+        let machine = self.clock.clone().map(|clock| Rc::new(MachineHook(clock)) as _);
+        let _restore = Entered(replace_host(Some(Rc::new(self.clone()))), replace_machine(machine));
         work()
     }
 
@@ -154,7 +164,7 @@ impl Process {
 
 impl TaskHost for Process {
     fn wrap_task(&self, task: BoxedTask) -> BoxedTask {
-        let number = self.turns.start();
+        let number = self.run_queue.start();
         Box::pin(ProcessTask { task: Some(task), process: self.clone(), number })
     }
 
@@ -164,11 +174,12 @@ impl TaskHost for Process {
 }
 
 /// Restores the thread's previous process on drop.
-struct Entered(Option<Rc<dyn TaskHost>>);
+struct Entered(Option<Rc<dyn TaskHost>>, Option<Rc<dyn SimulatedMachine>>);
 
 impl Drop for Entered {
     fn drop(&mut self) {
         replace_host(self.0.take());
+        replace_machine(self.1.take());
     }
 }
 
@@ -184,7 +195,7 @@ impl Future for ProcessTask {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        if !this.process.turns.may_run(this.number, context.waker()) {
+        if !this.process.run_queue.may_run(this.number, context.waker()) {
             return Poll::Pending;
         }
         let mut state = lock(&this.process.state);
@@ -210,7 +221,7 @@ impl Drop for ProcessTask {
         let task = mem::take(&mut self.task);
         self.process.enter(|| drop(task));
         lock(&self.process.state).tasks.remove(&self.number);
-        self.process.turns.end(self.number);
+        self.process.run_queue.end(self.number);
     }
 }
 
@@ -228,9 +239,9 @@ mod tests {
 
     /// Creates a process and starts its scheduler.
     fn process() -> Process {
-        let turns = DeterministicQueue::default();
-        let process = Process::new(&turns);
-        TaskGroup::new("turns").spawn("turns", async move { turns.call().await });
+        let run_queue = DeterministicQueue::default();
+        let process = Process::new(&run_queue);
+        TaskGroup::new("run_queue").spawn("run_queue", async move { run_queue.call().await });
         process
     }
 

@@ -14,7 +14,7 @@ use crate::{
     net::Host,
     node::{Cluster, Machine, Node},
     process::Process,
-    store::Store,
+    storage::NodeStorage,
     transport::Connector,
     views,
     world::note,
@@ -24,7 +24,7 @@ impl Cluster {
     /// Starts a node on a machine that has none.
     pub(crate) fn start(self: &Arc<Self>, host: Host) {
         let machine = &self.machines[host];
-        let process = self.world.process();
+        let process = self.world.process().with_clock(&machine.clock);
         let node = process.clone().enter(|| Node::start(self, machine, process));
         *lock(&machine.node) = Some(Arc::new(node));
         note!(self.world, "node {host} starts");
@@ -35,10 +35,10 @@ impl Node {
     fn start(cluster: &Arc<Cluster>, machine: &Machine, process: Process) -> Self {
         let tasks = TaskGroup::new("node");
         let world = &cluster.world;
-        let store = Store::new(world, &machine.disk, &cluster.bucket);
         let seen = views::alone(world, machine.host);
         let generation = seen.me().generation;
         let (view, views) = watch::channel(Arc::new(seen));
+        let storage = NodeStorage::start(cluster, machine, views.clone(), &tasks);
         let clock = Arc::clone(&machine.clock);
         let scheduler = move |tasks: &TaskGroup| {
             Scheduler::start_with(tasks, Limits::default(), Arc::clone(&clock) as _)
@@ -51,15 +51,13 @@ impl Node {
         let connector = Connector { cluster: Arc::clone(cluster), from: machine.host };
         let work = ClusterDispatch::start(settings, views, Arc::new(connector), &tasks);
         let executor = SimulatedExecutor {
-            world: world.clone(),
-            judge: Arc::clone(&cluster.judge),
+            cluster: Arc::clone(cluster),
             host: machine.host,
-            store: Arc::clone(&store),
-            executor_faults: cluster.executor_faults,
+            storage: Arc::clone(&storage),
         };
         let dispatch: Arc<dyn Dispatch> = Arc::clone(&work) as _;
         let slots = Slots::new(machine.offer.clone(), Arc::clone(&dispatch), Arc::new(executor));
         slots.start(&tasks);
-        Self { process, generation, view, work, tasks, dispatch, store }
+        Self { process, generation, view, work, tasks, dispatch, storage }
     }
 }

@@ -11,7 +11,9 @@ use crate::{
     judge::Judge,
     net::Net,
     node::{Cluster, Machine},
-    store::Bucket,
+    Sabotage,
+    bucket::ObjectServer,
+    faults::{ALL_FAULTS, BUCKET_AND_CLOCK_FAULTS, Fault},
     world::{World, note},
 };
 
@@ -25,13 +27,21 @@ pub(crate) struct Plan {
     builds: usize,
     actions: usize,
     executor_faults: ExecutorFaults,
+    /// One in this many machines has write-back; none for 0.
+    write_back_one_in: u32,
+    pub(crate) fault_kinds: &'static [Fault],
     pub(crate) faults_for: Duration,
     pub(crate) fault_every_ms: u64,
 }
 
 impl Plan {
     pub(crate) fn generate(world: &World) -> Self {
+        let write_back_one_in = [0, 0, 1, 2][world.below(4)];
+        // Other faults leave few moments in which pending write-backs must be found.
+        let is_stable = write_back_one_in > 0 && world.one_in(2);
         let plan = Self {
+            write_back_one_in,
+            fault_kinds: if is_stable { BUCKET_AND_CLOCK_FAULTS } else { ALL_FAULTS },
             nodes: 1 + world.below(5),
             builds: 1 + world.below(4),
             actions: 2 + world.below(20),
@@ -47,7 +57,7 @@ impl Plan {
     }
 
     /// Machines without nodes yet.
-    pub(crate) fn cluster(&self, world: &World) -> Cluster {
+    pub(crate) fn cluster(&self, world: &World, sabotage: Option<Sabotage>) -> Cluster {
         let machines = (0..self.nodes).map(|host| {
             let mut offer = WorkerOffer::of(format!("node-{host}"), 1 + world.below(3) as u32);
             offer.prefetch = default_prefetch(offer.slots);
@@ -55,7 +65,7 @@ impl Plan {
             if host % 2 == 0 {
                 offer.platform = platform("pool", "even");
             }
-            Machine::new(world, host, offer)
+            Machine::new(world, host, offer, world.one_in(self.write_back_one_in))
         });
         let machines = machines.collect();
         let net = Net::new(world);
@@ -63,7 +73,7 @@ impl Plan {
             world: world.clone(),
             net,
             judge: Judge::new(world),
-            bucket: Bucket::new(world),
+            object_server: ObjectServer::new(world), sabotage,
             machines,
             executor_faults: self.executor_faults,
         }

@@ -28,7 +28,7 @@ struct Shared {
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
     violations: Mutex<Vec<String>>,
-    turns: DeterministicQueue,
+    run_queue: DeterministicQueue,
     /// Runs the tasks that belong to no node.
     process: Process,
     tasks: TaskGroup,
@@ -42,17 +42,17 @@ pub(crate) use note;
 
 impl World {
     pub(crate) fn new(seed: u64, prints: bool) -> Self {
-        let turns = DeterministicQueue::default();
+        let run_queue = DeterministicQueue::default();
         let tasks = TaskGroup::new("world");
-        let calling = turns.clone();
-        tasks.spawn("turns", async move { calling.call().await });
+        let calling = run_queue.clone();
+        tasks.spawn("run_queue", async move { calling.call().await });
         Self(Arc::new(Shared {
             began: Instant::now(),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             trace: Mutex::new(Trace::new(prints)),
             violations: Mutex::default(),
-            process: Process::new(&turns),
-            turns,
+            process: Process::new(&run_queue),
+            run_queue,
             tasks,
         }))
     }
@@ -78,7 +78,7 @@ impl World {
 
     /// A process for a node.
     pub(crate) fn process(&self) -> Process {
-        Process::new(&self.0.turns)
+        Process::new(&self.0.run_queue)
     }
 
     /// Panic messages of the tasks that belong to no node.
@@ -95,7 +95,7 @@ impl World {
     }
 
     pub(crate) fn report_violation(&self, what: String) {
-        note!(self, "WRONG {what}");
+        note!(self, "VIOLATION {what}");
         lock(&self.0.violations).push(what);
     }
 

@@ -4,19 +4,23 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bbb_sim::{Verdict, simulate};
+use bbb_sim::{Sabotage, Verdict, simulate};
 
 fn run(seed: u64) -> Verdict {
+    run_with(seed, None)
+}
+
+fn run_with(seed: u64, sabotage: Option<Sabotage>) -> Verdict {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(simulate(seed, false))
+    runtime.block_on(simulate(seed, false, sabotage))
 }
 
 fn passes(seed: u64) -> Verdict {
     let verdict = run(seed);
-    let wrongs = verdict.wrongs.join("\n");
+    let violations = verdict.violations.join("\n");
     let last = verdict.last.join("\n");
-    assert!(verdict.wrongs.is_empty(), "{last}\nseed {seed}: {wrongs}");
+    assert!(verdict.violations.is_empty(), "{last}\nseed {seed}: {violations}");
     verdict
 }
 
@@ -51,4 +55,14 @@ fn invariants_hold() {
         decided += passes(seed).tally.decided;
     }
     assert!(decided > 50, "only {decided} operations were decided");
+}
+
+/// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not uploaded.
+#[test]
+fn finds_write_backs_that_peers_cannot_see() {
+    let verdicts = (0..40).map(|seed| run_with(seed, Some(Sabotage::HidePendingWriteBacks)));
+    let mut failed = verdicts.filter(|verdict| !verdict.violations.is_empty());
+    let Verdict { seed, violations, .. } = failed.next().expect("no seed finds the fault");
+    assert!(violations[0].contains("acknowledged blob"), "seed {seed}: {violations:?}");
+    passes(seed);
 }

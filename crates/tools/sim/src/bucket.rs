@@ -1,0 +1,53 @@
+//! The simulated object store. Each node uses it through the real bucket code.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_bucket::{
+    Bucket, BucketLocation, BucketSettings, Objects,
+    faulty::{Faults, Faulty},
+};
+use bbb_lifecycle::TaskGroup;
+use object_store::memory::InMemory;
+
+use crate::world::{World, note};
+
+/// How long a request takes without a fault.
+const HEALTHY_LATENCY: Duration = Duration::from_millis(15);
+
+/// Objects in memory, behind a server that can be slow, fail, lose responses and return corrupt data.
+#[derive(Debug)]
+pub(crate) struct ObjectServer(Arc<Faulty<InMemory>>);
+
+impl ObjectServer {
+    pub(crate) fn new(world: &World) -> Self {
+        let server = Self(Arc::new(Faulty::new(Arc::default(), world.bits() as u64)));
+        server.heal();
+        server
+    }
+
+    /// A node's client. Objects never expire.
+    pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
+        let location = BucketLocation::S3 { bucket: "builds".into(), prefix: Default::default() };
+        let objects = Objects::with_parts(Arc::clone(&self.0));
+        Bucket::over(objects, BucketSettings::new(location), true, tasks)
+    }
+
+    /// Begins a random fault, which lasts until [`Self::heal`].
+    pub(crate) fn begin_fault(&self, world: &World) {
+        let mut faults = Faults { latency: HEALTHY_LATENCY, ..Faults::default() };
+        match world.below(6) {
+            0 => faults.latency = world.millis(200, 3000),
+            1 => faults.errors = 0.5,
+            2 => faults.outage = true,
+            3 => faults.lost_answers = 0.5,
+            4 => faults.cut_bodies = 0.5,
+            _ => faults.wrong_bytes = 0.1,
+        }
+        note!(world, "{faults:?}");
+        self.0.set(faults);
+    }
+
+    pub(crate) fn heal(&self) {
+        self.0.set(Faults { latency: HEALTHY_LATENCY, ..Faults::default() });
+    }
+}
