@@ -1,6 +1,5 @@
-//! Checks the workspace's layering: a crate may only depend on crates in lower layers.
-//!
-//! The layers are those of `ARCHITECTURE.md`. Add each new crate here.
+//! Checks the structure that `ARCHITECTURE.md` describes: a crate may only depend on earlier groups, and on crates in
+//! lower layers. Add each new crate to `LAYERS`.
 
 #![expect(clippy::expect_used, reason = "a test")]
 
@@ -11,7 +10,11 @@ use std::{
 
 use serde_json::Value;
 
-const LAYERS: [(&str, u8); 39] = [
+/// The folders of `crates`, each of which may use those before it.
+const GROUPS: [&str; 8] =
+    ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
+
+const LAYERS: [(&str, u8); 42] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -40,10 +43,13 @@ const LAYERS: [(&str, u8); 39] = [
     ("bbb-timeline", 4),
     ("bbb-trends", 4),
     ("bbb-tiers", 5),
+    ("bbb-access", 5),
+    ("bbb-port", 6),
     ("bbb-assets", 6),
     ("bbb-node-rpc", 6),
     ("bbb-worker", 6),
     ("bbb-bench", 7),
+    ("bbb-client", 7),
     ("bbb-grpc", 7),
     ("bbb-e2e-tools", 7),
     ("bbb-web", 7),
@@ -53,8 +59,11 @@ const LAYERS: [(&str, u8); 39] = [
     ("bbb-features", 9),
 ];
 
-/// External crates that a crate must not depend on, with the reason.
-const UNKNOWN_TO: [(&str, &[&str], &str); 6] = [
+/// Crates that a crate must not depend on, with the reason.
+const UNKNOWN_TO: [(&str, &[&str], &str); 9] = [
+    ("bbb-client", &["bbb-disk", "bbb-sandbox", "bbb-web"], "clients also run on macOS"),
+    ("bbb-port", &["bbb-grpc", "bbb-store"], "HTTP caches and pages share the port"),
+    ("bbb-tiers", &["bbb-bucket", "bbb-disk"], "the layers know stores by their traits"),
     ("bbb-assets", &["tonic"], "RPC stops at bbb-grpc; only stored messages go lower"),
     (
         "bbb-membership",
@@ -89,6 +98,25 @@ fn crates_depend_only_on_lower_layers() {
 }
 
 #[test]
+fn groups_depend_only_on_earlier_groups() {
+    let manifests = manifests();
+    let group = |name: &str| {
+        let (_, below) = manifests.get(name)?.rsplit_once("/crates/")?;
+        let group = GROUPS.iter().position(|group| below.starts_with(&format!("{group}/")));
+        Some(group.unwrap_or_else(|| panic!("{name} is in no group")))
+    };
+    let mut edges = 0;
+    for (name, dependencies) in dependencies() {
+        let Some(own) = group(&name) else { continue };
+        for (dependency, other) in dependencies.iter().filter_map(|it| Some((it, group(it)?))) {
+            assert!(other <= own, "{name} in {} depends on {dependency}", GROUPS[own]);
+            edges += 1;
+        }
+    }
+    assert!(edges > 10, "only {edges} arrows were seen: cargo metadata was not understood");
+}
+
+#[test]
 fn crates_have_no_forbidden_dependencies() {
     let crates = dependencies();
     for (name, unknown, reason) in UNKNOWN_TO {
@@ -103,11 +131,11 @@ fn crates_have_no_forbidden_dependencies() {
 fn only_the_sandbox_may_be_unsafe() {
     // The fuzz crate is exempt: libFuzzer calls it from C, and it is not part of any shipped
     // binary. `bbb-features` has no code.
+    let manifests = manifests();
     for (name, _) in
         LAYERS.into_iter().filter(|(name, _)| !["bbb-fuzz", "bbb-features"].contains(name))
     {
-        let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
-        let manifest = std::fs::read_to_string(&path).expect("every crate has a manifest");
+        let manifest = std::fs::read_to_string(&manifests[name]).expect("every crate has a manifest");
         let inherits = manifest.contains("[lints]\nworkspace = true");
         assert_eq!(inherits, name != "bbb-sandbox", "{name} and the workspace's lints");
     }
@@ -153,12 +181,24 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("cargo prints text")
 }
 
-/// The direct dependencies of every crate of the workspace, those for tests left out.
-fn dependencies() -> BTreeMap<String, Vec<String>> {
+fn packages() -> Vec<Value> {
     let metadata = cargo(&["metadata", "--no-deps", "--offline", "--format-version=1"]);
     let metadata: Value = serde_json::from_str(&metadata).expect("metadata is JSON");
-    let name = |value: &Value| value["name"].as_str().expect("has a name").to_owned();
-    let packages = metadata["packages"].as_array().expect("has packages");
+    metadata["packages"].as_array().expect("has packages").clone()
+}
+
+fn name(value: &Value) -> String {
+    value["name"].as_str().expect("has a name").to_owned()
+}
+
+/// The path of each crate's manifest.
+fn manifests() -> BTreeMap<String, String> {
+    let path = |package: &Value| package["manifest_path"].as_str().expect("has a path").to_owned();
+    packages().iter().map(|package| (name(package), path(package))).collect()
+}
+
+/// The direct dependencies of every crate of the workspace, those for tests left out.
+fn dependencies() -> BTreeMap<String, Vec<String>> {
     let dependencies = |package: &Value| {
         let all = package["dependencies"].as_array().expect("has dependencies");
         all.iter()
@@ -166,5 +206,5 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
             .map(name)
             .collect()
     };
-    packages.iter().map(|package| (name(package), dependencies(package))).collect()
+    packages().iter().map(|package| (name(package), dependencies(package))).collect()
 }
