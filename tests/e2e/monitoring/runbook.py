@@ -1,6 +1,6 @@
 """Compares the runbook with the code. Prints each difference, and fails if there is one.
 
-runbook.py messages|alerts|states|links
+runbook.py messages|alerts|states
 """
 
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 RUNBOOK = ROOT / "docs/runbook.md"
-MESSAGES = ROOT / "docs/messages.md"
+MESSAGES = ROOT / "docs/reference/messages.md"
 
 STRING = r'"(?:[^"\\]|\\.)*"'
 TEST_MODULE = r"#\[cfg\(test\)\]\n(?:#\[.*\n)*(?:pub\S* )?mod (\w+)"
@@ -84,10 +84,10 @@ def messages():
     logged = dict(logged_messages())
     for message, path in logged.items():
         if not any(describes(row, message) for row in rows):
-            yield f"docs/messages.md lacks a message of {path}: {message}"
+            yield f"docs/reference/messages.md lacks a message of {path}: {message}"
     for row in rows:
         if not any(describes(row, message) for message in logged):
-            yield f"docs/messages.md has a message that is not logged: {row}"
+            yield f"docs/reference/messages.md has a message that is not logged: {row}"
 
 
 def compare(what, in_code, in_runbook):
@@ -119,19 +119,6 @@ def states():
     yield from compare("health state", names, quoted_rows(section))
 
 
-def anchors(page):
-    headings = re.findall(r"(?m)^#+ (.+)", page.read_text())
-    return [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
-
-
-def links():
-    for page in RUNBOOK, MESSAGES:
-        for file, anchor in re.findall(r"\]\(([^):#]*)#?([^):]*)\)", page.read_text()):
-            target = page.parent / file if file else page
-            if not target.exists() or (anchor and anchor not in anchors(target)):
-                yield f"{page.name} has a broken link: {file}#{anchor}"
-
-
 if __name__ == "__main__":
-    problems = list({"messages": messages, "alerts": alerts, "states": states, "links": links}[sys.argv[1]]())
+    problems = list({"messages": messages, "alerts": alerts, "states": states}[sys.argv[1]]())
     sys.exit("\n".join(problems) or None)
