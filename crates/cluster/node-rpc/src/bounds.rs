@@ -29,9 +29,9 @@ pub struct Bounds {
     /// For asking a node about its pending write-backs. Nothing can stand in for that node.
     pub pending: Duration,
     /// For delivering a batch of hints to an owner.
-    pub hold: Duration,
+    pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
-    pub tell: Duration,
+    pub hint_wait: Duration,
     /// For a forwarded asset fetch, in addition to the fetch's own timeout.
     pub fetched: Duration,
 }
@@ -50,8 +50,8 @@ impl Default for Bounds {
             result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
-            hold: Duration::from_secs(1),
-            tell: Duration::from_millis(200),
+            hint_batch: Duration::from_secs(1),
+            hint_wait: Duration::from_millis(200),
             fetched: Duration::from_secs(10),
         }
     }
@@ -73,8 +73,8 @@ impl Bounds {
             result: self.result * factor,
             locate: self.locate * factor,
             pending: self.pending * factor,
-            hold: self.hold * factor,
-            tell: self.tell * factor,
+            hint_batch: self.hint_batch * factor,
+            hint_wait: self.hint_wait * factor,
             fetched: self.fetched * factor,
         }
     }

@@ -35,14 +35,14 @@ pub enum CallError {
 
 /// Selects which stores of a peer serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum PeerScope {
     /// The peer's disk, then the blob's holders, then the bucket.
     AllTiers,
     /// Only the peer's disk.
     DiskOnly,
 }
 
-impl Side {
+impl PeerScope {
     fn origin(self) -> Uri {
         match self {
             Self::AllTiers => Uri::from_static("http://node"),
@@ -98,7 +98,7 @@ impl Peer {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.grpc(Side::AllTiers);
+        let mut grpc = self.grpc(PeerScope::AllTiers);
         let answer = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();
@@ -111,7 +111,7 @@ impl Peer {
     pub(crate) async fn open<Q, A>(
         &self,
         permits: Permits,
-        side: Side,
+        scope: PeerScope,
         path: &'static str,
         message: Q,
         within: Duration,
@@ -120,7 +120,7 @@ impl Peer {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.grpc(side);
+        let mut grpc = self.grpc(scope);
         let first = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();
@@ -148,7 +148,7 @@ impl Peer {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let mut grpc = self.grpc(Side::AllTiers).max_decoding_message_size(max_bytes);
+        let mut grpc = self.grpc(PeerScope::AllTiers).max_decoding_message_size(max_bytes);
         let opened = async {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, A>::default();
@@ -157,8 +157,8 @@ impl Peer {
         permits.observe(within, opened).await.map(tonic::Response::into_inner)
     }
 
-    fn grpc(&self, side: Side) -> Grpc<PeerChannel> {
-        Grpc::with_origin(self.channel.clone(), side.origin())
+    fn grpc(&self, scope: PeerScope) -> Grpc<PeerChannel> {
+        Grpc::with_origin(self.channel.clone(), scope.origin())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }

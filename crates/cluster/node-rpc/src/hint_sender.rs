@@ -52,7 +52,7 @@ pub(crate) struct Hint {
 /// A queued hint, and the channel that wakes its writer after the delivery attempt.
 struct PendingHint {
     hint: Hint,
-    told: oneshot::Sender<()>,
+    attempted: oneshot::Sender<()>,
 }
 
 impl HintSender {
@@ -66,26 +66,26 @@ impl HintSender {
         Arc::new(Self { name, connections, counters, group, waiting: Mutex::default() })
     }
 
-    /// Sends a hint to `owners` and waits for delivery for at most `Bounds::tell`.
-    pub(crate) async fn tell(
+    /// Sends a hint to `owners` and waits for delivery for at most `Bounds::hint_wait`.
+    pub(crate) async fn notify(
         self: &Arc<Self>,
         owners: impl IntoIterator<Item = &MemberId>,
         hint: Hint,
     ) {
-        let by = Instant::now() + self.connections.bounds().tell;
-        let told: Vec<_> =
+        let by = Instant::now() + self.connections.bounds().hint_wait;
+        let attempted: Vec<_> =
             owners.into_iter().filter_map(|owner| self.queue(owner, hint.clone())).collect();
-        for told in told {
+        for attempted in attempted {
             // Hints are best effort, so failures and timeouts are ignored.
-            let _known = timeout_at(by, told).await;
+            let _known = timeout_at(by, attempted).await;
         }
     }
 
     /// Queues a hint and starts the owner's sending task if needed. Returns `None` if the queue is
     /// full.
     fn queue(self: &Arc<Self>, owner: &MemberId, hint: Hint) -> Option<oneshot::Receiver<()>> {
-        let (told, known) = oneshot::channel();
-        let hint = PendingHint { hint, told };
+        let (attempted, known) = oneshot::channel();
+        let hint = PendingHint { hint, attempted };
         let mut waiting = self.waiting();
         match waiting.get_mut(owner) {
             Some(batch) if batch.len() >= MAX_WAITING => {
@@ -99,10 +99,10 @@ impl HintSender {
                 let hint_sender = Arc::clone(self);
                 let owner = owner.clone();
                 let stop = self.group.stop();
-                let tell = async move {
+                let sending = async move {
                     stop.until_requested(hint_sender.send_all(owner)).await;
                 };
-                self.group.spawn("hints", tell);
+                self.group.spawn("hints", sending);
             }
         }
         Some(known)
@@ -124,7 +124,7 @@ impl HintSender {
             }
             for hint in batch {
                 // The writer may have stopped waiting.
-                let _left = hint.told.send(());
+                let _left = hint.attempted.send(());
             }
         }
         guard.is_removed = true;
@@ -138,7 +138,8 @@ impl HintSender {
         let peer = self.connections.to(owner);
         let permits = peer.enter(WaitsFor::Node)?;
         add(&self.counters.hint_calls, 1);
-        peer.call(permits, "/bbb.peer.v1.Node/Hold", request, self.connections.bounds().hold).await
+        peer.call(permits, "/bbb.peer.v1.Node/Hold", request, self.connections.bounds().hint_batch)
+            .await
     }
 
     /// Takes the next batch. If the queue is empty, removes it and returns `None`.

@@ -35,7 +35,7 @@ pub struct Introductions {
     own: OwnProperties,
     connections: Arc<Connections>,
     writers: Arc<Writers>,
-    heard: OnceLock<OnIntroduced>,
+    callback: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
     seen: Mutex<HashSet<Mark>>,
 }
@@ -50,15 +50,15 @@ impl Introductions {
         connections: Arc<Connections>,
         writers: Arc<Writers>,
     ) -> Arc<Self> {
-        let heard = OnceLock::new();
+        let callback = OnceLock::new();
         let seen = Mutex::default();
-        Arc::new(Self { mark, bucket, own, connections, writers, heard, seen })
+        Arc::new(Self { mark, bucket, own, connections, writers, callback, seen })
     }
 
     /// Registers a callback for each accepted incoming introduction. Only the first registration
     /// has an effect.
-    pub fn tell(&self, heard: impl Fn(&MemberId, Properties) + Send + Sync + 'static) {
-        let _already_told = self.heard.set(Box::new(heard));
+    pub fn tell(&self, callback: impl Fn(&MemberId, Properties) + Send + Sync + 'static) {
+        let _already_set = self.callback.set(Box::new(callback));
     }
 
     /// Answers a node that introduces itself to `me`.
@@ -70,8 +70,10 @@ impl Introductions {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
         self.note_writer(&introduction);
-        if let (Some(from), Some(heard)) = (wire::read_member(&introduction), self.heard.get()) {
-            heard(&from, request.properties.unwrap_or_default().into());
+        if let (Some(from), Some(callback)) =
+            (wire::read_member(&introduction), self.callback.get())
+        {
+            callback(&from, request.properties.unwrap_or_default().into());
         }
         Ok(proto::IntroduceResponse {
             introduction: Some(self.introduction(&me)),

@@ -25,7 +25,7 @@ use tonic::Code;
 
 use crate::{
     CallError, Connections, Peer,
-    call::{Incoming, Side, WaitsFor},
+    call::{Incoming, PeerScope, WaitsFor},
     tier::{Piece, READ},
 };
 
@@ -62,7 +62,7 @@ impl SharedLogs {
         StoredLog { local: Arc::clone(&self.local), view: self.view.clone(), log: log.clone() }
     }
 
-    async fn ask(
+    async fn read_from_host(
         &self,
         peer: &Peer,
         log: &LogResource,
@@ -75,7 +75,7 @@ impl SharedLogs {
             read_limit: 0,
         };
         let within = self.connections.bounds().owner_first_byte;
-        peer.open(permits, Side::AllTiers, READ, request, within).await
+        peer.open(permits, PeerScope::AllTiers, READ, request, within).await
     }
 }
 
@@ -84,7 +84,7 @@ impl SharedLogs {
 impl Logs for SharedLogs {
     async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
         let Some(host) = self.host(log.id.host) else { return self.local.read(log, offset).await };
-        match self.ask(&self.connections.to(&host), log, offset).await {
+        match self.read_from_host(&self.connections.to(&host), log, offset).await {
             Ok((first, incoming)) => {
                 let stored = self.stored(log);
                 let leaving = self.local.leaving();

@@ -30,7 +30,7 @@ use crate::{Connections, proto, wire};
 
 /// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
 /// before gossip has made it known everywhere. Introductions are repeated every 5 s.
-const NEWCOMER_ASKED_FOR: Duration = Duration::from_secs(12);
+const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 
 /// The most writers; as many as gossip tracks members.
 const MAX_WRITERS: usize = 4096;
@@ -115,14 +115,14 @@ impl Writers {
             Some(PendingEntry { digest, node: None, since })
         });
         let mut pending = Pending { entries: own.collect(), silent: None };
-        let mut writers = self.to_ask(view);
+        let mut writers = self.writers_to_query(view);
         for digests in digests.chunks(MAX_KEYS_PER_QUESTION) {
             if writers.is_empty() {
                 break;
             }
             let keys: Arc<[_]> =
                 digests.iter().map(|digest| key(instance, kind, *digest)).collect();
-            let answers = join_all(writers.iter().map(|writer| writer.ask(&keys))).await;
+            let answers = join_all(writers.iter().map(|writer| writer.query(&keys))).await;
             for (writer, answer) in std::mem::take(&mut writers).into_iter().zip(answers) {
                 let id = writer.id();
                 let Some(found) = answer else {
@@ -201,12 +201,13 @@ impl Writers {
     }
 
     /// Forgets the writers that have left, and returns the others.
-    fn to_ask(&self, view: &ClusterView) -> Vec<Arc<Writer>> {
+    fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<Writer>> {
         let mut others = lock(&self.others);
         others.retain(|id, known| {
             let is_member = is_member(view, id);
             known.was_member |= is_member;
-            let is_newcomer = !known.was_member && known.introduced.elapsed() < NEWCOMER_ASKED_FOR;
+            let is_newcomer =
+                !known.was_member && known.introduced.elapsed() < NEWCOMER_QUERIED_FOR;
             (is_member || is_newcomer) && !known.writer.has_finished()
         });
         others.values().map(|known| Arc::clone(&known.writer)).collect()

@@ -180,7 +180,7 @@ impl BackingStores for PeerTier {
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
         let shared = self.shared(instance);
         let results = Arc::clone(&shared.bucket_results);
-        BackingStore { cas: Arc::new(own::Blobs { shared }), results }
+        BackingStore { cas: Arc::new(own::OwnedCas { shared }), results }
     }
 }
 
@@ -193,8 +193,11 @@ impl Owners for PeerTier {
     fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
         let shared = self.shared(instance);
         BackingStore {
-            results: Arc::new(results::Results { shared: shared.clone(), own: own.results }),
-            cas: Arc::new(remote_owned::Blobs { shared, own: own.cas }),
+            results: Arc::new(results::RemoteOwnedResults {
+                shared: shared.clone(),
+                own: own.results,
+            }),
+            cas: Arc::new(remote_owned::RemoteOwnedCas { shared, own: own.cas }),
         }
     }
 }
@@ -247,7 +250,7 @@ impl InstanceTier {
         }
         let others: Vec<MemberId> = owners.filter_map(Owner::other).collect();
         let hint = Hint { instance: self.instance.clone(), digest, is_written };
-        self.tier.hint_sender.tell(&others, hint).await;
+        self.tier.hint_sender.notify(&others, hint).await;
         Ok(())
     }
 }

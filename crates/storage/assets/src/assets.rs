@@ -39,9 +39,9 @@ const CLONED_AT_ONCE: usize = 4;
 
 /// The assets of all instances. Cheap to clone.
 #[derive(Clone)]
-pub struct Assets(Arc<Shared>);
+pub struct Assets(Arc<AssetsState>);
 
-struct Shared {
+struct AssetsState {
     instances: Arc<Instances>,
     disk: Arc<Disk>,
     origins: Origins,
@@ -72,7 +72,8 @@ impl Assets {
         let fetches = InFlightFetches::new(tasks.clone());
         let unpacking = Arc::new(Semaphore::new(UNPACKED_AT_ONCE));
         let cloning = Semaphore::new(CLONED_AT_ONCE);
-        let shared = Shared { instances, disk, origins, limit_bytes, fetches, unpacking, cloning };
+        let shared =
+            AssetsState { instances, disk, origins, limit_bytes, fetches, unpacking, cloning };
         Self(Arc::new(shared))
     }
 
@@ -150,7 +151,7 @@ enum LookedUp {
     Stale(Vec<(usize, Record)>),
 }
 
-impl Shared {
+impl AssetsState {
     /// An instance's record store, wrapped in a completeness check.
     fn records(&self, instance: &InstanceName) -> Arc<dyn Records> {
         let stores = self.instances.get(instance);
@@ -169,9 +170,9 @@ impl Shared {
         for (index, stored) in known.into_iter().enumerate() {
             let record = stored.and_then(|r| Record::decode(fetch.kind, fetch.function, &r));
             let Some(record) = record else { continue };
-            let may_be_given = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
+            let may_be_served = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
             match standing(&record, fetch, now) {
-                _ if !may_be_given => {}
+                _ if !may_be_served => {}
                 Standing::Usable => return Ok(LookedUp::Found(found(index, &record))),
                 Standing::Stale => stale.push((index, record)),
                 Standing::Unusable => {}

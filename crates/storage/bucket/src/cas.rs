@@ -11,7 +11,7 @@ use bbb_store::{
 use bytes::Bytes;
 
 use super::{
-    Bucket, existence::HeadExistence, existence_cache::ObjectId, keys::Kind, read::BlobObject,
+    Bucket, existence::HeadExistence, existence_cache::ObjectId, keys::ObjectKind, read::BlobObject,
 };
 
 /// The blobs of one instance.
@@ -40,7 +40,7 @@ impl BucketCas {
     }
 
     fn object(&self, digest: Digest) -> BlobObject {
-        let key = self.bucket.keys.entry(Kind::Blob, &self.instance, digest);
+        let key = self.bucket.keys.entry(ObjectKind::Blob, &self.instance, digest);
         let id = ObjectId::of(&key);
         BlobObject { bucket: Arc::clone(&self.bucket), digest, key, id }
     }

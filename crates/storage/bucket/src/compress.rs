@@ -28,7 +28,7 @@ const MIN_SAVING_DIVISOR: usize = 32;
 const SAMPLE_BYTES: usize = 128 << 10;
 
 /// Encodes one blob into an object.
-pub(super) struct Packer {
+pub(super) struct ObjectEncoder {
     digest: Digest,
     /// `None` if the caller verifies the bytes.
     hasher: Option<Hasher>,
@@ -61,8 +61,8 @@ struct Frames {
     buffer: Vec<u8>,
 }
 
-impl Packer {
-    /// Creates a packer for input in `encoding`. `compress` allows it to compress uncompressed
+impl ObjectEncoder {
+    /// Creates an encoder for input in `encoding`. `compress` allows it to compress uncompressed
     /// input.
     pub(super) fn new(
         digest: Digest,
@@ -327,11 +327,12 @@ mod tests {
             let padding = [&skippable.concat()[..], &vec![0; len / 2]].concat();
             let frames = [&codec::encode_bytes(&bytes).unwrap()[..], &padding].concat();
             let mut object = Vec::new();
-            let mut packer = Packer::new(digest, Encoding::Zstd, true, Hashing::Needed).unwrap();
+            let mut encoder =
+                ObjectEncoder::new(digest, Encoding::Zstd, true, Hashing::Needed).unwrap();
             for piece in frames.chunks(100_000) {
-                packer.feed(piece, &mut object).unwrap();
+                encoder.feed(piece, &mut object).unwrap();
             }
-            packer.finish(&mut object).unwrap();
+            encoder.finish(&mut object).unwrap();
             let stored = check_small(digest, &object.into(), true).unwrap();
             assert!(stored == (Encoding::Identity, bytes), "{len}");
         }

@@ -23,7 +23,7 @@ const PIECE_BYTES: usize = 128 << 10;
 /// output.
 const MAX_BLOCK_BYTES: u64 = 128 << 10;
 
-/// The result of [`Unpacker::pull`].
+/// The result of [`ObjectDecoder::pull`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Pulled {
     /// More of the body is needed.
@@ -35,7 +35,7 @@ pub(super) enum Pulled {
 }
 
 /// Decodes and verifies a range of a big object's body.
-pub(super) struct Unpacker {
+pub(super) struct ObjectDecoder {
     digest: Digest,
     index: Arc<Index>,
     form: Encoding,
@@ -53,18 +53,18 @@ pub(super) struct Unpacker {
     chunk: Vec<u8>,
     /// The hash of the whole blob, if all of it is asked for.
     whole: Option<Hasher>,
-    passing: VecDeque<HeldFrames>,
+    passing: VecDeque<UnverifiedFrames>,
     has_digest_mismatch: bool,
 }
 
 /// Encoded bytes that may be returned once the blob is verified up to `covers`.
-struct HeldFrames {
+struct UnverifiedFrames {
     bytes: Bytes,
     covers: u64,
 }
 
-impl Unpacker {
-    /// Unpacks the decoded range from `at` to `end`. Both must be chunk boundaries or the end of
+impl ObjectDecoder {
+    /// Decodes the range from `at` to `end`. Both must be chunk boundaries or the end of
     /// the blob. Feed the body from the offset given by [`Index::segment_before`]. If `form` is
     /// zstd, which requires the whole blob, the stored frames are returned unchanged.
     pub(super) fn new(
@@ -109,7 +109,7 @@ impl Unpacker {
         self.has_digest_mismatch
     }
 
-    /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this unpacker begins elsewhere.
+    /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this decoder begins elsewhere.
     pub(super) fn continue_hash(&mut self, earlier: &mut Self) -> bool {
         self.whole = earlier.whole.take();
         self.whole.as_ref().is_none_or(|whole| whole.size_bytes() == self.at)
@@ -125,7 +125,7 @@ impl Unpacker {
         self.input_ended = true;
     }
 
-    /// Whether progress needs more input. Cheap, unlike [`Unpacker::pull`].
+    /// Whether progress needs more input. Cheap, unlike [`ObjectDecoder::pull`].
     pub(super) fn needs_input(&self) -> bool {
         self.input.is_empty() && !self.input_ended && !self.output_waits && !self.is_checked()
     }
@@ -192,11 +192,11 @@ impl Unpacker {
     /// Takes a chunk from an uncompressed body. Copies only if the chunk spans input buffers.
     fn cut_chunk(&mut self, want: usize) -> Option<Bytes> {
         while let Some(front) = self.input.front() {
-            let came = front.bytes.len();
-            if self.chunk.is_empty() && came >= want {
+            let available = front.bytes.len();
+            if self.chunk.is_empty() && available >= want {
                 return Some(self.take_front(want));
             }
-            let len = came.min(want - self.chunk.len());
+            let len = available.min(want - self.chunk.len());
             let bytes = self.take_front(len);
             self.chunk.extend_from_slice(&bytes);
             if self.chunk.len() == want {
@@ -234,18 +234,18 @@ impl Unpacker {
         // window buffer.
         let mut input = InBuffer::around(front);
         let filled = self.chunk.len();
-        let room = match self.skip {
+        let output_bytes = match self.skip {
             0 => want - filled,
             skip => skip.min(want as u64) as usize,
         };
-        self.chunk.resize(filled + room, 0);
+        self.chunk.resize(filled + output_bytes, 0);
         let mut out = OutBuffer::around(&mut self.chunk[filled..]);
         let hint =
             decoder.run(&mut input, &mut out).map_err(|error| Damage::new(error.to_string()))?;
         let taken = input.pos();
         let decoded = out.pos();
         self.between_frames = hint == 0;
-        self.output_waits = decoded == room && !self.between_frames;
+        self.output_waits = decoded == output_bytes && !self.between_frames;
         match self.skip {
             0 => self.chunk.truncate(filled + decoded),
             _ => {
@@ -258,7 +258,7 @@ impl Unpacker {
             if self.form == Encoding::Zstd {
                 let decoded = self.at + self.chunk.len() as u64;
                 let covers = (decoded + MAX_BLOCK_BYTES).min(self.end);
-                self.passing.push_back(HeldFrames { bytes, covers });
+                self.passing.push_back(UnverifiedFrames { bytes, covers });
             }
         }
         Ok(())
@@ -296,7 +296,7 @@ impl Unpacker {
                 return Err(Damage::new("is longer than the blob"));
             }
             let bytes = self.take_front(taken);
-            self.passing.push_back(HeldFrames { bytes, covers: self.at });
+            self.passing.push_back(UnverifiedFrames { bytes, covers: self.at });
             if self.passing.len() > 1
                 && let Some(piece) = self.passed()
             {

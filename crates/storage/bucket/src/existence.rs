@@ -9,7 +9,7 @@ use bbb_store::{Error, Existence, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectMeta, path::Path};
 
-use super::{Bucket, existence_cache::ObjectId, keys::Kind, lifetime::Used, retry::Failure};
+use super::{Bucket, existence_cache::ObjectId, keys::ObjectKind, lifetime::Used, retry::Failure};
 
 /// Concurrent HEAD requests per transfer that an operation is allowed. HEADs cost much less than
 /// transfers.
@@ -24,7 +24,7 @@ pub(super) struct HeadExistence {
 
 impl HeadExistence {
     fn key(&self, digest: Digest) -> Path {
-        self.bucket.keys.entry(Kind::Blob, &self.instance, digest)
+        self.bucket.keys.entry(ObjectKind::Blob, &self.instance, digest)
     }
 }
 
@@ -70,26 +70,26 @@ impl Existence for HeadExistence {
 impl Bucket {
     /// Makes an object safe to report as present, renewing it if needed. Returns `false` if it
     /// counts as missing.
-    pub(super) async fn hold(&self, kind: Kind, meta: &ObjectMeta) -> Result<bool> {
+    pub(super) async fn ensure_alive(&self, kind: ObjectKind, meta: &ObjectMeta) -> Result<bool> {
         let Some(lifetime) = &self.lifetime else { return Ok(true) };
-        lifetime.hold(kind, meta, self.settings.deadline).await.map_err(|failure| {
+        lifetime.ensure_alive(kind, meta, self.settings.deadline).await.map_err(|failure| {
             let what = format!("keeping {} from expiring", meta.location);
             Error::unavailable(what, std::io::Error::other(failure))
         })
     }
 
     /// Whether an object must be renewed on its next use.
-    pub(super) fn is_aging(&self, kind: Kind, meta: &ObjectMeta) -> bool {
+    pub(super) fn is_aging(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.lifetime.as_ref().is_some_and(|lifetime| lifetime.is_aging(kind, meta))
     }
 
     /// Whether an object is young enough to report as present without renewal.
-    pub(super) fn is_fresh(&self, kind: Kind, meta: &ObjectMeta) -> bool {
+    pub(super) fn is_fresh(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.lifetime.as_ref().is_none_or(|lifetime| lifetime.is_fresh(kind, meta))
     }
 
     /// Records a read of an object. Returns `false` if the object has expired.
-    pub(super) async fn used(&self, kind: Kind, id: ObjectId, meta: &ObjectMeta) -> bool {
+    pub(super) async fn used(&self, kind: ObjectKind, id: ObjectId, meta: &ObjectMeta) -> bool {
         let used = match &self.lifetime {
             Some(lifetime) => lifetime.used(kind, meta).await,
             None => Used::Alive,
@@ -124,11 +124,11 @@ impl Bucket {
         async move {
             match bucket.store.head(&key).await {
                 Ok(meta) => {
-                    let is_held = bucket.hold(Kind::Blob, &meta).await?;
-                    if is_held {
+                    let is_alive = bucket.ensure_alive(ObjectKind::Blob, &meta).await?;
+                    if is_alive {
                         bucket.existence.saw(id);
                     }
-                    Ok(is_held)
+                    Ok(is_alive)
                 }
                 Err(Failure::Missing) => {
                     bucket.existence.gone(id);

@@ -292,11 +292,11 @@ mod tests {
                 assert!(existence.is_known(id("asked for")), "after {count}");
             }
         }
-        let held = |slice: &Mutex<Slice>| {
+        let entry_count = |slice: &Mutex<Slice>| {
             let slice = lock(slice);
             slice.young.len() + slice.old.len()
         };
-        assert!(existence.slices.iter().map(held).sum::<usize>() <= max_known);
+        assert!(existence.slices.iter().map(entry_count).sum::<usize>() <= max_known);
     }
 
     #[tokio::test]
@@ -305,7 +305,7 @@ mod tests {
         let looks = Arc::new(AtomicUsize::new(0));
         let (answer, answered) = oneshot::channel();
         let mut answered = Some(answered);
-        let mut ask = || {
+        let mut look_up = || {
             let looks = Arc::clone(&looks);
             let answered = answered.take();
             existence.look(id("a"), async move {
@@ -313,15 +313,15 @@ mod tests {
                 Ok(answered.expect("only the first looks").await.unwrap())
             })
         };
-        let mut asks: Vec<_> = (0..10).map(|_| Box::pin(ask())).collect();
-        for ask in &mut asks {
-            assert!(ask.now_or_never().is_none());
+        let mut lookups: Vec<_> = (0..10).map(|_| Box::pin(look_up())).collect();
+        for lookup in &mut lookups {
+            assert!(lookup.now_or_never().is_none());
         }
         // The caller that started the lookup is cancelled. The others still get the answer.
-        drop(asks.remove(0));
+        drop(lookups.remove(0));
         answer.send(true).unwrap();
         // All of them learn that they joined a running lookup.
-        let found = future::join_all(asks).await;
+        let found = future::join_all(lookups).await;
         assert!(found.into_iter().all(|found| found.unwrap() == (true, true)));
         assert_eq!(looks.load(Ordering::Relaxed), 1);
         let anew = existence.look(id("a"), async { Ok(false) }).await.unwrap();

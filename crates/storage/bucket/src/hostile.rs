@@ -10,7 +10,7 @@ use object_store::path::Path;
 
 use super::{
     aws::ini::{self, ProfileFile},
-    decompress::{Pulled, Unpacker},
+    decompress::{ObjectDecoder, Pulled},
     fetch::Fetch,
     folder::mount::nfs_options,
     object::{Index, SMALL_BYTES, chunk_hash, decode_result, parse_head},
@@ -57,22 +57,22 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], cut: usize) {
     let index = Arc::new(index);
     let digest = Digest::of(Function::Sha256, body);
     for form in [Encoding::Identity, index.encoding] {
-        let Ok(mut unpacker) = Unpacker::new(digest, Arc::clone(&index), 0, size_bytes, form)
+        let Ok(mut decoder) = ObjectDecoder::new(digest, Arc::clone(&index), 0, size_bytes, form)
         else {
             return;
         };
         for piece in body.chunks(cut.max(1)) {
-            unpacker.feed(Fetch { bytes: Bytes::copy_from_slice(piece), _taken: None });
+            decoder.feed(Fetch { bytes: Bytes::copy_from_slice(piece), _taken: None });
         }
-        unpacker.end_input();
-        let mut given = 0;
+        decoder.end_input();
+        let mut decoded_bytes = 0;
         // A damage error ends the loop.
-        while let Ok(pulled) = unpacker.pull() {
+        while let Ok(pulled) = decoder.pull() {
             match pulled {
                 Pulled::Piece(piece) if form == Encoding::Identity => {
-                    let which = (given / index.chunk_bytes()) as usize;
+                    let which = (decoded_bytes / index.chunk_bytes()) as usize;
                     assert_eq!(index.chunks.get(which), Some(&chunk_hash(&piece)));
-                    given += piece.len() as u64;
+                    decoded_bytes += piece.len() as u64;
                 }
                 Pulled::Piece(_) => {}
                 Pulled::NeedsInput => panic!("the decoder wants input after the end"),
@@ -88,7 +88,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{compress::Packer, object::head};
+    use crate::{compress::ObjectEncoder, object::head};
 
     proptest! {
         #[test]
@@ -100,9 +100,9 @@ mod tests {
         ) {
             let digest = Digest::of(Function::Sha256, &blob);
             let mut object = Vec::new();
-            let mut packer = Packer::new(digest, Encoding::Identity, compress, Hashing::Needed).unwrap();
-            packer.feed(&blob, &mut object).unwrap();
-            packer.finish(&mut object).unwrap();
+            let mut encoder = ObjectEncoder::new(digest, Encoding::Identity, compress, Hashing::Needed).unwrap();
+            encoder.feed(&blob, &mut object).unwrap();
+            encoder.finish(&mut object).unwrap();
             prop_assert!(check_small(digest, &object.clone().into(), false).is_ok());
             any_object(&blob, &object);
             let at = at.index(object.len());

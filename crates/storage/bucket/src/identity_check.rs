@@ -63,8 +63,8 @@ impl Bucket {
     /// # Errors
     /// [`Error::Unavailable`] if the version object is gone or the bucket does not answer.
     pub(super) async fn confirm_miss(self: &Arc<Self>) -> Result<()> {
-        let Some(anchor) = &self.anchor else { return Ok(()) };
-        if anchor.is_fresh() {
+        let Some(identity_check) = &self.identity_check else { return Ok(()) };
+        if identity_check.is_fresh() {
             return Ok(());
         }
         let key = self.keys.meta(VERSION_NAME);
@@ -82,7 +82,7 @@ impl Bucket {
         };
         let (is_there, _is_late) = self.existence.look(id, look).await?;
         if is_there {
-            anchor.saw();
+            identity_check.saw();
             return Ok(());
         }
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.

@@ -27,7 +27,7 @@ pub(crate) const JOURNAL: &str = "journal";
 
 /// The kinds of objects that are keyed by a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Kind {
+pub(crate) enum ObjectKind {
     /// A blob.
     Blob,
     /// The result of an action.
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
     Asset,
 }
 
-impl Kind {
+impl ObjectKind {
     pub(crate) const ALL: [Self; 4] = [Self::Blob, Self::Result, Self::Log, Self::Asset];
 
     const fn folder(self) -> &'static str {
@@ -51,7 +51,7 @@ impl Kind {
     }
 }
 
-impl From<Namespace> for Kind {
+impl From<Namespace> for ObjectKind {
     fn from(namespace: Namespace) -> Self {
         match namespace {
             Namespace::Results => Self::Result,
@@ -81,7 +81,7 @@ impl Keys {
     }
 
     /// The key of an instance's entry.
-    pub(crate) fn entry(&self, kind: Kind, instance: &InstanceName, digest: Digest) -> Path {
+    pub(crate) fn entry(&self, kind: ObjectKind, instance: &InstanceName, digest: Digest) -> Path {
         let root = &self.root;
         let folder = kind.folder();
         let function = digest.function();
@@ -93,12 +93,17 @@ impl Keys {
     }
 
     /// The prefix of all entries of one kind whose hash begins with the byte `shard`.
-    pub(crate) fn shard(&self, shard: u8, kind: Kind) -> Path {
+    pub(crate) fn shard(&self, shard: u8, kind: ObjectKind) -> Path {
         raw(format!("{}/{shard:02x}/{}", self.root, kind.folder()))
     }
 
     /// The part of a [shard](Self::shard) that belongs to one instance.
-    pub(crate) fn instance_shard(&self, shard: u8, kind: Kind, instance: &InstanceName) -> Path {
+    pub(crate) fn instance_shard(
+        &self,
+        shard: u8,
+        kind: ObjectKind,
+        instance: &InstanceName,
+    ) -> Path {
         raw(format!("{}/{}", self.shard(shard, kind), segment(instance, ESCAPE)))
     }
 
@@ -108,13 +113,13 @@ impl Keys {
     }
 
     /// The key under which a damaged object is quarantined.
-    pub(crate) fn aside(&self, key: &Path) -> Path {
-        let place = key.as_ref().strip_prefix(&self.root).unwrap_or(key.as_ref());
-        self.meta(&format!("quarantine/{}", place.trim_start_matches('/')))
+    pub(crate) fn quarantine_key(&self, key: &Path) -> Path {
+        let relative_key = key.as_ref().strip_prefix(&self.root).unwrap_or(key.as_ref());
+        self.meta(&format!("quarantine/{}", relative_key.trim_start_matches('/')))
     }
 
     /// Parses an entry's key, of any instance. Returns `None` for other keys.
-    pub(crate) fn parse(&self, key: &Path) -> Option<(Kind, Digest)> {
+    pub(crate) fn parse(&self, key: &Path) -> Option<(ObjectKind, Digest)> {
         let rest = key.as_ref().strip_prefix(&self.root)?.strip_prefix('/')?;
         let mut segments = rest.split('/');
         let mut next = || segments.next();
@@ -123,7 +128,7 @@ impl Keys {
         let _instance = next()?;
         let function = next()?;
         let name = next()?;
-        let kind = Kind::ALL.into_iter().find(|kind| kind.folder() == folder)?;
+        let kind = ObjectKind::ALL.into_iter().find(|kind| kind.folder() == folder)?;
         let (hex, size) = name.split_once('-')?;
         // Accept only the canonical size: no sign, no leading zeros.
         let size_bytes: i64 =
@@ -153,15 +158,15 @@ mod tests {
         let hex = digest().hex();
         let key = |kind, name: &str| keys.entry(kind, &name.parse().unwrap(), digest()).to_string();
         assert_eq!(
-            key(Kind::Blob, "main/ci"),
+            key(ObjectKind::Blob, "main/ci"),
             format!("team/cache/v1/2c/cas/main!2Fci/sha256/{hex}-5")
         );
-        assert_eq!(key(Kind::Result, ""), format!("team/cache/v1/2c/ac/!/sha256/{hex}-5"));
-        assert_eq!(keys.shard(0x0c, Kind::Result).to_string(), "team/cache/v1/0c/ac");
+        assert_eq!(key(ObjectKind::Result, ""), format!("team/cache/v1/2c/ac/!/sha256/{hex}-5"));
+        assert_eq!(keys.shard(0x0c, ObjectKind::Result).to_string(), "team/cache/v1/0c/ac");
         assert_eq!(keys.meta("lease").to_string(), "team/cache/v1/meta/lease");
-        let entry = keys.entry(Kind::Blob, &InstanceName::default(), digest());
-        let aside = format!("team/cache/v1/meta/quarantine/2c/cas/!/sha256/{hex}-5");
-        assert_eq!(keys.aside(&entry).to_string(), aside);
+        let entry = keys.entry(ObjectKind::Blob, &InstanceName::default(), digest());
+        let quarantine_key = format!("team/cache/v1/meta/quarantine/2c/cas/!/sha256/{hex}-5");
+        assert_eq!(keys.quarantine_key(&entry).to_string(), quarantine_key);
         assert_eq!(Keys::new(&Path::default()).meta("a/b").to_string(), "v1/meta/a/b");
     }
 
@@ -170,7 +175,9 @@ mod tests {
         for prefix in ["", "a", "a b/ü%20"] {
             let keys = Keys::new(&Path::from(prefix));
             for function in Function::ALL {
-                for (kind, instance) in Kind::ALL.into_iter().zip(["", "ü/%20 x~#?", "a", "b"]) {
+                for (kind, instance) in
+                    ObjectKind::ALL.into_iter().zip(["", "ü/%20 x~#?", "a", "b"])
+                {
                     let digest = Digest::of(function, b"hello");
                     let key = keys.entry(kind, &instance.parse().unwrap(), digest);
                     assert_eq!(keys.parse(&key), Some((kind, digest)), "{key}");
@@ -184,7 +191,7 @@ mod tests {
     #[test]
     fn foreign_keys_do_not_parse() {
         let keys = Keys::new(&Path::from("p"));
-        let good = keys.entry(Kind::Blob, &InstanceName::default(), digest()).to_string();
+        let good = keys.entry(ObjectKind::Blob, &InstanceName::default(), digest()).to_string();
         assert!(keys.parse(&Path::from(good.as_str())).is_some());
         let bad = [
             good.replace("p/", "q/"),

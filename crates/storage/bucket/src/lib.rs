@@ -142,7 +142,7 @@ pub struct Bucket {
     /// `None` if no node can delete an object that this node promises.
     lifetime: Option<Arc<Lifetime>>,
     /// `None` if the bucket was not probed, so that it may have no version object.
-    anchor: Option<IdentityCheck>,
+    identity_check: Option<IdentityCheck>,
     group: TaskGroup,
 }
 
@@ -184,7 +184,7 @@ impl Bucket {
         if let BucketLocation::Folder(root) = &bucket.settings.location {
             folder::maintain(root, group);
         }
-        let bucket = Arc::new(Self { anchor: Some(IdentityCheck::default()), ..bucket });
+        let bucket = Arc::new(Self { identity_check: Some(IdentityCheck::default()), ..bucket });
         group.spawn("bucket settings", Arc::clone(&bucket).watch_retention(group.stop()));
         Ok(bucket)
     }
@@ -242,7 +242,7 @@ impl Bucket {
             retention: Mutex::default(),
             lifetime: None,
             honours_conditions,
-            anchor: None,
+            identity_check: None,
             group: group.clone(),
             keys,
             store,

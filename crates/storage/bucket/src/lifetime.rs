@@ -38,7 +38,7 @@
 //! Each node renews by its own E, and objects die by the longest E in the [`registry`].
 //!
 //! Each file imports only files before it: `policy`, `clock`, `registry`, `deletions`, `context`,
-//! `refresh`, `lease`, `collector`, this one. None knows the contents of objects.
+//! `renewal`, `lease`, `collector`, this one. None knows the contents of objects.
 
 mod clock;
 mod collector;
@@ -46,8 +46,8 @@ mod context;
 mod deletions;
 mod lease;
 mod policy;
-mod refresh;
 mod registry;
+mod renewal;
 #[cfg(test)]
 mod tests;
 
@@ -60,12 +60,12 @@ use tokio::{sync::mpsc, time};
 
 pub use self::policy::MIN_EXPIRE_AFTER;
 use self::{
-    collector::Collector, context::Context, deletions::Schedule, policy::Stage, refresh::Refresher,
+    collector::Collector, context::Context, deletions::Schedule, policy::Stage, renewal::Renewer,
 };
 pub(crate) use self::{policy::Policy, registry::Registry};
 use crate::{
     budget::Budget,
-    keys::{Keys, Kind},
+    keys::{Keys, ObjectKind},
     retry::Failure,
     stats::BucketStats,
     store::Store,
@@ -84,8 +84,8 @@ const CONCURRENT_RENEWALS: usize = 8;
 /// Renews objects that are in use and deletes the others.
 pub(crate) struct Lifetime {
     context: Arc<Context>,
-    refresher: Arc<Refresher>,
-    renewals: mpsc::Sender<(Kind, ObjectMeta)>,
+    renewer: Arc<Renewer>,
+    renewals: mpsc::Sender<(ObjectKind, ObjectMeta)>,
 }
 
 /// How to treat an object that was just read.
@@ -117,15 +117,14 @@ impl Lifetime {
         group: &TaskGroup,
     ) -> Arc<Self> {
         let (renewals, queue) = mpsc::channel(MAX_QUEUED_RENEWALS);
-        let refresher =
-            Arc::new(Refresher::new(Arc::clone(store), keys, Arc::clone(budget), group));
+        let renewer = Arc::new(Renewer::new(Arc::clone(store), keys, Arc::clone(budget), group));
         let context = Arc::new(Context::new(store, keys, registry));
         if registry.policy() != Policy::KEEP_ALL {
             let collector = Collector::new(Arc::clone(&context), honours, group);
             let stop = group.stop();
             group.spawn("bucket collector", async move { collector.run(&stop).await });
         }
-        let lifetime = Arc::new(Self { context, refresher, renewals });
+        let lifetime = Arc::new(Self { context, renewer, renewals });
         let running = Arc::clone(&lifetime);
         let stop = group.stop();
         group.spawn("bucket lifetime", async move {
@@ -148,16 +147,16 @@ impl Lifetime {
 
     /// Adds the count of renewals.
     pub(crate) fn add_to(&self, stats: &mut BucketStats) {
-        stats.renewed = self.refresher.renewed();
+        stats.renewed = self.renewer.renewed();
     }
 
     /// Whether an object is young enough to promise without renewal.
-    pub(crate) fn is_fresh(&self, kind: Kind, meta: &ObjectMeta) -> bool {
+    pub(crate) fn is_fresh(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.context.stage(kind, meta) == Stage::Fresh
     }
 
     /// Whether an object is renewed before it is promised.
-    pub(crate) fn is_aging(&self, kind: Kind, meta: &ObjectMeta) -> bool {
+    pub(crate) fn is_aging(&self, kind: ObjectKind, meta: &ObjectMeta) -> bool {
         self.context.stage(kind, meta) == Stage::Aging
     }
 
@@ -165,24 +164,28 @@ impl Lifetime {
     ///
     /// # Errors
     /// If the bucket fails, or this takes longer than `patience`.
-    pub(crate) async fn hold(
+    pub(crate) async fn ensure_alive(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         meta: &ObjectMeta,
         patience: Duration,
     ) -> Result<bool, Failure> {
-        let held = time::timeout(patience, self.hold_without_timeout(kind, meta)).await;
-        held.unwrap_or_else(|_| {
+        let outcome = time::timeout(patience, self.ensure_alive_without_timeout(kind, meta)).await;
+        outcome.unwrap_or_else(|_| {
             Err(Failure::unknown("a renewal or deletion of the object is still running"))
         })
     }
 
     /// Renews an object, whatever its age.
     pub(crate) async fn renew(&self, meta: &ObjectMeta) -> Result<(), Failure> {
-        self.refresher.renew(meta, self.context.clock.now()).await.map(drop)
+        self.renewer.renew(meta, self.context.clock.now()).await.map(drop)
     }
 
-    async fn hold_without_timeout(&self, kind: Kind, meta: &ObjectMeta) -> Result<bool, Failure> {
+    async fn ensure_alive_without_timeout(
+        &self,
+        kind: ObjectKind,
+        meta: &ObjectMeta,
+    ) -> Result<bool, Failure> {
         match self.context.checked_stage(kind, meta).await? {
             Stage::Dead | Stage::Deletable => Ok(false),
             Stage::Fresh if self.context.deletions.endangers(meta) => {
@@ -203,7 +206,7 @@ impl Lifetime {
     }
 
     /// Notes that an object is being read. A read promises nothing, so renewal happens in the background.
-    pub(crate) async fn used(&self, kind: Kind, meta: &ObjectMeta) -> Used {
+    pub(crate) async fn used(&self, kind: ObjectKind, meta: &ObjectMeta) -> Used {
         match time::timeout(READ_CHECK_TIMEOUT, self.context.checked_stage(kind, meta)).await {
             Ok(Ok(Stage::Fresh)) if !self.context.deletions.endangers(meta) => Used::Alive,
             Ok(Ok(Stage::Dead | Stage::Deletable)) => Used::Dead,
@@ -228,7 +231,7 @@ impl Lifetime {
     /// If the bucket fails, or a delete of the key is still unanswered at the deadline.
     pub(crate) async fn end_write(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         key: &Path,
         write: Write,
     ) -> Result<bool, Failure> {
@@ -245,7 +248,7 @@ impl Lifetime {
     }
 
     /// Waits for pending deletes of a key, and returns whether a fresh object is left.
-    async fn survives(&self, kind: Kind, key: &Path) -> Result<bool, Failure> {
+    async fn survives(&self, kind: ObjectKind, key: &Path) -> Result<bool, Failure> {
         self.context.deletions.settled(key).await;
         let meta = match self.context.store.head(key).await {
             Ok(meta) => meta,
@@ -259,13 +262,13 @@ impl Lifetime {
         Ok(self.is_fresh(kind, &meta))
     }
 
-    async fn renew_queued(&self, queue: mpsc::Receiver<(Kind, ObjectMeta)>) {
+    async fn renew_queued(&self, queue: mpsc::Receiver<(ObjectKind, ObjectMeta)>) {
         let queued = futures::stream::unfold(queue, async |mut queue| {
             let next = queue.recv().await?;
             Some((next, queue))
         });
-        let renew = async |(kind, meta): (Kind, ObjectMeta)| {
-            if let Err(error) = self.hold_without_timeout(kind, &meta).await {
+        let renew = async |(kind, meta): (ObjectKind, ObjectMeta)| {
+            if let Err(error) = self.ensure_alive_without_timeout(kind, &meta).await {
                 tracing::debug!(key = %meta.location, %error, "Failed to renew an object after a read");
             }
         };

@@ -9,7 +9,7 @@ use object_store::path::Path;
 pub enum BucketLocation {
     /// A bucket of an S3-compatible server.
     S3 {
-        /// Its name.
+        /// The name of the bucket, as in `s3://NAME/PREFIX`.
         bucket: String,
         /// The prefix of all keys; may be empty.
         prefix: Path,

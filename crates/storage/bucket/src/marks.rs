@@ -70,7 +70,7 @@ impl Bucket {
     pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
         let mark = Mark(Uuid::new_v4());
         self.write_mark(mark).await?;
-        group.spawn("mark", Arc::clone(self).keep_mark(mark, group.stop()));
+        group.spawn("mark", Arc::clone(self).maintain_mark(mark, group.stop()));
         Ok(mark)
     }
 
@@ -93,8 +93,8 @@ impl Bucket {
     }
 
     /// Periodically sweeps abandoned marks and rewrites this node's mark. Deletes it on stop.
-    async fn keep_mark(self: Arc<Self>, mark: Mark, stop: Stop) {
-        let keep = async {
+    async fn maintain_mark(self: Arc<Self>, mark: Mark, stop: Stop) {
+        let maintain = async {
             loop {
                 if let Err(error) = self.sweep_marks(mark).await {
                     tracing::debug!(%error, "Failed to sweep abandoned node marks");
@@ -105,7 +105,7 @@ impl Bucket {
                 }
             }
         };
-        stop.until_requested(keep).await;
+        stop.until_requested(maintain).await;
         if let Err(error) = self.store.delete(&self.mark_key(mark)).await {
             tracing::debug!(%error, "Failed to delete this node's mark");
         }

@@ -337,16 +337,16 @@ pub(super) fn decode_result(key: &Path, object: &[u8]) -> Result<ActionResult, D
 fn result_checksum(key: &Path, letter: u8, rest: &[u8]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new_derive_key("buildbuildbuild result in a bucket 1");
     // The key's prefix is left out, so that a bucket can be copied to another prefix.
-    let place = place(key);
-    hasher.update(&(place.len() as u64).to_le_bytes());
-    hasher.update(place.as_bytes());
+    let key_suffix = key_suffix(key);
+    hasher.update(&(key_suffix.len() as u64).to_le_bytes());
+    hasher.update(key_suffix.as_bytes());
     hasher.update(&[letter]);
     hasher.update(rest);
     hasher.finalize()
 }
 
 /// The last four parts of a key: kind, instance, function and digest.
-fn place(key: &Path) -> &str {
+fn key_suffix(key: &Path) -> &str {
     let key = key.as_ref();
     key.rmatch_indices('/').nth(3).map_or(key, |(at, _)| &key[at + 1..])
 }

@@ -57,7 +57,7 @@ pub enum BucketError {
         "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and ~/.aws/credentials"
     )]
     Profile {
-        /// Its name.
+        /// The profile's name in the AWS configuration files.
         name: String,
         /// What is wrong.
         what: String,
@@ -73,7 +73,7 @@ pub enum BucketError {
     /// The folder of a `file://` bucket cannot be used.
     #[error("--bucket=file://{} cannot be used", folder.display())]
     Folder {
-        /// The folder.
+        /// The path in `--bucket`.
         folder: PathBuf,
         /// The underlying error.
         source: io::Error,

@@ -3,7 +3,7 @@
 
 use object_store::{PutPayload, path::Path};
 
-use super::{Bucket, keys::Kind, retry::Failure};
+use super::{Bucket, keys::ObjectKind, retry::Failure};
 
 /// How often an object is written if a delete meant for its expired predecessor removes it.
 const MAX_WRITES: u32 = 3;
@@ -11,7 +11,12 @@ const MAX_WRITES: u32 = 3;
 impl Bucket {
     /// Runs `write`, which makes an object visible, and checks that no concurrent delete removed
     /// it. Returns `false` if the object must be written again.
-    pub(super) async fn keep<F>(&self, kind: Kind, key: &Path, write: F) -> Result<bool, Failure>
+    pub(super) async fn write_and_confirm<F>(
+        &self,
+        kind: ObjectKind,
+        key: &Path,
+        write: F,
+    ) -> Result<bool, Failure>
     where
         F: Future<Output = Result<(), Failure>>,
     {
@@ -24,18 +29,18 @@ impl Bucket {
     /// Writes a whole object, together with concurrent writes of the same key.
     pub(super) async fn put(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         key: &Path,
         object: PutPayload,
     ) -> Result<(), Failure> {
-        let send = |object| self.put_until_kept(kind, key, object);
+        let send = |object| self.put_until_it_survives(kind, key, object);
         self.writes.write(kind, key, object, self.settings.deadline, send).await
     }
 
     /// Repeats a write if a concurrent delete removed the object.
-    async fn put_until_kept(
+    async fn put_until_it_survives(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         key: &Path,
         object: PutPayload,
     ) -> Result<(), Failure> {
@@ -43,13 +48,13 @@ impl Bucket {
         for _ in 0..MAX_WRITES {
             let put = async {
                 match kind {
-                    Kind::Blob => self.store.put_shared(key, object.clone()).await,
-                    Kind::Result | Kind::Log | Kind::Asset => {
+                    ObjectKind::Blob => self.store.put_shared(key, object.clone()).await,
+                    ObjectKind::Result | ObjectKind::Log | ObjectKind::Asset => {
                         self.store.put(key, object.clone()).await
                     }
                 }
             };
-            if self.keep(kind, key, put).await? {
+            if self.write_and_confirm(kind, key, put).await? {
                 return Ok(());
             }
         }

@@ -72,9 +72,9 @@ impl Bucket {
     }
 
     async fn move_to_quarantine(&self, key: &Path, meta: &ObjectMeta) -> Result<(), Failure> {
-        let aside = self.keys.aside(key);
+        let quarantine_key = self.keys.quarantine_key(key);
         // The copy is only for diagnosis. The object must be deleted even without one.
-        if let Err(error) = self.store.copy(key, &aside).await {
+        if let Err(error) = self.store.copy(key, &quarantine_key).await {
             tracing::warn!(%key, %error, "Failed to copy a damaged object to quarantine; deleting it anyway");
         }
         // Every attempt checks the object first. After a lost answer, a client may have uploaded it again.

@@ -19,10 +19,10 @@ use object_store::{ObjectMeta, path::Path};
 
 use super::{
     Bucket, blocking,
-    decompress::{Pulled, Unpacker},
+    decompress::{ObjectDecoder, Pulled},
     existence_cache::ObjectId,
     fetch::{RangeError, Ranges},
-    keys::Kind,
+    keys::ObjectKind,
     object::{
         self, Damage, HEAD_LEN, INDEX_GUESS_BYTES, Index, MAX_INDEX_BYTES, SMALL_BYTES,
         max_encoded_bytes,
@@ -73,7 +73,7 @@ impl BlobObject {
             };
             match checked {
                 Ok((encoding, bytes)) => {
-                    if !self.bucket.used(Kind::Blob, self.id, &fetched.meta).await {
+                    if !self.bucket.used(ObjectKind::Blob, self.id, &fetched.meta).await {
                         return Err(Error::Missing(self.digest));
                     }
                     let within = wanted.within(size_bytes);
@@ -97,15 +97,15 @@ impl BlobObject {
         let size_bytes = self.digest.size_bytes();
         let within = wanted.within(size_bytes);
         let (mut index, mut meta) = self.index().await?;
-        if self.bucket.is_aging(Kind::Blob, &meta) {
+        if self.bucket.is_aging(ObjectKind::Blob, &meta) {
             // Renew before the long read, because a renewal during it could change the object's
             // ETag.
-            if !self.bucket.hold(Kind::Blob, &meta).await? {
+            if !self.bucket.ensure_alive(ObjectKind::Blob, &meta).await? {
                 return Err(Error::Missing(self.digest));
             }
             (index, meta) = self.index().await?;
         }
-        if !self.bucket.used(Kind::Blob, self.id, &meta).await {
+        if !self.bucket.used(ObjectKind::Blob, self.id, &meta).await {
             return Err(Error::Missing(self.digest));
         }
         let is_frames =
@@ -214,13 +214,13 @@ pub(super) fn check_small(
 
 /// A streaming read of a big blob or a range of it.
 struct Reader {
-    place: BlobObject,
+    blob_object: BlobObject,
     meta: ObjectMeta,
     wanted: Range<u64>,
     form: Encoding,
     ranges: Ranges,
     /// Shared with the blocking thread that decodes for this reader.
-    unpacker: Arc<Mutex<Unpacker>>,
+    decoder: Arc<Mutex<ObjectDecoder>>,
     /// The failed verifications of the chunk at `damaged_at`.
     damage_history: DamageHistory,
     damaged_at: u64,
@@ -229,24 +229,24 @@ struct Reader {
 
 impl Reader {
     fn new(
-        place: BlobObject,
+        blob_object: BlobObject,
         index: &Arc<Index>,
         meta: ObjectMeta,
         wanted: Range<u64>,
         form: Encoding,
     ) -> Result<Self> {
-        let (ranges, unpacker) = plan(&place, index, &meta, &wanted, form)?;
-        let unpacker = Arc::new(Mutex::new(unpacker));
+        let (ranges, decoder) = plan(&blob_object, index, &meta, &wanted, form)?;
+        let decoder = Arc::new(Mutex::new(decoder));
         let damage_history = DamageHistory::default();
         let damaged_at = 0;
         let changes = 0;
         Ok(Self {
-            place,
+            blob_object,
             meta,
             wanted,
             form,
             ranges,
-            unpacker,
+            decoder,
             damage_history,
             damaged_at,
             changes,
@@ -263,8 +263,8 @@ impl Reader {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
             let (passed, needs_input) = {
-                let mut unpacker = self.unpacker();
-                (unpacker.passed(), unpacker.needs_input())
+                let mut decoder = self.decoder();
+                (decoder.passed(), decoder.needs_input())
             };
             if passed.is_some() {
                 return Ok(passed);
@@ -286,18 +286,18 @@ impl Reader {
         }
     }
 
-    /// Passes the next downloaded range to the unpacker.
+    /// Passes the next downloaded range to the decoder.
     async fn feed(&mut self) -> Result<()> {
         match self.ranges.next().await {
-            Some(Ok(fetch)) => self.unpacker().feed(fetch),
-            None => self.unpacker().end_input(),
+            Some(Ok(fetch)) => self.decoder().feed(fetch),
+            None => self.decoder().end_input(),
             // Another node rewrote the blob, perhaps in another encoding.
             Some(Err(RangeError::Bucket(Failure::Condition))) => self.follow_change().await?,
             Some(Err(RangeError::Bucket(failure))) => {
                 if matches!(failure, Failure::Missing) {
-                    self.place.quarantine_if_unchanged(&self.meta).await;
+                    self.blob_object.quarantine_if_unchanged(&self.meta).await;
                 }
-                return Err(self.place.error(failure).await);
+                return Err(self.blob_object.error(failure).await);
             }
             Some(Err(RangeError::Memory(error))) => return Err(error),
         }
@@ -306,9 +306,9 @@ impl Reader {
 
     /// Decodes and verifies on a blocking thread while the download continues.
     async fn pull(&mut self) -> Result<Result<Pulled, Damage>> {
-        let unpacker = Arc::clone(&self.unpacker);
+        let decoder = Arc::clone(&self.decoder);
         let work = blocking("checking a blob", move || {
-            Ok(unpacker.lock().unwrap_or_else(PoisonError::into_inner).pull())
+            Ok(decoder.lock().unwrap_or_else(PoisonError::into_inner).pull())
         });
         self.ranges.while_reading(work).await
     }
@@ -319,7 +319,7 @@ impl Reader {
             return Some(piece);
         }
         let len = piece.len() as u64;
-        let begins = self.unpacker().checked() - len;
+        let begins = self.decoder().checked() - len;
         let from = self.wanted.start.saturating_sub(begins).min(len);
         let to = self.wanted.end.saturating_sub(begins).min(len);
         (from < to).then(|| piece.slice(from as usize..to as usize))
@@ -328,30 +328,30 @@ impl Reader {
     /// Handles a failed verification. Resumes at the first unverified chunk if a retry may help.
     async fn doubt(&mut self, damage: Damage) -> Result<()> {
         let (at, is_final) = {
-            let unpacker = self.unpacker();
-            (unpacker.checked(), unpacker.has_digest_mismatch())
+            let decoder = self.decoder();
+            (decoder.checked(), decoder.has_digest_mismatch())
         };
         if self.form == Encoding::Zstd && !is_final {
             self.examine(at).await?;
-            return Err(damaged(self.place.digest, &damage));
+            return Err(damaged(self.blob_object.digest, &damage));
         }
         if self.damaged_at != at {
             (self.damaged_at, self.damage_history) = (at, DamageHistory::default());
         }
         let doubt =
             if is_final { DamageAction::Quarantine } else { self.damage_history.note(&damage) };
-        self.place.doubt(doubt, &damage, &self.meta).await?;
+        self.blob_object.doubt(doubt, &damage, &self.meta).await?;
         self.resume_at(at).await
     }
 
     /// Reads one chunk separately, which quarantines the object if it is damaged. Needed because a
     /// read of zstd frames cannot resume in the middle.
     async fn examine(&mut self, at: u64) -> Result<()> {
-        let (index, meta) = self.place.index().await?;
+        let (index, meta) = self.blob_object.index().await?;
         let chunk = at..(at + 1).min(index.size_bytes);
         if !chunk.is_empty() {
             let mut reader =
-                Self::new(self.place.clone(), &index, meta, chunk, Encoding::Identity)?;
+                Self::new(self.blob_object.clone(), &index, meta, chunk, Encoding::Identity)?;
             while Box::pin(reader.next()).await?.is_some() {}
         }
         Ok(())
@@ -362,42 +362,42 @@ impl Reader {
         if self.changes > MAX_CHANGES || self.form == Encoding::Zstd {
             return Err(self.changed());
         }
-        let at = self.unpacker().checked();
+        let at = self.decoder().checked();
         self.resume_at(at).await
     }
 
     /// Resumes at the chunk at offset `at`, from the current version of the object.
     async fn resume_at(&mut self, at: u64) -> Result<()> {
-        let (index, meta) = self.place.index().await?;
+        let (index, meta) = self.blob_object.index().await?;
         let wanted = at.max(self.wanted.start)..self.wanted.end;
-        let (ranges, mut unpacker) = plan(&self.place, &index, &meta, &wanted, self.form)?;
-        if !unpacker.continue_hash(&mut self.unpacker()) {
+        let (ranges, mut decoder) = plan(&self.blob_object, &index, &meta, &wanted, self.form)?;
+        if !decoder.continue_hash(&mut self.decoder()) {
             return Err(self.changed());
         }
         (self.ranges, self.meta) = (ranges, meta);
-        *self.unpacker() = unpacker;
+        *self.decoder() = decoder;
         Ok(())
     }
 
     /// The error of a read that cannot follow a change of the object.
     fn changed(&self) -> Error {
         let source = io::Error::other(Failure::Condition);
-        Error::unavailable(format!("reading {}", self.place.digest), source)
+        Error::unavailable(format!("reading {}", self.blob_object.digest), source)
     }
 
-    fn unpacker(&self) -> MutexGuard<'_, Unpacker> {
-        self.unpacker.lock().unwrap_or_else(PoisonError::into_inner)
+    fn decoder(&self) -> MutexGuard<'_, ObjectDecoder> {
+        self.decoder.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Sets up the download and the unpacker for a range of the blob.
+/// Sets up the download and the decoder for a range of the blob.
 fn plan(
-    place: &BlobObject,
+    blob_object: &BlobObject,
     index: &Arc<Index>,
     meta: &ObjectMeta,
     wanted: &Range<u64>,
     form: Encoding,
-) -> Result<(Ranges, Unpacker)> {
+) -> Result<(Ranges, ObjectDecoder)> {
     let chunk_bytes = index.chunk_bytes();
     let from = wanted.start - wanted.start % chunk_bytes;
     let to = wanted.end.next_multiple_of(chunk_bytes).min(index.size_bytes);
@@ -406,9 +406,9 @@ fn plan(
         Encoding::Zstd => index.segment_before(from).encoded_end,
     };
     let body = HEAD_LEN + begin..HEAD_LEN + index.encoded_end(to);
-    let unpacker = Unpacker::new(place.digest, Arc::clone(index), from, to, form)
+    let decoder = ObjectDecoder::new(blob_object.digest, Arc::clone(index), from, to, form)
         .map_err(|error| Error::unavailable("creating a decoder", error))?;
-    let Bucket { store, budget, .. } = &*place.bucket;
-    let ranges = Ranges::new(store, budget, &place.key, meta.e_tag.clone(), body);
-    Ok((ranges, unpacker))
+    let Bucket { store, budget, .. } = &*blob_object.bucket;
+    let ranges = Ranges::new(store, budget, &blob_object.key, meta.e_tag.clone(), body);
+    Ok((ranges, decoder))
 }

@@ -12,7 +12,7 @@ use object_store::{PutPayload, path::Path};
 
 use super::{
     Bucket,
-    keys::Kind,
+    keys::ObjectKind,
     object::{MAX_RESULT_BYTES, decode_result, encode_result},
     quarantine::{DamageAction, DamageHistory},
     retry::Failure,
@@ -98,12 +98,12 @@ impl BucketRecords {
         Self { bucket: Arc::clone(bucket), instance: instance.clone() }
     }
 
-    fn key(&self, kind: Kind, digest: Digest) -> Path {
+    fn key(&self, kind: ObjectKind, digest: Digest) -> Path {
         self.bucket.keys.entry(kind, &self.instance, digest)
     }
 
     /// Reads a record, and renews it if it is aging. An expired record is a miss.
-    async fn read(&self, kind: Kind, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+    async fn read(&self, kind: ObjectKind, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let key = self.key(kind, action);
         let _memory = self.bucket.budget.reads.take(EXPECTED_BYTES).await?;
         let mut damage_history = DamageHistory::default();
@@ -118,8 +118,8 @@ impl BucketRecords {
             };
             let damage = match decode_result(&key, &fetched.bytes) {
                 Ok(result) => {
-                    let is_held = self.bucket.hold(kind, &fetched.meta).await?;
-                    return Ok(is_held.then(|| Arc::new(result)));
+                    let is_alive = self.bucket.ensure_alive(kind, &fetched.meta).await?;
+                    return Ok(is_alive.then(|| Arc::new(result)));
                 }
                 Err(damage) => damage.of_bytes(&fetched.bytes),
             };
@@ -137,11 +137,20 @@ impl BucketRecords {
     }
 
     /// Writes a record on the condition that its key is free. Returns whether it is known to be stored.
-    async fn create(&self, kind: Kind, digest: Digest, message: &ActionResult) -> Result<bool> {
+    async fn create(
+        &self,
+        kind: ObjectKind,
+        digest: Digest,
+        message: &ActionResult,
+    ) -> Result<bool> {
         let key = self.key(kind, digest);
         let object = self.encode(&key, message)?;
         let _memory = self.bucket.budget.writes.take(object.content_length() as u64).await?;
-        match self.bucket.keep(kind, &key, self.bucket.store.create(&key, object)).await {
+        match self
+            .bucket
+            .write_and_confirm(kind, &key, self.bucket.store.create(&key, object))
+            .await
+        {
             Err(Failure::Condition) => Ok(false),
             created => created.map_err(|failure| failure.into_error("writing the record", digest)),
         }

@@ -304,13 +304,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn permanent_errors_are_not_retried() {
-        for (error, tell) in [(403, "refuses"), (507, "full")] {
+        for (error, expected_text) in [(403, "refuses"), (507, "full")] {
             let counters = Counters::default();
             let refused = run(Duration::from_secs(50), &counters, Request::Put, 0, || async move {
                 Err::<(), _>(server(error, "AccessDenied"))
             });
             let failure = refused.await.unwrap_err();
-            assert!(failure.to_string().contains(tell), "{failure}");
+            assert!(failure.to_string().contains(expected_text), "{failure}");
             assert_eq!(counters.stats().put, 1);
         }
     }

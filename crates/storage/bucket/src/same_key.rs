@@ -15,7 +15,7 @@ use tokio::{sync::Semaphore, time};
 
 use super::{
     existence_cache::ObjectId,
-    keys::Kind,
+    keys::ObjectKind,
     retry::{Failure, cause},
     stats::Request,
     store::Store,
@@ -57,7 +57,7 @@ impl MergedWrites {
     /// wait, only the last is sent. No reader can tell that from sending them one after the other.
     pub(super) async fn write<F: Future<Output = Result<(), Failure>>>(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         key: &Path,
         object: PutPayload,
         deadline: Duration,
@@ -78,7 +78,7 @@ impl MergedWrites {
             };
             let outcome = send(object).await;
             let mut state = lock(&writes.state);
-            let serves_all = kind == Kind::Blob && outcome.is_ok();
+            let serves_all = kind == ObjectKind::Blob && outcome.is_ok();
             let up_to = if serves_all { state.last_number } else { number };
             state.outcome = Some((up_to, outcome.clone()));
             outcome

@@ -1,3 +1,5 @@
+//! Tests of the bucket tier, and the helpers that the modules in `tests/` share.
+
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
@@ -87,9 +89,9 @@ async fn conforms(bucket: Arc<Bucket>) {
         let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
         conformance::records(&*one, &*other).await;
     }
-    let side = |name| (bucket.cas(&instance(name)), bucket.action_cache(&instance(name)));
-    conformance::isolation(side("one"), side("other")).await;
-    conformance::isolation(side(""), side("one")).await;
+    let stores_of = |name| (bucket.cas(&instance(name)), bucket.action_cache(&instance(name)));
+    conformance::isolation(stores_of("one"), stores_of("other")).await;
+    conformance::isolation(stores_of(""), stores_of("one")).await;
 }
 
 #[tokio::test]
@@ -156,7 +158,7 @@ async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     assert_eq!(cas.find_missing(&[small]).await.unwrap(), [small]);
     let heads = bucket.stats().head;
     assert_eq!(cas.find_missing(&[big]).await.unwrap(), [big]);
-    assert_eq!(bucket.stats().head, heads + 1, "one look at the anchor is good for a while");
+    assert_eq!(bucket.stats().head, heads + 1, "one identity check is good for a while");
 }
 
 /// The table of `docs/bucket.md`.

@@ -22,15 +22,15 @@ use object_store::{PutPayload, multipart::PartId};
 
 use super::{
     blocking,
-    compress::Packer,
-    keys::Kind,
+    compress::ObjectEncoder,
+    keys::ObjectKind,
     object::{HEAD_LEN, SMALL_BYTES, max_encoded_bytes},
     parts::Upload,
     read::BlobObject,
     retry::Failure,
 };
 
-/// How much input is packed at a time.
+/// How much input is encoded at a time.
 const STEP_BYTES: usize = 1 << 20;
 
 /// The size of a part, unless the blob is so big that there would be too many.
@@ -40,7 +40,7 @@ const PART_BYTES: u64 = 8 << 20;
 /// than its blob.
 const MAX_PARTS: u64 = 9_000;
 
-/// Blobs up to this size are packed on the async thread, which takes at most half a millisecond.
+/// Blobs up to this size are encoded on the async thread, which takes at most half a millisecond.
 const MAX_INLINE_BYTES: u64 = 64 << 10;
 
 /// The most parts of one blob in flight.
@@ -76,8 +76,12 @@ impl BlobObject {
     }
 
     async fn feed_of(&self, source: Source, hashing: Hashing) -> Result<Feed> {
-        let packer =
-            Packer::new(self.digest, source.encoding, self.bucket.settings.compress, hashing)?;
+        let encoder = ObjectEncoder::new(
+            self.digest,
+            source.encoding,
+            self.bucket.settings.compress,
+            hashing,
+        )?;
         let pieces = match source.content {
             SourceContent::Bytes(bytes) => stream::once(async { Ok(bytes) }).boxed(),
             SourceContent::Stream(stream) => stream,
@@ -90,8 +94,8 @@ impl BlobObject {
             Encoding::Identity => self.digest.size_bytes() + 1,
             Encoding::Zstd => 2 * max_encoded_bytes(self.digest.size_bytes()) + 1,
         };
-        let packer = Arc::new(Mutex::new(Some(packer)));
-        Ok(Feed { place: self.clone(), pieces, came: Bytes::new(), packer, rest: limit_bytes })
+        let encoder = Arc::new(Mutex::new(Some(encoder)));
+        Ok(Feed { blob: self.clone(), pieces, buffered: Bytes::new(), encoder, rest: limit_bytes })
     }
 
     async fn write_small(&self, mut feed: Feed) -> Result<()> {
@@ -100,10 +104,10 @@ impl BlobObject {
         let _taken = self.bucket.budget.writes.take(size_bytes + longest).await?;
         let mut object = Vec::new();
         while let Some(step) = feed.gather().await? {
-            object = feed.pack(step, object).await?;
+            object = feed.encode(step, object).await?;
         }
         object = feed.finish(object).await?;
-        let put = self.bucket.put(Kind::Blob, &self.key, PutPayload::from(object)).await;
+        let put = self.bucket.put(ObjectKind::Blob, &self.key, PutPayload::from(object)).await;
         put.map_err(|failure| self.write_error(failure))
     }
 
@@ -115,7 +119,7 @@ impl BlobObject {
         loop {
             let gathered = parts.while_sending(feed.gather()).await?;
             let Some(step) = gathered else { break };
-            part.bytes = parts.while_sending(feed.pack(step, part.bytes)).await?;
+            part.bytes = parts.while_sending(feed.encode(step, part.bytes)).await?;
             part = parts.send_full(part).await?;
         }
         part.bytes = parts.while_sending(feed.finish(part.bytes)).await?;
@@ -128,14 +132,14 @@ impl BlobObject {
     }
 }
 
-/// The input of a write and its packer.
+/// The input of a write and its encoder.
 struct Feed {
-    place: BlobObject,
+    blob: BlobObject,
     pieces: BoxStream<'static, io::Result<Bytes>>,
-    /// Received bytes that are not packed yet.
-    came: Bytes,
-    /// Shared with the blocking thread that packs. `None` after `finish`.
-    packer: Arc<Mutex<Option<Packer>>>,
+    /// Received bytes that are not encoded yet.
+    buffered: Bytes,
+    /// Shared with the blocking thread that encodes. `None` after `finish`.
+    encoder: Arc<Mutex<Option<ObjectEncoder>>>,
     /// How many more bytes are accepted.
     rest: u64,
 }
@@ -146,14 +150,14 @@ impl Feed {
         let mut pieces = Vec::new();
         let mut gathered = 0;
         while gathered < STEP_BYTES && self.rest > 0 {
-            if self.came.is_empty() {
+            if self.buffered.is_empty() {
                 let Some(piece) = self.pieces.next().await else { break };
-                let digest = self.place.digest;
-                self.came = piece.map_err(|source| Error::Interrupted { digest, source })?;
+                let digest = self.blob.digest;
+                self.buffered = piece.map_err(|source| Error::Interrupted { digest, source })?;
             }
             // One piece may be the whole of a big blob.
             let most = self.rest.min((STEP_BYTES - gathered) as u64) as usize;
-            let piece = self.came.split_to(self.came.len().min(most));
+            let piece = self.buffered.split_to(self.buffered.len().min(most));
             self.rest -= piece.len() as u64;
             gathered += piece.len();
             if !piece.is_empty() {
@@ -163,48 +167,48 @@ impl Feed {
         Ok((!pieces.is_empty()).then_some(pieces))
     }
 
-    /// Packs the pieces and appends the output to `object`.
-    fn pack(
+    /// Encodes the pieces and appends the output to `object`.
+    fn encode(
         &self,
         pieces: Vec<Bytes>,
         object: Vec<u8>,
     ) -> impl Future<Output = Result<Vec<u8>>> + use<> {
-        self.work(object, move |packer, object| match packer {
-            Some(packer) => pieces.iter().try_for_each(|piece| packer.feed(piece, object)),
+        self.work(object, move |encoder, object| match encoder {
+            Some(encoder) => pieces.iter().try_for_each(|piece| encoder.feed(piece, object)),
             None => Ok(()),
         })
     }
 
     /// Verifies the digest and appends the end of the object.
     fn finish(&self, object: Vec<u8>) -> impl Future<Output = Result<Vec<u8>>> + use<> {
-        self.work(object, |packer, object| match packer.take() {
-            Some(packer) => packer.finish(object),
+        self.work(object, |encoder, object| match encoder.take() {
+            Some(encoder) => encoder.finish(object),
             None => Ok(()),
         })
     }
 
-    /// Runs `work` with the packer, on a blocking thread unless the blob is small.
+    /// Runs `work` with the encoder, on a blocking thread if the blob exceeds [`MAX_INLINE_BYTES`].
     fn work<W>(
         &self,
         mut object: Vec<u8>,
         work: W,
     ) -> impl Future<Output = Result<Vec<u8>>> + use<W>
     where
-        W: FnOnce(&mut Option<Packer>, &mut Vec<u8>) -> Result<()> + Send + 'static,
+        W: FnOnce(&mut Option<ObjectEncoder>, &mut Vec<u8>) -> Result<()> + Send + 'static,
     {
-        let packer = Arc::clone(&self.packer);
-        let is_little = self.place.digest.size_bytes() <= MAX_INLINE_BYTES;
+        let encoder = Arc::clone(&self.encoder);
+        let runs_inline = self.blob.digest.size_bytes() <= MAX_INLINE_BYTES;
         let work = move || {
-            let mut packer = packer.lock().unwrap_or_else(PoisonError::into_inner);
-            work(&mut packer, &mut object).map(|()| object)
+            let mut encoder = encoder.lock().unwrap_or_else(PoisonError::into_inner);
+            work(&mut encoder, &mut object).map(|()| object)
         };
-        async move { if is_little { work() } else { blocking("packing a blob", work).await } }
+        async move { if runs_inline { work() } else { blocking("packing a blob", work).await } }
     }
 }
 
 /// The parts of a big blob.
 struct Parts {
-    place: BlobObject,
+    blob: BlobObject,
     part_bytes: u64,
     /// Declared before `upload`, so that parts in flight are cancelled before the upload is
     /// aborted.
@@ -224,11 +228,11 @@ struct Part {
 }
 
 impl Parts {
-    fn new(place: BlobObject, part_bytes: u64) -> Self {
+    fn new(blob: BlobObject, part_bytes: u64) -> Self {
         let sending = FuturesUnordered::new();
         let upload = None;
         let sent = Vec::new();
-        Self { place, part_bytes, sending, upload, sent, object_bytes: 0 }
+        Self { blob, part_bytes, sending, upload, sent, object_bytes: 0 }
     }
 
     /// Runs `work` while the parts in flight continue.
@@ -247,13 +251,13 @@ impl Parts {
     }
 
     fn note(&mut self, sent: Sent) -> Result<()> {
-        self.sent.push(sent.map_err(|failure| self.place.write_error(failure))?);
+        self.sent.push(sent.map_err(|failure| self.blob.write_error(failure))?);
         Ok(())
     }
 
     /// Reserves memory for a part. To avoid deadlock, the caller must hold no unsent part.
     async fn next_part(&mut self) -> Result<Part> {
-        let bucket = Arc::clone(&self.place.bucket);
+        let bucket = Arc::clone(&self.blob.bucket);
         let part_bytes = self.part_bytes;
         let taken = self.while_sending(bucket.budget.parts.take(part_bytes)).await?;
         Ok(Part { bytes: Vec::with_capacity(part_bytes as usize + STEP_BYTES), taken })
@@ -278,12 +282,12 @@ impl Parts {
         }
         let Part { bytes, taken } = part;
         self.object_bytes += bytes.len() as u64;
-        let BlobObject { bucket, key, .. } = &self.place;
+        let BlobObject { bucket, key, .. } = &self.blob;
         let upload = match &mut self.upload {
             Some(upload) => upload,
             None => {
                 let begun = Upload::begin(&bucket.store, key, &bucket.group).await;
-                self.upload.insert(begun.map_err(|failure| self.place.write_error(failure))?)
+                self.upload.insert(begun.map_err(|failure| self.blob.write_error(failure))?)
             }
         };
         let sending = upload.send(bytes.into());
@@ -300,9 +304,9 @@ impl Parts {
     async fn finish(mut self, part: Part) -> Result<()> {
         if self.upload.is_none() {
             let Part { bytes, taken: _taken } = part;
-            let BlobObject { bucket, key, .. } = &self.place;
-            let put = bucket.put(Kind::Blob, key, PutPayload::from(bytes)).await;
-            return put.map_err(|failure| self.place.write_error(failure));
+            let BlobObject { bucket, key, .. } = &self.blob;
+            let put = bucket.put(ObjectKind::Blob, key, PutPayload::from(bytes)).await;
+            return put.map_err(|failure| self.blob.write_error(failure));
         }
         if !part.bytes.is_empty() {
             self.send(part).await?;
@@ -314,18 +318,20 @@ impl Parts {
         let parts = self.sent.drain(..).map(|(_, id)| id).collect();
         match self.upload.take() {
             Some(upload) => {
-                let BlobObject { bucket, key, .. } = &self.place;
-                let complete = upload
-                    .complete(parts, self.object_bytes, |meta| bucket.is_fresh(Kind::Blob, meta));
-                let kept = match bucket.keep(Kind::Blob, key, complete).await {
-                    Ok(true) => Ok(()),
-                    // The source is consumed, so the caller has to upload the blob again.
-                    Ok(false) => Err(Failure::unknown(
-                        "the object was deleted as expired during the upload; upload it again",
-                    )),
-                    Err(failure) => Err(failure),
-                };
-                kept.map_err(|failure| self.place.write_error(failure))
+                let BlobObject { bucket, key, .. } = &self.blob;
+                let complete = upload.complete(parts, self.object_bytes, |meta| {
+                    bucket.is_fresh(ObjectKind::Blob, meta)
+                });
+                let confirmed =
+                    match bucket.write_and_confirm(ObjectKind::Blob, key, complete).await {
+                        Ok(true) => Ok(()),
+                        // The source is consumed, so the caller has to upload the blob again.
+                        Ok(false) => Err(Failure::unknown(
+                            "the object was deleted as expired during the upload; upload it again",
+                        )),
+                        Err(failure) => Err(failure),
+                    };
+                confirmed.map_err(|failure| self.blob.write_error(failure))
             }
             None => Ok(()),
         }

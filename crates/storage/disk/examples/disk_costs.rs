@@ -131,8 +131,8 @@ async fn opening(dir: &Path, entries: usize) -> anyhow::Result<()> {
         let disk = Disk::open(settings.clone(), &group)?;
         let opened = started.elapsed();
         let cas = disk.cas(&InstanceName::default());
-        let asked: Vec<Digest> = (0..1000).map(|i| blob(i * (entries / 1000)).0).collect();
-        anyhow::ensure!(cas.find_missing(&asked).await?.is_empty(), "blobs are missing");
+        let queried: Vec<Digest> = (0..1000).map(|i| blob(i * (entries / 1000)).0).collect();
+        anyhow::ensure!(cas.find_missing(&queried).await?.is_empty(), "blobs are missing");
         let answered = started.elapsed();
         while !group.stop().is_requested() && disk.stats().blobs < entries as u64
             || !disk.stats().is_complete

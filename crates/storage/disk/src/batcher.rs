@@ -21,7 +21,7 @@ pub(super) const BATCH_COST: usize = 1024;
 /// The queue and its threads.
 pub(super) struct Batcher<J> {
     queue: Arc<Mutex<Queue<J>>>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     max_threads: usize,
     work: fn(&mut Jobs<J>),
 }
@@ -36,7 +36,7 @@ struct Queue<J> {
 struct Waiting<J> {
     job: J,
     cost: usize,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// One thread's access to the queue.
@@ -50,7 +50,7 @@ impl<J: Send + 'static> Batcher<J> {
     pub(super) fn new(work: fn(&mut Jobs<J>)) -> Self {
         Self {
             queue: Arc::new(Mutex::new(Queue { waiting: VecDeque::new(), cost: 0, threads: 0 })),
-            places: Arc::new(Semaphore::new(MAX_WAITING)),
+            permits: Arc::new(Semaphore::new(MAX_WAITING)),
             max_threads: thread::available_parallelism().map_or(4, usize::from),
             work,
         }
@@ -58,9 +58,9 @@ impl<J: Send + 'static> Batcher<J> {
 
     /// Queues a job. It is dropped without running if the runtime shuts down or `work` panics.
     pub(super) async fn submit(&self, job: J, cost: usize) {
-        let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return };
         let mut queue = lock(&self.queue);
-        queue.waiting.push_back(Waiting { job, cost, _place: place });
+        queue.waiting.push_back(Waiting { job, cost, _permit: permit });
         queue.cost += cost;
         if queue.threads > 0 && (queue.cost < BATCH_COST || queue.threads >= self.max_threads) {
             return;
@@ -71,7 +71,7 @@ impl<J: Send + 'static> Batcher<J> {
         let work = self.work;
         // Each job has its own reply, so nobody waits for the thread.
         drop(bbb_sync::spawn_blocking(move || {
-            while !jobs.leave_if_none() {
+            while !jobs.exit_if_empty() {
                 work(&mut jobs);
             }
         }));
@@ -94,7 +94,7 @@ impl<J> Jobs<J> {
     }
 
     /// Checks and leaves under one lock, so that no job is left without a thread.
-    fn leave_if_none(&mut self) -> bool {
+    fn exit_if_empty(&mut self) -> bool {
         let mut queue = lock(&self.queue);
         self.has_left = queue.waiting.is_empty();
         queue.threads -= usize::from(self.has_left);

@@ -21,7 +21,8 @@ use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 
 use super::{
     SMALL_BLOB_BYTES, blocking, growing_blob::GrowingFile, guard::ReadGuard, hashing::UploadHash,
-    index::Key, layout::Kind, read::Opened, spool::SpoolWriter, verify::MetadataCheck, view::View,
+    index::Key, layout::FileKind, read::Opened, spool::SpoolWriter, verify::MetadataCheck,
+    view::View,
 };
 
 /// The most attempts to read a blob whose file changes concurrently.
@@ -51,7 +52,7 @@ impl Cas for DiskCas {
             blob(Content::Bytes(bytes.slice(range.start as usize..range.end as usize)))
         };
         for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find_to_read(Kind::Blob, digest).await? else {
+            let Some(key) = self.0.find_to_read(FileKind::Blob, digest).await? else {
                 disk.counters.blob_misses.fetch_add(1, Ordering::Relaxed);
                 return Err(Error::Missing(digest));
             };
@@ -94,7 +95,7 @@ impl Cas for DiskCas {
             let unsure = self.check_metadata_of(unsure, &mut missing).await?;
             let checked: Vec<Option<Digest>> = stream::iter(unsure)
                 .map(|digest| async move {
-                    let found = self.0.find(Kind::Blob, digest).await?;
+                    let found = self.0.find(FileKind::Blob, digest).await?;
                     Ok::<_, Error>(found.is_none().then_some(digest))
                 })
                 .buffer_unordered(CONCURRENT_CHECKS)
@@ -119,26 +120,26 @@ impl LocalCache for DiskCas {
         for digests in digests.chunks(LOOKUPS_AT_ONCE) {
             let mut index = self.0.disk.index();
             for digest in digests {
-                index.use_entry(&Key { instance, kind: Kind::Blob, digest: *digest });
+                index.use_entry(&Key { instance, kind: FileKind::Blob, digest: *digest });
             }
         }
     }
 
     fn mark_read(&self, digest: Digest) {
-        if let Some(key) = self.0.key(Kind::Blob, digest) {
+        if let Some(key) = self.0.key(FileKind::Blob, digest) {
             self.0.disk.index().read_entry(&key);
         }
     }
 
     async fn put_checked(&self, blob: &Checked) -> Result<()> {
         self.0.disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(Kind::Blob, blob.digest());
+        let key = self.0.key_to_write(FileKind::Blob, blob.digest());
         self.0.disk.store_bytes(key, vec![blob.bytes().clone()], UploadHash::Skipped).await
     }
 
     async fn begin_blob(&self, digest: Digest, hashing: Hashing) -> Result<Box<dyn GrowingBlob>> {
         self.0.disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(Kind::Blob, digest);
+        let key = self.0.key_to_write(FileKind::Blob, digest);
         Ok(Box::new(GrowingFile::begin(&self.0.disk, key, hashing).await?))
     }
 
@@ -163,10 +164,10 @@ impl DiskCas {
                 _ => Ok(()),
             };
         }
-        if self.0.find(Kind::Blob, digest).await?.is_some() {
+        if self.0.find(FileKind::Blob, digest).await?.is_some() {
             return Ok(());
         }
-        self.0.disk.store(self.0.key_to_write(Kind::Blob, digest), source, hashing).await
+        self.0.disk.store(self.0.key_to_write(FileKind::Blob, digest), source, hashing).await
     }
 
     /// Returns the digests that the index knows to be missing, and those that need a check on disk.
@@ -183,8 +184,11 @@ impl DiskCas {
                 if digest.is_empty() {
                     continue;
                 }
-                let key =
-                    instance.map(|instance| Key { instance, kind: Kind::Blob, digest: *digest });
+                let key = instance.map(|instance| Key {
+                    instance,
+                    kind: FileKind::Blob,
+                    digest: *digest,
+                });
                 match key.and_then(|key| index.use_entry(&key)) {
                     Some(known) if known.checked => {}
                     None if is_complete => {
@@ -213,7 +217,7 @@ impl DiskCas {
             let mut absent = Vec::new();
             let mut doubtful = Vec::new();
             for digest in unsure {
-                match disk.check_metadata(&segment, Kind::Blob, digest) {
+                match disk.check_metadata(&segment, FileKind::Blob, digest) {
                     Ok(MetadataCheck::Good) => {}
                     Ok(MetadataCheck::NeedsHash) => doubtful.push(digest),
                     Ok(MetadataCheck::Absent) => absent.push(digest),
@@ -235,7 +239,7 @@ impl DiskCas {
 fn remove_duplicates(digests: &mut Vec<Digest>) {
     let hasher = DefaultHashBuilder::default();
     let mut firsts = HashTable::<u32>::with_capacity(digests.len());
-    let mut kept = 0;
+    let mut unique_count = 0;
     for at in 0..digests.len() {
         let digest = &digests[at];
         let first = |first: &u32| &digests[*first as usize];
@@ -245,14 +249,14 @@ fn remove_duplicates(digests: &mut Vec<Digest>) {
             |other| hasher.hash_one(first(other)),
         );
         if let Entry::Vacant(entry) = entry {
-            entry.insert(kept as u32);
-            if kept != at {
-                digests[kept] = digests[at];
+            entry.insert(unique_count as u32);
+            if unique_count != at {
+                digests[unique_count] = digests[at];
             }
-            kept += 1;
+            unique_count += 1;
         }
     }
-    digests.truncate(kept);
+    digests.truncate(unique_count);
 }
 
 impl fmt::Display for DiskCas {

@@ -21,14 +21,14 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// Adds an external entry of `bytes`, rounded up to whole blocks, as the most recently used.
     /// Evicts other entries as needed.
     ///
-    /// `leave` deletes the entry's files when it is evicted. It runs at most once, on a blocking
+    /// `on_evict` deletes the entry's files when it is evicted. It runs at most once, on a blocking
     /// thread and without the index lock, and may be dropped without running. The space counts as
     /// free when it returns, so it must finish the deletion and release its pins itself. It must
     /// not wait for space, because reservations wait for it.
     ///
     /// # Errors
     /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
-    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
+    async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
 
     /// Reserves space for files that cannot be evicted, until the reservation is dropped. Evicts
     /// entries as needed.
@@ -64,12 +64,12 @@ pub(super) struct DiskExternalEntries(pub(super) Arc<Disk>);
 
 #[async_trait]
 impl ExternalEntries for DiskExternalEntries {
-    async fn take(&self, bytes: u64, leave: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
+    async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
         let reservation = self.0.reserve(charge(bytes)).await?;
         let bytes = reservation.bytes();
         let mut index = self.0.index();
         reservation.settle(&mut index);
-        let number = index.add_external(bytes, leave);
+        let number = index.add_external(bytes, on_evict);
         drop(index);
         Ok(ExternalEntry { disk: Arc::clone(&self.0), number, incidents: incidents(&self.0) })
     }
@@ -140,7 +140,7 @@ impl Drop for ExternalEntry {
     }
 }
 
-/// Protects a [`ExternalEntry`] from eviction. Its space stays occupied even if the `ExternalEntry` is dropped
+/// Protects an [`ExternalEntry`] from eviction. Its space stays occupied even if the `ExternalEntry` is dropped
 /// first.
 pub struct ExternalPin {
     disk: Arc<Disk>,

@@ -18,7 +18,7 @@ use rustix::{
 
 use super::{
     Disk,
-    layout::{Kind, Layout},
+    layout::{FileKind, Layout},
 };
 
 /// How many bytes are read at a time to be hashed.
@@ -53,7 +53,7 @@ impl Temporary {
     pub(super) fn of_blob(disk: &Disk, pieces: &[Bytes]) -> io::Result<Self> {
         let write = |mut file: &File| {
             pieces.iter().try_for_each(|piece| file.write_all(piece))?;
-            seal(file, Kind::Blob, disk.mtime)
+            seal(file, FileKind::Blob, disk.mtime)
         };
         if !disk.can_link_unnamed {
             let (file, temporary) = Self::create(disk)?;
@@ -80,10 +80,10 @@ impl Temporary {
         }
     }
 
-    /// Moves the file to `place`, replacing any existing file and creating folders as needed.
-    pub(super) fn put_in_place(&self, place: &Path) -> io::Result<()> {
+    /// Moves the file to `target`, replacing any existing file and creating folders as needed.
+    pub(super) fn put_in_place(&self, target: &Path) -> io::Result<()> {
         if let Some(file) = &self.unnamed {
-            match with_folders(place, || link(file, place)) {
+            match with_folders(target, || link(file, target)) {
                 // Only a rename can replace a file.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     link(file, &self.path)?;
@@ -93,7 +93,7 @@ impl Temporary {
                 }
             }
         }
-        with_folders(place, || fs::rename(&self.path, place))?;
+        with_folders(target, || fs::rename(&self.path, target))?;
         self.is_placed.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -119,8 +119,8 @@ fn link(file: &File, to: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)?)
 }
 
-/// Runs `create`, and again after making the folders of `place` if they are missing.
-fn with_folders(place: &Path, create: impl Fn() -> io::Result<()>) -> io::Result<()> {
+/// Runs `create`, and again after making the folders of `target` if they are missing.
+fn with_folders(target: &Path, create: impl Fn() -> io::Result<()>) -> io::Result<()> {
     use io::ErrorKind::{AlreadyExists, NotFound};
     for _ in 1..MKDIR_ATTEMPTS {
         match create() {
@@ -128,7 +128,7 @@ fn with_folders(place: &Path, create: impl Fn() -> io::Result<()>) -> io::Result
             created => return created,
         }
         // Empty folders are removed concurrently, which can also fail their creation.
-        if let Some(Err(error)) = place.parent().map(fs::create_dir_all)
+        if let Some(Err(error)) = target.parent().map(fs::create_dir_all)
             && !matches!(error.kind(), NotFound | AlreadyExists)
         {
             return Err(error);
@@ -146,7 +146,7 @@ impl Drop for Temporary {
     }
 }
 
-impl Kind {
+impl FileKind {
     /// The mode of files of this kind.
     pub(super) fn mode(self) -> Mode {
         match self {
@@ -157,7 +157,7 @@ impl Kind {
 }
 
 /// Sets the mode and the modification time by which later changes to the file are detected.
-pub(super) fn seal(file: &File, kind: Kind, mtime: i64) -> io::Result<()> {
+pub(super) fn seal(file: &File, kind: FileKind, mtime: i64) -> io::Result<()> {
     let time = Timespec { tv_sec: mtime, tv_nsec: 0 };
     rustix::fs::fchmod(file, kind.mode())?;
     rustix::fs::futimens(file, &Timestamps { last_access: time, last_modification: time })?;
@@ -207,7 +207,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 }
 
 /// Hashes an open file and returns whether it matches `digest`.
-pub(super) fn holds(file: &File, digest: Digest) -> io::Result<bool> {
+pub(super) fn matches_digest(file: &File, digest: Digest) -> io::Result<bool> {
     let metadata = file.metadata()?;
     if !metadata.is_file() || metadata.len() != digest.size_bytes() {
         return Ok(false);
@@ -226,10 +226,10 @@ pub(super) fn holds(file: &File, digest: Digest) -> io::Result<bool> {
     Ok(hasher.finish() == digest)
 }
 
-/// Like [`holds`], but bypasses the page cache, which keeps the right bytes for a while after a failed write-out.
-pub(super) fn device_holds(file: &File, digest: Digest) -> io::Result<bool> {
+/// Like [`matches_digest`], but bypasses the page cache, which keeps the right bytes for a while after a failed write-out.
+pub(super) fn matches_digest_on_device(file: &File, digest: Digest) -> io::Result<bool> {
     let direct = rustix::fs::fcntl_setfl(file, OFlags::DIRECT).map_err(io::Error::from);
-    if let Ok(is_right) = direct.and_then(|()| holds(file, digest)) {
+    if let Ok(is_right) = direct.and_then(|()| matches_digest(file, digest)) {
         return Ok(is_right);
     }
     // Not every file system has direct I/O.
@@ -238,7 +238,7 @@ pub(super) fn device_holds(file: &File, digest: Digest) -> io::Result<bool> {
         return Ok(false);
     }
     rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?;
-    holds(file, digest)
+    matches_digest(file, digest)
 }
 
 /// Removes a folder and the folders up to `depth` levels below it, as far as they are empty.

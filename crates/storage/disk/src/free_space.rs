@@ -16,7 +16,7 @@ pub(super) fn free_bytes(dir: &Path) -> u64 {
 
 /// Removes a few files below `blobs` if the file system is full. They are arbitrary, because the
 /// LRU order is not loaded yet.
-pub(super) fn make_room_to_start(blobs: &Path) {
+pub(super) fn free_space_for_start(blobs: &Path) {
     // Some file systems report no sizes at all.
     if !rustix::fs::statvfs(blobs).is_ok_and(|stat| stat.f_blocks > 0) {
         return;

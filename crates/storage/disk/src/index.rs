@@ -23,9 +23,9 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::{
     evictions::{Eviction, EvictionLog},
-    layout::Kind,
+    layout::FileKind,
 };
-use entry::Entry;
+use entry::IndexEntry;
 pub(super) use entry::{BLOCK_BYTES, InstanceId, Key, charge};
 use external::ExternalEntries;
 pub(super) use external::{ExternalId, RemoveCallback};
@@ -45,7 +45,7 @@ pub(super) struct Known {
 /// All entries of the store, and its space accounting.
 #[derive(Debug)]
 pub(super) struct Index {
-    entries: Vec<Box<[Entry]>>,
+    entries: Vec<Box<[IndexEntry]>>,
     free: Vec<u32>,
     table: HashTable<u32>,
     order: BinaryHeap<Reverse<(u64, u32)>>,
@@ -60,7 +60,7 @@ pub(super) struct Index {
     expected_bytes: u64,
     /// How many snapshot entries are loaded, which is also the stamp of the last one.
     remembered: u64,
-    counts: [u64; Kind::ALL.len()],
+    counts: [u64; FileKind::ALL.len()],
     /// How many entries each instance has, by its number.
     instance_counts: Vec<u32>,
     pub(super) evictions: EvictionLog,
@@ -111,7 +111,7 @@ impl Index {
             reserved_bytes: 0,
             expected_bytes: 0,
             remembered: 0,
-            counts: [0; Kind::ALL.len()],
+            counts: [0; FileKind::ALL.len()],
             instance_counts: Vec::new(),
             evictions: EvictionLog::default(),
             externals: ExternalEntries::default(),
@@ -129,7 +129,7 @@ impl Index {
     }
 
     /// How many entries of a kind there are.
-    pub(super) const fn count(&self, kind: Kind) -> u64 {
+    pub(super) const fn count(&self, kind: FileKind) -> u64 {
         self.counts[kind as usize]
     }
 
@@ -207,7 +207,7 @@ impl Index {
         let slot = match self.table.find(hash, |slot| self.entry(*slot).is(key)) {
             Some(slot) => *slot,
             None => {
-                let slot = self.place(Entry::new(key));
+                let slot = self.allocate_slot(IndexEntry::new(key));
                 let Self { table, entries, hasher, .. } = self;
                 table.insert_unique(hash, slot, |slot| hash_at(entries, hasher, *slot));
                 self.order.push(Reverse((stamp, slot)));
@@ -238,7 +238,8 @@ impl Index {
         checked: bool,
         opened_at: u64,
     ) -> Slot {
-        let stamp = if key.kind == Kind::Result { opened_at.saturating_sub(1) } else { opened_at };
+        let stamp =
+            if key.kind == FileKind::Result { opened_at.saturating_sub(1) } else { opened_at };
         self.insert_at(key, size_bytes, checked, stamp)
     }
 
@@ -304,17 +305,17 @@ impl Index {
         if external_entry
             .is_some_and(|external_entry| entry.is_none_or(|(stamp, _)| external_entry < stamp))
         {
-            let (leave, bytes) = self.take_external()?;
-            return Some(Victim { what: VictimKind::ExternalEntry(leave), bytes });
+            let (on_evict, bytes) = self.take_external()?;
+            return Some(Victim { what: VictimKind::ExternalEntry(on_evict), bytes });
         }
         let (_, slot) = entry?;
         self.order.pop();
         let key = self.entry(slot).key()?;
         let bytes = self.entry(slot).charge();
-        if key.kind != Kind::Executable {
+        if key.kind != FileKind::Executable {
             self.evictions.add(Eviction {
                 digest: Some(key.digest),
-                is_result: key.kind == Kind::Result,
+                is_result: key.kind == FileKind::Result,
                 never_read: self.entry(slot).flags & UNREAD != 0,
                 entries: 1,
                 bytes,
@@ -401,7 +402,7 @@ impl Index {
         self.instance_counts[key.instance.0 as usize] -= 1;
     }
 
-    fn place(&mut self, entry: Entry) -> u32 {
+    fn allocate_slot(&mut self, entry: IndexEntry) -> u32 {
         if self.free.is_empty() {
             let first = self.slots();
             let vacant = entry.clone();
@@ -414,11 +415,11 @@ impl Index {
         slot
     }
 
-    fn entry(&self, slot: u32) -> &Entry {
+    fn entry(&self, slot: u32) -> &IndexEntry {
         &self.entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN]
     }
 
-    fn entry_mut(&mut self, slot: u32) -> &mut Entry {
+    fn entry_mut(&mut self, slot: u32) -> &mut IndexEntry {
         &mut self.entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN]
     }
 }
@@ -436,7 +437,7 @@ fn hash_of(hasher: &DefaultHashBuilder, key: &Key) -> u64 {
     hasher.hash_one((key.instance.0, key.kind as u8, key.digest))
 }
 
-fn hash_at(entries: &[Box<[Entry]>], hasher: &DefaultHashBuilder, slot: u32) -> u64 {
+fn hash_at(entries: &[Box<[IndexEntry]>], hasher: &DefaultHashBuilder, slot: u32) -> u64 {
     let entry = &entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN];
     entry.key().map_or(0, |key| hash_of(hasher, &key))
 }

@@ -17,7 +17,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Disk, file, index::Key, layout::Kind};
+use super::{Disk, file, index::Key, layout::FileKind};
 
 /// 2000-01-01T00:00:00Z. Zip archives cannot hold times before 1980, and some tools read 0 as "missing".
 pub(super) const INPUT_MTIME_SECONDS: i64 = 946_684_800;
@@ -43,7 +43,7 @@ impl Disk {
     /// Gives the file behind a new link the metadata of an input, unless it has it already.
     pub(super) fn prepare_input(&self, key: &Key, link: &Path) -> io::Result<()> {
         let metadata = link.symlink_metadata()?;
-        if metadata.mode() & 0o7777 == input_mode(key.kind == Kind::Executable)
+        if metadata.mode() & 0o7777 == input_mode(key.kind == FileKind::Executable)
             && metadata.mtime() == INPUT_MTIME_SECONDS
             && metadata.gid() == *OWN_GROUP
         {
@@ -71,10 +71,10 @@ impl Disk {
 }
 
 /// Sets the times, then the mode, which marks the file as prepared.
-pub(super) fn set_input_metadata(file: &File, kind: Kind) -> io::Result<()> {
+pub(super) fn set_input_metadata(file: &File, kind: FileKind) -> io::Result<()> {
     let time = Timespec { tv_sec: INPUT_MTIME_SECONDS, tv_nsec: 0 };
     rustix::fs::futimens(file, &Timestamps { last_access: time, last_modification: time })?;
-    Ok(rustix::fs::fchmod(file, Mode::from_raw_mode(input_mode(kind == Kind::Executable)))?)
+    Ok(rustix::fs::fchmod(file, Mode::from_raw_mode(input_mode(kind == FileKind::Executable)))?)
 }
 
 /// Removes the extended attributes that an action may have set. The caller sets the mode afterwards.

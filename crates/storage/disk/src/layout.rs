@@ -22,7 +22,7 @@ use bbb_digest::{Digest, Function};
 /// The kinds of files that are keyed by a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     /// The result of an action.
     Result = 0,
     /// A blob.
@@ -31,7 +31,7 @@ pub(super) enum Kind {
     Executable = 2,
 }
 
-impl Kind {
+impl FileKind {
     pub(super) const ALL: [Self; 3] = [Self::Result, Self::Blob, Self::Executable];
 
     const fn folder(self) -> &'static str {
@@ -88,7 +88,7 @@ impl Layout {
     }
 
     pub(super) fn blobs(&self) -> PathBuf {
-        self.root.join(Kind::Blob.folder())
+        self.root.join(FileKind::Blob.folder())
     }
 
     pub(super) fn synced(&self) -> PathBuf {
@@ -132,7 +132,7 @@ impl Layout {
     }
 
     /// The path of an entry. `instance` must be escaped by [`segment`](bbb_store::segment).
-    pub(super) fn entry(&self, instance: &str, kind: Kind, digest: Digest) -> PathBuf {
+    pub(super) fn entry(&self, instance: &str, kind: FileKind, digest: Digest) -> PathBuf {
         let hex = digest.hex();
         let hex = hex.as_str();
         let root = self.root.as_os_str();
@@ -158,7 +158,7 @@ impl Layout {
 impl Layout {
     /// The digests of the files below `ac/<instance>`; blocks.
     pub(super) fn record_keys(&self, instance: &str) -> io::Result<Vec<Digest>> {
-        let top = Kind::Result.folder();
+        let top = FileKind::Result.folder();
         let mut keys = Vec::new();
         for function in Function::ALL {
             for shard in children(&self.root.join(top).join(instance).join(function.name()))? {
@@ -181,11 +181,15 @@ fn children(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Parses an entry's file name. `folder` is `cas` or `ac`.
-pub(super) fn parse_name(folder: &str, function: Function, name: &str) -> Option<(Kind, Digest)> {
-    let (kind, stem) = match (folder, name.strip_suffix(Kind::Executable.suffix())) {
-        ("cas", Some(stem)) => (Kind::Executable, stem),
-        ("cas", None) => (Kind::Blob, name),
-        ("ac", None) => (Kind::Result, name),
+pub(super) fn parse_name(
+    folder: &str,
+    function: Function,
+    name: &str,
+) -> Option<(FileKind, Digest)> {
+    let (kind, stem) = match (folder, name.strip_suffix(FileKind::Executable.suffix())) {
+        ("cas", Some(stem)) => (FileKind::Executable, stem),
+        ("cas", None) => (FileKind::Blob, name),
+        ("ac", None) => (FileKind::Result, name),
         _ => return None,
     };
     let (hex, size) = stem.split_once('-')?;
@@ -202,7 +206,7 @@ mod tests {
     fn file_names_round_trip() {
         let layout = Layout::new("/store".into());
         for function in Function::ALL {
-            for kind in Kind::ALL {
+            for kind in FileKind::ALL {
                 let digest = Digest::of(function, b"hello");
                 let path = layout.entry("%", kind, digest);
                 let folder = path.strip_prefix("/store").unwrap().iter().next().unwrap();

@@ -71,7 +71,7 @@ use quick_cache::{Weighter, sync::Cache};
 use tokio::sync::{Notify, watch};
 
 use index::{Index, InstanceId};
-use layout::{Kind, Layout};
+use layout::{FileKind, Layout};
 use load::{LastSession, Loading};
 use snapshot::Snapshot;
 use view::{Segments, View};
@@ -333,9 +333,9 @@ impl Disk {
         DiskStats {
             taken_bytes: index.taken_bytes(),
             limit_bytes: index.limit_bytes(),
-            blobs: index.count(Kind::Blob),
-            results: index.count(Kind::Result),
-            executables: index.count(Kind::Executable),
+            blobs: index.count(FileKind::Blob),
+            results: index.count(FileKind::Result),
+            executables: index.count(FileKind::Executable),
             externals,
             external_bytes,
             is_complete: self.is_complete(),

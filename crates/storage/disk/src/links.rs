@@ -24,7 +24,7 @@ use super::{
     guard::ReadGuard,
     index::Key,
     input::set_input_metadata,
-    layout::Kind,
+    layout::FileKind,
     read::{Opened, Pin},
     stripe_of,
     view::View,
@@ -44,7 +44,7 @@ pub(super) struct Links(pub(super) View);
 #[async_trait]
 impl LocalFiles for Links {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
-        let kind = if executable { Kind::Executable } else { Kind::Blob };
+        let kind = if executable { FileKind::Executable } else { FileKind::Blob };
         if digest.is_empty() {
             return Ok(Arc::new(EmptyFile { kind }));
         }
@@ -54,12 +54,12 @@ impl LocalFiles for Links {
 
 impl Links {
     /// Pins the file of a blob that is not empty.
-    pub(super) async fn pin_file(&self, digest: Digest, kind: Kind) -> Result<Linkable> {
+    pub(super) async fn pin_file(&self, digest: Digest, kind: FileKind) -> Result<Linkable> {
         let disk = &self.0.disk;
         for _ in 0..ATTEMPTS {
-            let Some(blob) = self.0.find_to_read(Kind::Blob, digest).await? else { break };
+            let Some(blob) = self.0.find_to_read(FileKind::Blob, digest).await? else { break };
             let key = Key { kind, ..blob };
-            if kind == Kind::Executable {
+            if kind == FileKind::Executable {
                 let Some(_source) = disk.pin(&blob) else { continue };
                 self.ensure_executable_copy(blob, key).await?;
             }
@@ -94,7 +94,7 @@ impl Links {
     /// Creates the executable copy of a blob if it is missing. If the blob's file has changed,
     /// marks it as unchecked instead.
     async fn ensure_executable_copy(&self, blob: Key, key: Key) -> Result<()> {
-        if self.0.find(Kind::Executable, key.digest).await?.is_some() {
+        if self.0.find(FileKind::Executable, key.digest).await?.is_some() {
             return Ok(());
         }
         let disk = &self.0.disk;
@@ -159,7 +159,7 @@ impl Disk {
         // The copy replaces a confirmed file, so it has to be on the device first.
         let written = file::open(copy.path())?;
         written.sync_all()?;
-        if !file::holds(&written, key.digest)? {
+        if !file::matches_digest(&written, key.digest)? {
             return Err(lost_writes());
         }
         let _path_lock = self.path_lock(key.digest);
@@ -237,7 +237,7 @@ impl fmt::Debug for Linkable {
 /// The empty blob, which has no stored file.
 #[derive(Debug)]
 struct EmptyFile {
-    kind: Kind,
+    kind: FileKind,
 }
 
 impl PinnedBlob for EmptyFile {

@@ -21,7 +21,7 @@ use bbb_sync::lock;
 use self::folder::QueueFolder;
 use crate::{
     Disk,
-    layout::Kind,
+    layout::FileKind,
     links::{Linkable, Links},
     view::View,
 };
@@ -45,7 +45,7 @@ impl DiskQueue {
     }
 
     async fn pin(&self, instance: &InstanceName, digest: Digest) -> Result<Linkable> {
-        Links(View::new(&self.disk, instance)).pin_file(digest, Kind::Blob).await
+        Links(View::new(&self.disk, instance)).pin_file(digest, FileKind::Blob).await
     }
 
     /// Retains the space of an entry from the previous process. Restores a blob that was evicted meanwhile.

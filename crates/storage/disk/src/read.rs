@@ -22,7 +22,7 @@ use super::{
     checksums::Checksums,
     file,
     index::{Key, Slot},
-    layout::Kind,
+    layout::FileKind,
     view::is_absent,
 };
 
@@ -109,7 +109,7 @@ impl Disk {
             return Some(Opened::Changed);
         }
         if metadata.len() > SMALL_BLOB_BYTES {
-            return (key.kind != Kind::Result).then_some(Opened::File(file));
+            return (key.kind != FileKind::Result).then_some(Opened::File(file));
         }
         let mut bytes = vec![0; metadata.len() as usize];
         let buffers = &mut [IoSliceMut::new(&mut bytes)];
@@ -146,7 +146,7 @@ impl Disk {
         let Some((file, metadata)) = self.open_expected(key, path)? else {
             return Ok(Opened::Changed);
         };
-        if key.kind != Kind::Result && metadata.len() > SMALL_BLOB_BYTES {
+        if key.kind != FileKind::Result && metadata.len() > SMALL_BLOB_BYTES {
             return Ok(Opened::File(file));
         }
         let mut bytes = vec![0; metadata.len() as usize];
@@ -160,8 +160,8 @@ impl Disk {
     /// Whether a file's metadata shows it as unchanged. Results rely on their checksum instead.
     pub(super) fn is_expected(&self, key: &Key, metadata: &fs::Metadata) -> bool {
         match key.kind {
-            Kind::Result => metadata.is_file(),
-            Kind::Blob | Kind::Executable => {
+            FileKind::Result => metadata.is_file(),
+            FileKind::Blob | FileKind::Executable => {
                 file::is_sealed(metadata, key.digest.size_bytes(), self.mtime)
                     || self.is_intact_input(key, metadata)
             }

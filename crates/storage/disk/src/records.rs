@@ -23,7 +23,7 @@ use super::{
     Disk, Reservation, blocking,
     file::{self, Temporary},
     index::Key,
-    layout::Kind,
+    layout::FileKind,
     read::Opened,
     view::{View, is_absent},
 };
@@ -101,7 +101,7 @@ impl NamespaceFolder {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let disk = &self.0.disk;
         for _ in 0..ATTEMPTS {
-            let Some(key) = self.0.find_to_read(Kind::Result, action).await? else { break };
+            let Some(key) = self.0.find_to_read(FileKind::Result, action).await? else { break };
             let hit = |result| {
                 disk.counters.result_hits.fetch_add(1, Ordering::Relaxed);
                 Ok(Some(result))
@@ -142,7 +142,7 @@ impl NamespaceFolder {
     ) -> Result<()> {
         let disk = &self.0.disk;
         disk.refuse_when_closed()?;
-        let key = self.0.key_to_write(Kind::Result, action);
+        let key = self.0.key_to_write(FileKind::Result, action);
         let bytes = encode(self.0.segment(), action, &result);
         disk.write_file(action, bytes.len() as u64, move |disk, reservation| {
             let _lock = &lock;
@@ -154,7 +154,7 @@ impl NamespaceFolder {
     async fn delete(&self, digest: Digest) -> Result<()> {
         let disk = Arc::clone(&self.0.disk);
         disk.refuse_when_closed()?;
-        let Some(key) = self.0.find(Kind::Result, digest).await? else { return Ok(()) };
+        let Some(key) = self.0.find(FileKind::Result, digest).await? else { return Ok(()) };
         blocking("deleting a record", move || {
             let path = disk.path(&key);
             let _path_lock = disk.path_lock(digest);

@@ -70,10 +70,10 @@ impl Disk {
                         }
                         let disk = Arc::clone(self);
                         let path = path.join(fan);
-                        let place =
+                        let leaf =
                             LeafFolder { folder, instance: instance.clone(), function, opened_at };
                         let scanned = blocking("walking", move || {
-                            disk.scan_folder(&place, &path).map_err(|error| {
+                            disk.scan_folder(&leaf, &path).map_err(|error| {
                                 Error::unavailable(format!("listing {}", path.display()), error)
                             })
                         });
@@ -122,8 +122,8 @@ impl Disk {
     }
 
     /// Indexes the files of one leaf folder.
-    fn scan_folder(&self, place: &LeafFolder, path: &Path) -> io::Result<()> {
-        let instance = self.segments.intern(&place.instance);
+    fn scan_folder(&self, leaf: &LeafFolder, path: &Path) -> io::Result<()> {
+        let instance = self.segments.intern(&leaf.instance);
         let entries = match fs::read_dir(path) {
             Ok(entries) => entries,
             // Removed with the last entry of its instance.
@@ -141,15 +141,15 @@ impl Disk {
             is_empty = false;
             let name = entry.file_name();
             let parsed =
-                name.to_str().and_then(|name| parse_name(place.folder, place.function, name));
+                name.to_str().and_then(|name| parse_name(leaf.folder, leaf.function, name));
             match parsed.filter(|(kind, digest)| {
-                self.layout.entry(&place.instance, *kind, *digest) == entry.path()
+                self.layout.entry(&leaf.instance, *kind, *digest) == entry.path()
             }) {
                 Some((kind, digest)) => {
                     let key = Key { instance, kind, digest };
                     let is_known = self.index().find(&key).is_some_and(|known| known.checked);
                     if !is_known {
-                        let scanned = self.scan_file(&key, &entry, place.opened_at);
+                        let scanned = self.scan_file(&key, &entry, leaf.opened_at);
                         let scanned = scanned.or_else(|error| self.drop_if_damaged(&key, error));
                         failed = scanned.err().or(failed);
                     }

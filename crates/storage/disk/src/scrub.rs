@@ -7,7 +7,7 @@ use bbb_lifecycle::Stop;
 use bbb_store::{Error, Result};
 use tokio::{task, time};
 
-use super::{Disk, blocking, file, index::Key, layout::Kind};
+use super::{Disk, blocking, file, index::Key, layout::FileKind};
 
 /// How much faster unchecked files are read than checked ones.
 const UNCHECKED_SPEEDUP: u64 = 16;
@@ -69,7 +69,7 @@ impl Disk {
         unchecked_only: bool,
     ) -> Result<u64> {
         let Some((key, _, bytes, known)) = self.index().at(slot) else { return Ok(0) };
-        if key.kind == Kind::Result || known.checked == unchecked_only {
+        if key.kind == FileKind::Result || known.checked == unchecked_only {
             return Ok(0);
         }
         if unchecked_only {
@@ -96,7 +96,7 @@ impl Disk {
             return self.check_blocking(key).map(|_| ());
         };
         let metadata = opened.metadata()?;
-        match file::holds(&opened, key.digest) {
+        match file::matches_digest(&opened, key.digest) {
             Ok(true) if self.is_expected(key, &metadata) => {}
             Ok(true) => self.seal_again(&opened, key)?,
             Ok(false) => self.drop_damaged(key, Some(&metadata)),

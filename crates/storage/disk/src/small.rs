@@ -70,7 +70,7 @@ impl SmallBlobs {
     }
 }
 
-/// By default the cache would reserve most of its room for the entries that came first.
+/// By default the cache would reserve most of its capacity for the entries that came first.
 fn first_in_first_out(capacity_bytes: u64) -> Cache<Key, Bytes, Weight> {
     let mut options = OptionsBuilder::new();
     options.estimated_items_capacity(1_000).weight_capacity(capacity_bytes).hot_allocation(0.1);

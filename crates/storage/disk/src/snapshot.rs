@@ -23,7 +23,7 @@ use tokio::time;
 use super::{
     Disk, blocking,
     index::{InstanceId, Key},
-    layout::Kind,
+    layout::FileKind,
     view::Segments,
 };
 
@@ -171,7 +171,7 @@ impl Entries<'_> {
     fn entry(&mut self) -> io::Result<(Key, u64)> {
         let body = &mut self.body;
         let [kind, function] = number(body)?;
-        let kind = *Kind::ALL.get(usize::from(kind)).ok_or_else(damaged)?;
+        let kind = *FileKind::ALL.get(usize::from(kind)).ok_or_else(damaged)?;
         let function = *FUNCTIONS.get(usize::from(function)).ok_or_else(damaged)?;
         let instance = u32::from_le_bytes(number(body)?) as usize;
         let (name, id) = self.instances.get_mut(instance).ok_or_else(damaged)?;

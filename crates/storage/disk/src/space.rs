@@ -53,7 +53,7 @@ impl Reservation {
     /// [`Error::Full`] if there is no space and all entries are in use. The reservation is then
     /// unchanged.
     pub async fn grow(&mut self, bytes: u64) -> Result<()> {
-        self.disk.make_room(bytes).await?;
+        self.disk.evict_and_reserve(bytes).await?;
         self.bytes += bytes;
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Disk {
     /// # Errors
     /// [`Error::Full`] if there is no space and all entries are in use.
     pub async fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Reservation> {
-        self.make_room(bytes).await?;
+        self.evict_and_reserve(bytes).await?;
         Ok(Reservation { disk: Arc::clone(self), bytes })
     }
 
@@ -110,10 +110,10 @@ impl Disk {
     /// Like [`Self::reserve_file`], but only if nothing must be evicted.
     pub(super) fn try_reserve_file(self: &Arc<Self>, size_bytes: u64) -> Option<Reservation> {
         let bytes = charge(size_bytes);
-        self.take_free_room(bytes).then(|| Reservation { disk: Arc::clone(self), bytes })
+        self.take_free_bytes(bytes).then(|| Reservation { disk: Arc::clone(self), bytes })
     }
 
-    fn take_free_room(&self, bytes: u64) -> bool {
+    fn take_free_bytes(&self, bytes: u64) -> bool {
         let mut index = self.index();
         let fits = bytes <= index.limit_bytes() && index.reserve(bytes);
         drop(index);
@@ -123,8 +123,8 @@ impl Disk {
         fits
     }
 
-    async fn make_room(self: &Arc<Self>, bytes: u64) -> Result<()> {
-        if self.take_free_room(bytes) {
+    async fn evict_and_reserve(self: &Arc<Self>, bytes: u64) -> Result<()> {
+        if self.take_free_bytes(bytes) {
             return Ok(());
         }
         let limit_bytes = self.index().limit_bytes();
@@ -224,7 +224,7 @@ impl Disk {
                     self.remove_evicted(&key, bytes);
                     instances.insert(key.instance);
                 }
-                VictimKind::ExternalEntry(leave) => self.evict_external(leave, bytes),
+                VictimKind::ExternalEntry(on_evict) => self.evict_external(on_evict, bytes),
             }
             self.counters.evictions.fetch_add(1, Ordering::Relaxed);
             self.counters.evicted_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -260,9 +260,9 @@ impl Disk {
         self.forget_in_memory(key);
     }
 
-    fn evict_external(&self, leave: RemoveCallback, bytes: u64) {
+    fn evict_external(&self, on_evict: RemoveCallback, bytes: u64) {
         // A panic in another component's callback must not stop eviction.
-        if panic::catch_unwind(AssertUnwindSafe(leave)).is_err() {
+        if panic::catch_unwind(AssertUnwindSafe(on_evict)).is_err() {
             tracing::error!(
                 bytes,
                 "The callback that removes an evicted staged tree or log panicked; its files may still take space. Please report this bug"

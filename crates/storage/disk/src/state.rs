@@ -12,7 +12,7 @@ use std::{
 use rustix::fs::FlockOperation;
 
 use super::{
-    free_space::make_room_to_start,
+    free_space::free_space_for_start,
     input::INPUT_MTIME_SECONDS,
     layout::{Layout, TMP_FOLDERS},
     write_out::WriteOut,
@@ -34,7 +34,7 @@ pub enum OpenError {
         .folder.display(), VERSION.trim_end()
     )]
     Version {
-        /// The folder.
+        /// The store's root folder.
         folder: PathBuf,
         /// The content of the version file, or a note that it is missing.
         found: String,
@@ -89,7 +89,7 @@ impl Folder {
         }
         let is_new = matches!(layout.version().try_exists(), Ok(false));
         check_version(&layout, true)?;
-        make_room_to_start(&layout.blobs());
+        free_space_for_start(&layout.blobs());
         for folder in [layout.tmp(), layout.scratch()] {
             set_aside(&layout, &folder).map_err(at("empty", &folder))?;
         }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionCache, ActionResult, Blob, Cas, Result, Source, SourceStream, Wanted};
 
-use super::{Disk, layout::Kind, view::View};
+use super::{Disk, layout::FileKind, view::View};
 
 /// Acknowledges a write only when the disk's file system has been synced, so that the write survives a power loss.
 ///
@@ -44,7 +44,7 @@ impl Cas for Synced<dyn Cas> {
         let disk = &self.view.disk;
         let failures = disk.write_out.failures();
         let missing = self.store.find_missing(digests).await?;
-        let mut keys = digests.iter().filter_map(|digest| self.view.key(Kind::Blob, *digest));
+        let mut keys = digests.iter().filter_map(|digest| self.view.key(FileKind::Blob, *digest));
         if keys.any(|key| disk.write_out.may_be_unconfirmed(&key)) {
             disk.sync().await?;
         }

@@ -95,7 +95,7 @@ impl Store {
         }
     }
 
-    fn path(&self, kind: Kind, digest: Digest) -> PathBuf {
+    fn path(&self, kind: FileKind, digest: Digest) -> PathBuf {
         self.disk.layout.entry("%", kind, digest)
     }
 
@@ -164,9 +164,9 @@ async fn conforms() {
     let [one, other] = ["one", "one%log"].map(|name| store.disk.records(&name.parse().unwrap()));
     conformance::records(&*one, &*other).await;
     let names = ["", "a", "a/b", "a%2Fb"].map(|name| name.parse::<InstanceName>().unwrap());
-    let sides = names.map(|name| (store.disk.cas(&name), store.disk.action_cache(&name)));
-    for (at, one) in sides.iter().enumerate() {
-        for other in sides.iter().skip(at + 1) {
+    let stores = names.map(|name| (store.disk.cas(&name), store.disk.action_cache(&name)));
+    for (at, one) in stores.iter().enumerate() {
+        for other in stores.iter().skip(at + 1) {
             conformance::isolation(one.clone(), other.clone()).await;
         }
     }
@@ -181,13 +181,13 @@ async fn a_written_blob_replaces_a_stray_file_with_or_without_a_temporary_name()
         let settings = DiskSettings::new(dir.path(), 1 << 30);
         let (mut disk, _) = Disk::open_without_tasks(settings).unwrap();
         Arc::get_mut(&mut disk).unwrap().can_link_unnamed &= allows_unnamed;
-        let place = dir.path().join("cas/new/folders/blob");
+        let target = dir.path().join("cas/new/folders/blob");
         for content in ["first", "second"] {
             let temporary = file::Temporary::of_blob(&disk, &[content.into()]).unwrap();
             assert_eq!(temporary.path().exists(), !disk.can_link_unnamed);
-            temporary.put_in_place(&place).unwrap();
-            assert_eq!(fs::read_to_string(&place).unwrap(), content);
-            assert!(file::is_sealed(&place.metadata().unwrap(), content.len() as u64, disk.mtime));
+            temporary.put_in_place(&target).unwrap();
+            assert_eq!(fs::read_to_string(&target).unwrap(), content);
+            assert!(file::is_sealed(&target.metadata().unwrap(), content.len() as u64, disk.mtime));
             assert!(!temporary.path().exists());
         }
     }
@@ -302,7 +302,7 @@ async fn damage_is_noticed_at_the_next_read() {
         ];
         for damage in damages {
             let digest = store.put(len).await;
-            let path = store.path(Kind::Blob, digest);
+            let path = store.path(FileKind::Blob, digest);
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
             damage(&path);
             damaged += 1;
@@ -312,12 +312,12 @@ async fn damage_is_noticed_at_the_next_read() {
             assert_eq!(store.disk.stats().damaged, damaged);
         }
         let digest = store.put(len).await;
-        fs::remove_file(store.path(Kind::Blob, digest)).unwrap();
+        fs::remove_file(store.path(FileKind::Blob, digest)).unwrap();
         assert!(!store.reads(digest).await);
         assert!(!store.is_there(digest).await);
         // A new modification time with unchanged content.
         let digest = store.put(len).await;
-        let file = fs::File::open(store.path(Kind::Blob, digest)).unwrap();
+        let file = fs::File::open(store.path(FileKind::Blob, digest)).unwrap();
         file.set_modified(std::time::SystemTime::now()).unwrap();
         assert!(store.reads(digest).await);
         assert!(file::is_sealed(&file.metadata().unwrap(), len as u64, store.disk.mtime));
@@ -336,7 +336,7 @@ async fn a_damaged_result_is_dropped() {
     let action = Digest::of(Function::Sha256, b"action");
     store.results().put(action, ActionResult::default()).await.unwrap();
     assert!(store.results().get(action).await.unwrap().is_some());
-    change_unseen(&store.path(Kind::Result, action));
+    change_unseen(&store.path(FileKind::Result, action));
     assert!(store.results().get(action).await.unwrap().is_none());
     assert_eq!(store.disk.stats().damaged, 1);
     assert_eq!(store.disk.stats().results, 0);
@@ -349,7 +349,7 @@ async fn scrubber_finds_damage_that_metadata_does_not_show() {
     let store = Store::open(dir.path(), 1 << 30);
     let good = store.put(2 << 20).await;
     let bad = store.put(2 << 20).await;
-    change_unseen(&store.path(Kind::Blob, bad));
+    change_unseen(&store.path(FileKind::Blob, bad));
     store.close().await;
     let store = Store::open_with(DiskSettings { scrub_bytes_per_second: 1 << 30, ..settings });
     until(|| store.disk.stats().damaged == 1).await;
@@ -359,7 +359,7 @@ async fn scrubber_finds_damage_that_metadata_does_not_show() {
 
     let store = Store::open(dir.path(), 1 << 30);
     let gone = store.put(100).await;
-    fs::remove_file(store.path(Kind::Blob, gone)).unwrap();
+    fs::remove_file(store.path(FileKind::Blob, gone)).unwrap();
     let slots = store.disk.index().slots();
     for slot in 0..slots {
         store.disk.scrub_slot(slot, false).await.unwrap();
@@ -375,7 +375,7 @@ async fn large_blob_is_returned_as_its_stored_file() {
     let range = Wanted::part(5, Some(10));
     let blob = store.cas().get(digest, range).await.unwrap();
     let Content::File(file) = blob.content else { panic!("{blob:?}") };
-    let path = store.path(Kind::Blob, digest);
+    let path = store.path(FileKind::Blob, digest);
     assert!(format!("{file:?}").contains(path.to_str().unwrap()), "{file:?}");
     assert_eq!(file.range, 5..15);
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o7777, 0o444);
@@ -386,7 +386,7 @@ async fn scan_skips_foreign_files() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let there = store.put(100).await;
-    let folder = store.path(Kind::Blob, there).parent().unwrap().parent().unwrap().to_owned();
+    let folder = store.path(FileKind::Blob, there).parent().unwrap().parent().unwrap().to_owned();
     fs::write(folder.join("notes"), "").unwrap();
     store.kill().await;
     let store = Store::open(dir.path(), 1 << 30);

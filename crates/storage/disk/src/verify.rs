@@ -7,7 +7,7 @@ use std::{fs, io, os::unix::fs::MetadataExt as _, sync::Arc, sync::atomic::Order
 use bbb_digest::Digest;
 use bbb_store::{Error, Result};
 
-use super::{Disk, blocking, file, index::Key, layout::Kind, stripe_of, view::is_absent};
+use super::{Disk, blocking, file, index::Key, layout::FileKind, stripe_of, view::is_absent};
 
 /// The result of checking a file's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Disk {
     pub(super) fn check_metadata(
         &self,
         segment: &str,
-        kind: Kind,
+        kind: FileKind,
         digest: Digest,
     ) -> io::Result<MetadataCheck> {
         let path = self.layout.entry(segment, kind, digest);
@@ -60,7 +60,7 @@ impl Disk {
     /// Whether an unchecked entry can be trusted by its file's metadata alone.
     pub(super) fn needs_no_hash(&self, key: &Key, metadata: &fs::Metadata) -> bool {
         self.is_expected(key, metadata)
-            && (key.kind == Kind::Result || !self.write_out.is_suspect(metadata))
+            && (key.kind == FileKind::Result || !self.write_out.is_suspect(metadata))
     }
 
     /// Checks an entry's file and marks the entry as used. If the file is missing or damaged,
@@ -116,17 +116,17 @@ impl Disk {
         let metadata = opened.metadata()?;
         let is_good = match key.kind {
             // A result's checksum is verified whenever its file is read.
-            Kind::Result => metadata.is_file(),
-            Kind::Blob | Kind::Executable if self.write_out.is_suspect(&metadata) => {
-                let is_right = file::device_holds(&opened, key.digest)?;
+            FileKind::Result => metadata.is_file(),
+            FileKind::Blob | FileKind::Executable if self.write_out.is_suspect(&metadata) => {
+                let is_right = file::matches_digest_on_device(&opened, key.digest)?;
                 if is_right && !self.is_expected(key, &metadata) {
                     self.seal_again(&opened, key)?;
                 }
                 is_right
             }
-            Kind::Blob | Kind::Executable => {
+            FileKind::Blob | FileKind::Executable => {
                 let is_sealed = file::is_sealed(&metadata, key.digest.size_bytes(), self.mtime);
-                if !is_sealed && file::holds(&opened, key.digest)? {
+                if !is_sealed && file::matches_digest(&opened, key.digest)? {
                     self.seal_again(&opened, key)?;
                     true
                 } else {
@@ -221,9 +221,9 @@ impl Disk {
     /// Removes an entry from the memory caches.
     pub(super) fn forget_in_memory(&self, key: &Key) {
         match key.kind {
-            Kind::Blob => self.small.remove((key.instance, key.digest)),
-            Kind::Result => drop(self.results.remove(&(key.instance, key.digest))),
-            Kind::Executable => {}
+            FileKind::Blob => self.small.remove((key.instance, key.digest)),
+            FileKind::Result => drop(self.results.remove(&(key.instance, key.digest))),
+            FileKind::Executable => {}
         }
     }
 }

@@ -14,7 +14,7 @@ use super::{
     Disk, blocking,
     file::is_damage,
     index::{InstanceId, Key},
-    layout::{ESCAPE, Kind},
+    layout::{ESCAPE, FileKind},
 };
 
 /// Interns the folder names of the instances that have been written to.
@@ -95,28 +95,28 @@ impl View {
     }
 
     /// The key of an entry, if the instance has an ID.
-    pub(super) fn key(&self, kind: Kind, digest: Digest) -> Option<Key> {
+    pub(super) fn key(&self, kind: FileKind, digest: Digest) -> Option<Key> {
         Some(Key { instance: self.id()?, kind, digest })
     }
 
     /// The key of an entry that is about to be written.
-    pub(super) fn key_to_write(&self, kind: Kind, digest: Digest) -> Key {
+    pub(super) fn key_to_write(&self, kind: FileKind, digest: Digest) -> Key {
         let id = *self.id.get_or_init(|| self.disk.segments.intern(&self.segment));
         Key { instance: id, kind, digest }
     }
 
     /// Finds an intact entry and marks it as used. Checks the file if the entry is unchecked. While
     /// the index is incomplete, an index miss is checked on disk.
-    pub(super) async fn find(&self, kind: Kind, digest: Digest) -> Result<Option<Key>> {
+    pub(super) async fn find(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, false).await
     }
 
     /// Like [`Self::find`], and counts the entry as read.
-    pub(super) async fn find_to_read(&self, kind: Kind, digest: Digest) -> Result<Option<Key>> {
+    pub(super) async fn find_to_read(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, true).await
     }
 
-    async fn look_up(&self, kind: Kind, digest: Digest, is_read: bool) -> Result<Option<Key>> {
+    async fn look_up(&self, kind: FileKind, digest: Digest, is_read: bool) -> Result<Option<Key>> {
         // Read this before the index, or an entry that is loaded in between would be reported as
         // missing.
         let is_complete = self.disk.is_complete();

@@ -215,12 +215,12 @@ impl Disk {
     ) -> Result<()> {
         let digest = key.digest;
         let mut upload = None;
-        let mut came = 0;
+        let mut received_bytes = 0;
         let mut gathered = Gathered::default();
         while let Some(piece) = stream.next().await {
             let piece = piece.map_err(|feed| feed.into_error(digest))?;
-            came += piece.len() as u64;
-            if came > digest.size_bytes() {
+            received_bytes += piece.len() as u64;
+            if received_bytes > digest.size_bytes() {
                 let found = format!("more than {} bytes", digest.size_bytes());
                 return Err(Error::Mismatch { expected: digest, found });
             }
@@ -417,22 +417,22 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Starts an upload, with `room_bytes` reserved in the store and preallocated in the file
+    /// Starts an upload, with `reserved_bytes` reserved in the store and preallocated in the file
     /// system.
     pub(super) async fn begin(
         disk: &Arc<Disk>,
         digest: Digest,
         hash: UploadHash,
-        room_bytes: u64,
+        reserved_bytes: u64,
     ) -> Result<Self> {
         disk.retry_when_full(digest, || {
             let disk = Arc::clone(disk);
             let hash = hash.clone();
             async move {
-                let reservation = disk.reserve(room_bytes).await?;
+                let reservation = disk.reserve(reserved_bytes).await?;
                 blocking("writing a blob", move || {
                     Ok(Temporary::create(&disk).and_then(|(file, temporary)| {
-                        file::allocate(&file, room_bytes)?;
+                        file::allocate(&file, reserved_bytes)?;
                         let unconfirmed = disk.write_out.begin();
                         Ok(Self { file, temporary, unconfirmed, hash, size_bytes: 0, reservation })
                     }))

@@ -36,7 +36,7 @@ type Write = Arc<dyn Fn(&Disk, Reservation) -> Written + Send + Sync>;
 pub(super) struct Writers {
     batcher: Batcher<Job>,
     /// One for each processor. More threads would only contend in the kernel.
-    turns: Semaphore,
+    permits: Semaphore,
     /// Each write that failed in its batch holds a clone until it ends.
     failed: Arc<()>,
 }
@@ -51,7 +51,7 @@ struct Job {
 /// What became of a job in its batch.
 enum Tried {
     Ended(Result<()>),
-    /// The store had no room, or the file system returned this error.
+    /// The store had no free space, or the file system returned this error.
     Failed(Option<io::Error>, Arc<()>),
     /// Another write has failed and goes first.
     Skipped,
@@ -59,8 +59,8 @@ enum Tried {
 
 impl Writers {
     pub(super) fn new() -> Self {
-        let turns = Semaphore::new(thread::available_parallelism().map_or(4, usize::from));
-        Self { batcher: Batcher::new(work), turns, failed: Arc::default() }
+        let permits = Semaphore::new(thread::available_parallelism().map_or(4, usize::from));
+        Self { batcher: Batcher::new(work), permits, failed: Arc::default() }
     }
 }
 
@@ -85,13 +85,15 @@ impl Disk {
         match replied.await.map_err(stopped)? {
             Tried::Ended(ended) => ended,
             Tried::Failed(error, _failed) => {
-                Box::pin(self.write_in_turn(digest, size_bytes, write, error)).await
+                Box::pin(self.write_with_permit(digest, size_bytes, write, error)).await
             }
-            Tried::Skipped => Box::pin(self.write_in_turn(digest, size_bytes, write, None)).await,
+            Tried::Skipped => {
+                Box::pin(self.write_with_permit(digest, size_bytes, write, None)).await
+            }
         }
     }
 
-    async fn write_in_turn(
+    async fn write_with_permit(
         self: &Arc<Self>,
         digest: Digest,
         size_bytes: u64,
@@ -99,7 +101,7 @@ impl Disk {
         error: Option<io::Error>,
     ) -> Result<()> {
         // Taken before any space is reserved, so that waiters hold none.
-        let _turn = self.writers.turns.acquire().await.map_err(stopped)?;
+        let _permit = self.writers.permits.acquire().await.map_err(stopped)?;
         if let Some(error) = error {
             self.recover(error, digest, 1).await?;
         }

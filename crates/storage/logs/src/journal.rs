@@ -5,20 +5,20 @@
 //! An entry is deleted once all its logs are readable elsewhere.
 //!
 //! Entries are written one at a time and preserve each log's byte order. The writer and each reader
-//! hold at most one entry in memory. Constants in `keep.rs` bound the journal's size.
+//! hold at most one entry in memory. Constants in `write.rs` bound the journal's size.
 //!
 //! `LocalLogs` drives the journal. A [`JournalStore`] stores it in the bucket or, without one, in a
 //! local directory.
 
 mod entry;
 mod folder;
-mod keep;
 mod read;
+mod write;
 
 use bbb_store::journal::{EntryName, Filter, JournalStore, MAX_ENTRY_BYTES};
 
 pub use folder::JournalFolder;
-pub(super) use keep::{Journal, MIN_LOG_AGE};
+pub(super) use write::{Journal, MIN_LOG_AGE};
 
 #[cfg(test)]
 mod tests;

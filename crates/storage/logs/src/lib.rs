@@ -11,8 +11,8 @@
 //!
 //! This crate knows nothing about clients or other nodes.
 
-mod growing;
 mod journal;
+mod live_log;
 mod local;
 mod pages;
 mod tail;
@@ -85,7 +85,7 @@ pub struct Written {
 pub struct LogPiece {
     /// The chunk's offset in the log.
     pub offset: u64,
-    /// The bytes.
+    /// The uncompressed bytes to append.
     pub data: Bytes,
     /// Whether this chunk ends the log.
     pub is_last: bool,

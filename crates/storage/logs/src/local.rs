@@ -22,9 +22,9 @@ use tokio::time::{self, Instant};
 
 use super::{
     LogBytes, LogError, LogPiece, Logs, Written,
-    growing::{Growing, LogStatus},
     journal::{Journal, MIN_LOG_AGE},
-    pages::Pages,
+    live_log::{LiveLog, LogStatus},
+    pages::LogIndex,
     tail,
     writer::{Totals, Writer},
 };
@@ -57,17 +57,17 @@ pub struct LocalLogs {
     pub(super) host: LogHost,
     pub(super) folder: PathBuf,
     pub(super) instances: Arc<Instances>,
-    pub(super) pages: Pages,
+    pub(super) index: LogIndex,
     pub(super) external_entries: Arc<dyn ExternalEntries>,
     pub(super) written: Arc<Totals>,
     journal: Arc<Journal>,
     leaving: Stop,
-    table: Mutex<Table>,
+    table: Mutex<LogTable>,
 }
 
 #[derive(Default)]
-pub(super) struct Table {
-    pub(super) growing: HashMap<LogResource, Arc<Growing>>,
+pub(super) struct LogTable {
+    pub(super) live: HashMap<LogResource, Arc<LiveLog>>,
     pub(super) ended: HashMap<LogResource, Digest>,
     /// The keys of `ended`, oldest first.
     order: VecDeque<LogResource>,
@@ -95,7 +95,7 @@ impl LocalLogs {
         }
         let host = LogHost::of_node(node);
         let LogStores { journals, external_entries } = stores;
-        let pages = Pages::new(Arc::clone(&instances));
+        let index = LogIndex::new(Arc::clone(&instances));
         let journal = Arc::new(Journal::new(host, journals));
         let written = Arc::default();
         let table = Mutex::default();
@@ -103,7 +103,7 @@ impl LocalLogs {
             host,
             folder,
             instances,
-            pages,
+            index,
             external_entries,
             written,
             journal,
@@ -138,9 +138,9 @@ impl LocalLogs {
         let begin = |channel, path| {
             let id = LogId { host: self.host, number, channel };
             let log = LogResource { instance: instance.clone(), id };
-            let growing = Growing::new(path, None);
-            self.table().growing.insert(log.clone(), Arc::clone(&growing));
-            (log, growing)
+            let live = LiveLog::new(path, None);
+            self.table().live.insert(log.clone(), Arc::clone(&live));
+            (log, live)
         };
         let both = [begin(Channel::Stdout, stdout), begin(Channel::Stderr, stderr)];
         ActionLogs { logs: Arc::clone(self), open: Some(both) }
@@ -155,7 +155,7 @@ impl LocalLogs {
         let known = self.table().ended.get(log).copied();
         let found = match known {
             Some(digest) => Some(digest),
-            None => self.pages.find(log).await?,
+            None => self.index.find(log).await?,
         };
         let Some(digest) = found else { return self.journal.read(log, offset).await };
         let len = digest.size_bytes();
@@ -171,7 +171,7 @@ impl LocalLogs {
     pub(super) fn ended(
         &self,
         log: &LogResource,
-        growing: &Growing,
+        live: &LiveLog,
         digest: Digest,
         needs_page: bool,
     ) {
@@ -179,17 +179,17 @@ impl LocalLogs {
         self.table().remember(log, digest);
         // End the log before queueing its page, so that no journal entry registers it after
         // `forget`.
-        growing.status.send_replace(LogStatus::Ended(digest.size_bytes()));
-        if !(needs_page && self.pages.enqueue(log, digest)) {
+        live.status.send_replace(LogStatus::Ended(digest.size_bytes()));
+        if !(needs_page && self.index.enqueue(log, digest)) {
             self.journal.forget([log]);
         }
-        self.table().growing.remove(log);
+        self.table().live.remove(log);
     }
 
-    pub(super) fn cut(&self, log: &LogResource, growing: &Growing) {
-        let len = fs::symlink_metadata(&growing.path).map_or(0, |metadata| metadata.len());
-        growing.status.send_replace(LogStatus::Cut(len));
-        self.table().growing.remove(log);
+    pub(super) fn interrupt(&self, log: &LogResource, live: &LiveLog) {
+        let len = fs::symlink_metadata(&live.path).map_or(0, |metadata| metadata.len());
+        live.status.send_replace(LogStatus::Interrupted(len));
+        self.table().live.remove(log);
         // Discard the journaled data, like any action output that was never stored.
         self.journal.forget([log]);
     }
@@ -200,8 +200,8 @@ impl LocalLogs {
         ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         // Shutdown interrupts only the wait, never a flush.
         while stop.until_requested(ticks.tick()).await.is_some() {
-            for (log, growing) in self.abandoned() {
-                if let Err(error) = self.finish(&log, &growing).await {
+            for (log, live) in self.abandoned() {
+                if let Err(error) = self.finish(&log, &live).await {
                     tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry");
                 }
             }
@@ -211,7 +211,7 @@ impl LocalLogs {
     }
 
     async fn flush(&self) {
-        self.journal.forget(&self.pages.flush().await);
+        self.journal.forget(&self.index.flush().await);
         self.journal.sweep().await;
     }
 
@@ -222,8 +222,8 @@ impl LocalLogs {
         let mut is_failing = false;
         while stop.until_requested(time::sleep(pause)).await.is_some() {
             let begun = Instant::now();
-            let growing = self.table().growing.clone();
-            let outcome = self.journal.write_entry(growing.into_iter().collect()).await;
+            let live = self.table().live.clone();
+            let outcome = self.journal.write_entry(live.into_iter().collect()).await;
             let took = begun.elapsed();
             pause = match outcome {
                 Ok(true) => Duration::ZERO,
@@ -243,27 +243,27 @@ impl LocalLogs {
     }
 
     /// The live client-written logs.
-    fn open(&self) -> Vec<(LogResource, Arc<Growing>)> {
+    fn open(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
         self.written_if(|_| true)
     }
 
-    pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<Growing>)> {
+    pub(super) fn abandoned(&self) -> Vec<(LogResource, Arc<LiveLog>)> {
         self.written_if(Writer::is_abandoned)
     }
 
-    fn written_if(&self, condition: impl Fn(&Writer) -> bool) -> Vec<(LogResource, Arc<Growing>)> {
+    fn written_if(&self, condition: impl Fn(&Writer) -> bool) -> Vec<(LogResource, Arc<LiveLog>)> {
         let table = self.table();
-        let wanted = |growing: &Growing| growing.writer.as_ref().is_some_and(&condition);
-        let wanted = table.growing.iter().filter(|(_, growing)| wanted(growing));
-        wanted.map(|(log, growing)| (log.clone(), Arc::clone(growing))).collect()
+        let wanted = |live: &LiveLog| live.writer.as_ref().is_some_and(&condition);
+        let wanted = table.live.iter().filter(|(_, live)| wanted(live));
+        wanted.map(|(log, live)| (log.clone(), Arc::clone(live))).collect()
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+    pub(super) fn table(&self) -> MutexGuard<'_, LogTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Table {
+impl LogTable {
     /// Records a finished log's digest, evicting the oldest record if the table is full.
     fn remember(&mut self, log: &LogResource, digest: Digest) {
         if self.order.len() >= MAX_ENDED
@@ -280,20 +280,20 @@ impl Table {
 #[deny(clippy::missing_trait_methods)]
 impl Logs for LocalLogs {
     async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
-        let growing = self.table().growing.get(log).cloned();
-        if let Some(growing) = growing {
-            let mut status = growing.status.subscribe();
-            let opened = tail::open(&growing.path).await;
-            let is_growing = *status.borrow_and_update() == LogStatus::Growing;
+        let live = self.table().live.get(log).cloned();
+        if let Some(live) = live {
+            let mut status = live.status.subscribe();
+            let opened = tail::open(&live.path).await;
+            let is_live = *status.borrow_and_update() == LogStatus::Live;
             match opened {
-                Ok(file) if is_growing => {
+                Ok(file) if is_live => {
                     // Action logs need no shutdown signal, because the action finishes or is
                     // killed.
-                    let stop = growing.writer.is_some().then(|| self.leaving.clone());
+                    let stop = live.writer.is_some().then(|| self.leaving.clone());
                     return Ok(tail::follow(file, offset, status, stop));
                 }
                 // The file is being moved into the CAS.
-                Err(error) if is_growing => {
+                Err(error) if is_live => {
                     match time::timeout(STORED_WITHIN, status.changed()).await {
                         Ok(_) => {}
                         Err(_) => return Err(error),
@@ -322,7 +322,7 @@ impl Logs for LocalLogs {
 /// The logs of a running action. Dropping this without calling `end` marks them as interrupted.
 pub struct ActionLogs {
     logs: Arc<LocalLogs>,
-    open: Option<[(LogResource, Arc<Growing>); 2]>,
+    open: Option<[(LogResource, Arc<LiveLog>); 2]>,
 }
 
 impl ActionLogs {
@@ -331,16 +331,16 @@ impl ActionLogs {
         // Two empty logs are not worth a page. If one log needs a page, listing the other is free.
         let needs_page = !(stdout.is_empty() && stderr.is_empty());
         let open = self.open.take().into_iter().flatten();
-        for ((log, growing), digest) in open.zip([stdout, stderr]) {
-            self.logs.ended(&log, &growing, digest, needs_page);
+        for ((log, live), digest) in open.zip([stdout, stderr]) {
+            self.logs.ended(&log, &live, digest, needs_page);
         }
     }
 }
 
 impl Drop for ActionLogs {
     fn drop(&mut self) {
-        for (log, growing) in self.open.take().into_iter().flatten() {
-            self.logs.cut(&log, &growing);
+        for (log, live) in self.open.take().into_iter().flatten() {
+            self.logs.interrupt(&log, &live);
         }
     }
 }

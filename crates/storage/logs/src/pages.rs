@@ -30,7 +30,7 @@ const MAX_PAGES: u32 = 1024;
 /// The instance, node and start second that the logs of a page share.
 type Group = (InstanceName, LogHost, u32);
 
-pub(super) struct Pages {
+pub(super) struct LogIndex {
     instances: Arc<Instances>,
     pending: Mutex<PendingLogs>,
 }
@@ -41,7 +41,7 @@ struct PendingLogs {
     count: usize,
 }
 
-impl Pages {
+impl LogIndex {
     pub(super) fn new(instances: Arc<Instances>) -> Self {
         Self { instances, pending: Mutex::default() }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::{sync::watch, time};
 
-use super::{LogBytes, LogError, growing::LogStatus};
+use super::{LogBytes, LogError, live_log::LogStatus};
 
 /// The read size, which also bounds each reader's memory.
 const PIECE_BYTES: usize = 256 << 10;
@@ -61,11 +61,11 @@ pub(super) fn follow(
 impl Tail {
     async fn next(&mut self) -> Result<Option<Bytes>, LogError> {
         loop {
-            let was_growing = self.status.borrow().end().is_none();
+            let was_live = self.status.borrow().final_len().is_none();
             let mut piece = read(&self.file, self.offset).await?;
             // Check after reading: once a log has ended, its file may be reused by another log.
             let status = *self.status.borrow_and_update();
-            let end = status.end();
+            let end = status.final_len();
             if let Some(end) = end {
                 let left = usize::try_from(end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
                 piece.truncate(left);
@@ -74,7 +74,7 @@ impl Tail {
                 self.offset += piece.len() as u64;
                 return Ok(Some(piece));
             }
-            if was_growing && end.is_some() {
+            if was_live && end.is_some() {
                 // The last bytes may have been written after the read.
                 continue;
             }
@@ -83,11 +83,11 @@ impl Tail {
                 LogStatus::Ended(len) if self.offset > len => {
                     return Err(LogError::OutOfRange { offset: self.offset, len });
                 }
-                LogStatus::Ended(_) | LogStatus::Cut(_) => return Err(LogError::Cut),
-                LogStatus::Growing if self.stop.as_ref().is_some_and(Stop::is_requested) => {
+                LogStatus::Ended(_) | LogStatus::Interrupted(_) => return Err(LogError::Cut),
+                LogStatus::Live if self.stop.as_ref().is_some_and(Stop::is_requested) => {
                     return Err(LogError::Leaving);
                 }
-                LogStatus::Growing => {
+                LogStatus::Live => {
                     // Actions append without notifying, so poll. A closed channel means that the
                     // log's owner is gone.
                     if let Ok(Err(_)) = time::timeout(POLL_INTERVAL, self.status.changed()).await {

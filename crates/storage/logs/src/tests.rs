@@ -1,3 +1,5 @@
+//! Tests of `LocalLogs`: the output of actions, and logs that clients write.
+
 use std::{
     collections::HashMap,
     io::Write as _,
@@ -39,13 +41,13 @@ impl Rig {
         let disk =
             Disk::open(DiskSettings::new(folder.path().join("store"), 1 << 30), &group).unwrap();
         let cache = Arc::new(TreeCache::new(1 << 20));
-        let near = Arc::clone(&disk);
+        let local = Arc::clone(&disk);
         let instances = Arc::new(Instances::new(move |name| {
-            let cas = wrap(near.cas(name));
+            let cas = wrap(local.cas(name));
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
             let complete =
-                Complete::new(near.action_cache(name), Arc::clone(&cas), Arc::clone(&trees));
-            Stores { cas, action_cache: Arc::new(complete), records: near.records(name), trees }
+                Complete::new(local.action_cache(name), Arc::clone(&cas), Arc::clone(&trees));
+            Stores { cas, action_cache: Arc::new(complete), records: local.records(name), trees }
         }));
         let mut rig = Self { folder, instances, logs: None, group, disk };
         rig.logs = Some(rig.start_logs("a", &rig.group));
@@ -190,17 +192,17 @@ fn cancelled_calls_release_their_quota() {
         let rig = Rig::start();
         let logs = rig.logs();
         let instance = InstanceName::default();
-        let held = one_thread::occupy_thread();
+        let occupied = one_thread::occupy_thread();
         let mut creating = logs.create(&instance);
         assert!(futures::poll!(&mut creating).is_pending());
-        drop((creating, held));
+        drop((creating, occupied));
         until(|| logs.written.taken() == (0, 0) && files(&logs.folder) == 0).await;
 
         let log = logs.create(&InstanceName::default()).await.unwrap();
-        let held = one_thread::occupy_thread();
+        let occupied = one_thread::occupy_thread();
         let mut appending = logs.append(&log, piece(5, "not here", false));
         assert!(futures::poll!(&mut appending).is_pending());
-        drop((appending, held));
+        drop((appending, occupied));
         until(|| logs.written.taken() == (1, 0)).await;
         logs.append(&log, piece(0, "here", false)).await.unwrap();
         assert_eq!(logs.written.taken(), (1, 4));
@@ -229,7 +231,9 @@ impl Cas for FailsAfterPut {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Stored<()> {
-        let fault = || Error::unavailable("writing far", std::io::ErrorKind::NotFound.into());
+        let fault = || {
+            Error::unavailable("writing to the backing store", std::io::ErrorKind::NotFound.into())
+        };
         if let SourceContent::File(file) = &source.content
             && !file.path().exists()
         {
@@ -253,8 +257,8 @@ async fn log_finishes_after_a_partial_store_failure() {
     assert!(matches!(failed, Err(LogError::Storage(_))), "{failed:?}");
     assert_eq!(logs.written.taken(), (1, 9));
     HAS_RECOVERED.store(true, Ordering::Relaxed);
-    for (log, growing) in logs.abandoned() {
-        logs.finish(&log, &growing).await.unwrap();
+    for (log, live) in logs.abandoned() {
+        logs.finish(&log, &live).await.unwrap();
     }
     until(|| logs.written.taken() == (0, 0)).await;
     assert_eq!(all(logs.read(&log.log, 0).await.unwrap()).await.unwrap(), b"all of it");

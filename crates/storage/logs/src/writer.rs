@@ -44,12 +44,12 @@ pub(super) struct Share {
 /// The write side of a client-written log.
 pub(super) struct Writer {
     pub(super) token: u128,
-    state: Mutex<State>,
+    state: Mutex<WriterState>,
     /// Held while the log is being stored in the CAS.
     pub(super) finishing: tokio::sync::Mutex<()>,
 }
 
-pub(super) struct State {
+pub(super) struct WriterState {
     file: LogFile,
     pub(super) len: u64,
     /// Disk cache reservations of equal size.
@@ -66,8 +66,15 @@ impl Writer {
     pub(super) fn new(file: LogFile, share: Share) -> Self {
         let touched = Instant::now();
         let reservations = Vec::new();
-        let state =
-            State { file, len: 0, reservations, share, touched, has_ended: false, hashed: None };
+        let state = WriterState {
+            file,
+            len: 0,
+            reservations,
+            share,
+            touched,
+            has_ended: false,
+            hashed: None,
+        };
         let token = uuid::Uuid::new_v4().as_u128();
         Self { token, state: Mutex::new(state), finishing: tokio::sync::Mutex::default() }
     }
@@ -104,7 +111,7 @@ impl Writer {
         Ok(state.len)
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, WriterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

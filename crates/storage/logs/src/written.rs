@@ -13,7 +13,7 @@ use futures::TryStreamExt as _;
 
 use super::{
     LocalLogs, LogError, LogPiece, Written,
-    growing::Growing,
+    live_log::LiveLog,
     writer::{LogFile, Share, Writer},
 };
 
@@ -35,13 +35,13 @@ impl LocalLogs {
         let log = LogResource { instance: instance.clone(), id };
         let path = self.folder.join(id.to_string());
         let share = self.written.take_log()?;
-        let place = path.clone();
+        let file_path = path.clone();
         let make = move || {
-            LogFile::make(place).map_err(|error| Error::unavailable("creating a log", error))
+            LogFile::make(file_path).map_err(|error| Error::unavailable("creating a log", error))
         };
         let writer = Writer::new(blocking("creating a log", make).await?, share);
         let token = writer.token;
-        self.table().growing.insert(log.clone(), Growing::new(path, Some(writer)));
+        self.table().live.insert(log.clone(), LiveLog::new(path, Some(writer)));
         Ok(LogWriteResource { log, token })
     }
 
@@ -50,8 +50,8 @@ impl LocalLogs {
         log: &LogWriteResource,
         piece: LogPiece,
     ) -> Result<Written, LogError> {
-        let growing = match self.writing(log) {
-            Ok(growing) => growing,
+        let live = match self.writing(log) {
+            Ok(live) => live,
             Err(error) => {
                 // A finished log's token is not kept. No check is needed: any reader can see that
                 // it ended.
@@ -59,26 +59,26 @@ impl LocalLogs {
                 return Err(if has_ended { LogError::Ended } else { error });
             }
         };
-        let share = self.reserve_space(&growing, &piece).await?;
+        let share = self.reserve_space(&live, &piece).await?;
         let is_last = piece.is_last;
-        let writing = Arc::clone(&growing);
+        let writing = Arc::clone(&live);
         let append = move || match &writing.writer {
             Some(writer) => Ok(writer.append(&piece, share)),
             None => Ok(Err(LogError::Unknown)),
         };
         let committed = blocking("appending to a log", append).await??;
         // Wakes the readers.
-        growing.status.send_modify(|_| {});
+        live.status.send_modify(|_| {});
         if is_last {
-            self.finish(&log.log, &growing).await?;
+            self.finish(&log.log, &live).await?;
         }
         Ok(Written { committed, has_ended: is_last })
     }
 
     pub(super) fn write_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
         match self.writing(log) {
-            Ok(growing) => {
-                let state = growing.writer.as_ref().map(Writer::state).ok_or(LogError::Unknown)?;
+            Ok(live) => {
+                let state = live.writer.as_ref().map(Writer::state).ok_or(LogError::Unknown)?;
                 Ok(Written { committed: state.len, has_ended: state.has_ended })
             }
             Err(error) => match self.table().ended.get(&log.log) {
@@ -93,27 +93,27 @@ impl LocalLogs {
     pub(super) async fn finish(
         &self,
         log: &LogResource,
-        growing: &Arc<Growing>,
+        live: &Arc<LiveLog>,
     ) -> Result<(), LogError> {
-        let Some(writer) = &growing.writer else { return Err(LogError::Unknown) };
+        let Some(writer) = &live.writer else { return Err(LogError::Unknown) };
         let _guard = writer.finishing.lock().await;
-        if !growing.is_growing() {
+        if !live.is_live() {
             return Ok(());
         }
-        let hashed = hashed(growing).await?;
+        let hashed = hashed(live).await?;
         let digest = hashed.digest();
         let cas = self.instances.get(&log.instance).cas;
         let stored = match cas.put(digest, hashed.into()).await {
-            Err(_) if is_gone(&growing.path) => store_again(&*cas, digest).await,
+            Err(_) if is_gone(&live.path) => store_again(&*cas, digest).await,
             stored => stored,
         };
         match stored {
             Ok(()) => {
-                self.ended(log, growing, digest, true);
+                self.ended(log, live, digest, true);
                 Ok(())
             }
             Err(Error::Missing(_)) => {
-                self.cut(log, growing);
+                self.interrupt(log, live);
                 Err(LogError::Cut)
             }
             Err(error) => Err(error.into()),
@@ -121,18 +121,18 @@ impl LocalLogs {
     }
 
     /// Looks up a live client-written log and checks the token.
-    fn writing(&self, log: &LogWriteResource) -> Result<Arc<Growing>, LogError> {
-        let growing = self.table().growing.get(&log.log).cloned().ok_or(LogError::Unknown)?;
-        match &growing.writer {
-            Some(writer) if writer.token == log.token => Ok(growing),
+    fn writing(&self, log: &LogWriteResource) -> Result<Arc<LiveLog>, LogError> {
+        let live = self.table().live.get(&log.log).cloned().ok_or(LogError::Unknown)?;
+        match &live.writer {
+            Some(writer) if writer.token == log.token => Ok(live),
             _ => Err(LogError::Unknown),
         }
     }
 
     /// Reserves quota and disk cache space for a chunk.
-    async fn reserve_space(&self, growing: &Growing, piece: &LogPiece) -> Result<Share, LogError> {
+    async fn reserve_space(&self, live: &LiveLog, piece: &LogPiece) -> Result<Share, LogError> {
         let bytes = piece.data.len() as u64;
-        let Some(writer) = &growing.writer else { return Err(LogError::Unknown) };
+        let Some(writer) = &live.writer else { return Err(LogError::Unknown) };
         let (len, taken) = {
             let state = writer.state();
             (state.len + bytes, state.reservations.len() as u64 * RESERVATION_BYTES)
@@ -157,14 +157,14 @@ impl LocalLogs {
 
 /// Hashes the log's file and caches the result, because a failed `put` may already have moved the
 /// file.
-async fn hashed(growing: &Arc<Growing>) -> Result<HashedFile, LogError> {
-    let growing = Arc::clone(growing);
+async fn hashed(live: &Arc<LiveLog>) -> Result<HashedFile, LogError> {
+    let live = Arc::clone(live);
     let hash = move || {
-        let Some(writer) = &growing.writer else { return Ok(Err(LogError::Unknown)) };
+        let Some(writer) = &live.writer else { return Ok(Err(LogError::Unknown)) };
         if let Some(hashed) = writer.state().hashed.clone() {
             return Ok(Ok(hashed));
         }
-        let hashed = HashedFile::hash(Function::Sha256, &growing.path)
+        let hashed = HashedFile::hash(Function::Sha256, &live.path)
             .map_err(|error| Error::unavailable("hashing a log", error))?;
         writer.state().hashed = Some(hashed.clone());
         Ok(Ok(hashed))

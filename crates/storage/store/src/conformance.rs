@@ -197,9 +197,9 @@ async fn bad_sources_keep_nothing(cas: &dyn Cas) {
             let shorter = bytes[..len - 1].to_vec();
             for bad in [wrong, longer, shorter] {
                 let put = cas.put(digest, source(&bad, form)).await;
-                let is_told =
+                let is_expected =
                     matches!(put, Err(Error::Mismatch { expected, .. }) if expected == digest);
-                assert!(is_told, "{cas}: {len} bytes, form {form}: {put:?}");
+                assert!(is_expected, "{cas}: {len} bytes, form {form}: {put:?}");
                 assert_missing(cas, digest).await;
             }
         }
@@ -284,11 +284,11 @@ async fn find_missing_deduplicates(cas: &dyn Cas) {
         there.push(digest);
     }
     let absent: Vec<Digest> = (0..20).map(|_| Digest::of(Function::Sha256, &data(50))).collect();
-    let mut asked: Vec<Digest> =
+    let mut queried: Vec<Digest> =
         there.iter().chain(&absent).chain(&absent).chain(&there).copied().collect();
     for _ in 0..3 {
-        asked.rotate_left(17);
-        let missing = cas.find_missing(&asked).await.unwrap();
+        queried.rotate_left(17);
+        let missing = cas.find_missing(&queried).await.unwrap();
         assert_eq!(missing.len(), absent.len(), "{cas}: one was named more than once, or not");
         assert_eq!(missing.iter().collect::<HashSet<_>>(), absent.iter().collect());
     }

@@ -49,7 +49,7 @@ pub use records::{Namespace, Record, RecordName, Records, list_by_reading};
 pub use segment::segment;
 pub use source::{HashedFile, Source, SourceContent, SourceStream};
 pub use trees::{
-    Found, KeptPages, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
+    CachedPages, Found, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
     Walk,
 };
 pub use trusted::{TrustCutoff, Trusted};

@@ -19,7 +19,7 @@ use crate::Encoding;
 pub struct Source {
     /// How the content is encoded. The digest is always that of the decoded bytes.
     pub encoding: Encoding,
-    /// The bytes.
+    /// Where the bytes come from: memory, a stream or a file.
     pub content: SourceContent,
 }
 

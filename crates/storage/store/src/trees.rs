@@ -23,7 +23,7 @@ use quick_cache::{Weighter, sync::Cache};
 
 use crate::{Cas, CasExt as _, Error, Result, blocking::blocking};
 use memory::{Reservation, TreeMemory, WaitLock};
-pub use pages::KeptPages;
+pub use pages::CachedPages;
 pub use presence::Found;
 use presence::PresenceClock;
 pub use presence::SEEN_FOR;

@@ -28,7 +28,7 @@ const MAX_QUEUED_QUESTIONS: usize = 4096;
 /// The positions of the pending keys in a question.
 type Found = Vec<(usize, PendingSince)>;
 
-struct Question {
+struct PendingQuery {
     keys: Arc<[proto::PendingKey]>,
     /// Dropped if the call fails.
     answer: oneshot::Sender<Found>,
@@ -37,7 +37,7 @@ struct Question {
 /// Another node with `--write_back`. Its task ends when this is dropped.
 pub(super) struct Writer {
     id: MemberId,
-    questions: mpsc::Sender<Question>,
+    questions: mpsc::Sender<PendingQuery>,
     /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is merely busy.
     breaker: Arc<Breaker>,
     within: Duration,
@@ -67,14 +67,14 @@ impl Writer {
     }
 
     /// Returns the answer of a call that begins after this one, or `None` if the node fails or has just failed.
-    pub(super) async fn ask(&self, keys: &Arc<[proto::PendingKey]>) -> Option<Found> {
+    pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<Found> {
         let permit = self.breaker.enter(Instant::now())?;
         let (answer, answered) = oneshot::channel();
-        let asked = async {
-            self.questions.send(Question { keys: Arc::clone(keys), answer }).await.ok()?;
+        let response = async {
+            self.questions.send(PendingQuery { keys: Arc::clone(keys), answer }).await.ok()?;
             answered.await.ok()
         };
-        let found = timeout(self.within, asked).await.ok().flatten();
+        let found = timeout(self.within, response).await.ok().flatten();
         if found.is_some() {
             permit.answered();
         } else {
@@ -86,7 +86,7 @@ impl Writer {
 
 async fn send_all(
     peer: Peer,
-    mut queue: mpsc::Receiver<Question>,
+    mut queue: mpsc::Receiver<PendingQuery>,
     within: Duration,
     has_finished: Arc<AtomicBool>,
 ) {
@@ -117,11 +117,11 @@ async fn send_all(
 }
 
 /// Gives each question its part of the answer.
-fn distribute(mut found: Vec<proto::FoundPending>, batch: Vec<Question>) {
+fn distribute(mut found: Vec<proto::FoundPending>, batch: Vec<PendingQuery>) {
     found.sort_unstable_by_key(|found| found.index);
     let mut found = found.into_iter().peekable();
     let mut start = 0;
-    for Question { keys, answer } in batch {
+    for PendingQuery { keys, answer } in batch {
         let end = start + keys.len();
         let part = std::iter::from_fn(|| found.next_if(|found| (found.index as usize) < end));
         let part = part.map(|proto::FoundPending { index, age_us }| {

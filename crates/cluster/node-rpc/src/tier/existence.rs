@@ -62,7 +62,7 @@ impl InstanceTier {
         digests: Vec<Digest>,
     ) -> Result<Vec<Digest>> {
         let Some(owner) = owner else { return self.missing_everywhere(&digests).await };
-        match self.ask_missing(&owner, function, &digests).await {
+        match self.find_missing_at(&owner, function, &digests).await {
             Ok(missing) => Ok(missing),
             Err(error) => {
                 if matches!(error, CallError::Skipped) {
@@ -75,7 +75,7 @@ impl InstanceTier {
         }
     }
 
-    async fn ask_missing(
+    async fn find_missing_at(
         &self,
         owner: &MemberId,
         function: Function,
@@ -95,9 +95,9 @@ impl InstanceTier {
             return Ok(Vec::new());
         }
         // Ignore duplicates and digests that were not requested.
-        let mut asked: HashSet<Digest> = digests.iter().copied().collect();
+        let mut queried: HashSet<Digest> = digests.iter().copied().collect();
         let named = answer.missing_blob_digests.iter();
         let named = named.filter_map(|named| digest(function, named).ok());
-        Ok(named.filter(|digest| asked.remove(digest)).collect())
+        Ok(named.filter(|digest| queried.remove(digest)).collect())
     }
 }

@@ -14,7 +14,7 @@ use tonic::Code;
 
 use crate::{
     CallError, Peer,
-    call::{Incoming, Permits, Side, WaitsFor},
+    call::{Incoming, PeerScope, Permits, WaitsFor},
     stats::add,
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct Piece {
 /// The result of reading a blob from a peer.
 #[derive(Debug)]
 pub(super) enum PeerRead {
-    Given(Blob),
+    Found(Blob),
     /// The node does not have the blob. From an owner, this means that the bucket does not either.
     Missing,
     /// The node was unreachable or too slow. Try another node.
@@ -44,7 +44,7 @@ pub(super) enum PeerRead {
 
 impl InstanceTier {
     /// Reads a blob or a range of it from an owner.
-    pub(super) async fn ask_owner(
+    pub(super) async fn get_from_owner(
         &self,
         owner: &MemberId,
         digest: Digest,
@@ -53,10 +53,10 @@ impl InstanceTier {
         let peer = self.tier.peer(owner);
         match peer.enter(WaitsFor::Bucket) {
             Ok(permits) => {
-                self.ask(
+                self.get_from_peer(
                     &peer,
                     permits,
-                    Side::AllTiers,
+                    PeerScope::AllTiers,
                     digest,
                     wanted,
                     self.bounds().owner_first_byte,
@@ -65,15 +65,15 @@ impl InstanceTier {
             }
             // A breaker is open. If it is only the bucket breaker, the owner's disk is still
             // readable, but a miss there is not authoritative.
-            Err(_) => match self.ask_disk(owner, digest, wanted).await {
+            Err(_) => match self.get_from_peer_disk(owner, digest, wanted).await {
                 PeerRead::Missing => PeerRead::Failed,
-                asked => asked,
+                outcome => outcome,
             },
         }
     }
 
     /// Reads a blob or a range of it from a peer's disk only.
-    pub(super) async fn ask_disk(
+    pub(super) async fn get_from_peer_disk(
         &self,
         holder: &MemberId,
         digest: Digest,
@@ -82,10 +82,10 @@ impl InstanceTier {
         let peer = self.tier.peer(holder);
         match peer.enter(WaitsFor::Node) {
             Ok(permits) => {
-                self.ask(
+                self.get_from_peer(
                     &peer,
                     permits,
-                    Side::DiskOnly,
+                    PeerScope::DiskOnly,
                     digest,
                     wanted,
                     self.bounds().holder_first_byte,
@@ -101,7 +101,7 @@ impl InstanceTier {
 
     /// Reads a pending blob from the disk of its writer. No other source has it, so this ignores
     /// open breakers and waits as long as for an owner.
-    pub(super) async fn ask_writer(
+    pub(super) async fn get_from_writer(
         &self,
         writer: &MemberId,
         digest: Digest,
@@ -109,29 +109,30 @@ impl InstanceTier {
     ) -> PeerRead {
         let peer = self.tier.peer(writer);
         let within = self.bounds().pending;
-        self.ask(&peer, peer.enter_anyway(), Side::DiskOnly, digest, wanted, within).await
+        self.get_from_peer(&peer, peer.enter_anyway(), PeerScope::DiskOnly, digest, wanted, within)
+            .await
     }
 
-    async fn ask(
+    async fn get_from_peer(
         &self,
         peer: &Peer,
         permits: Permits,
-        side: Side,
+        scope: PeerScope,
         digest: Digest,
         wanted: Wanted,
         within: Duration,
     ) -> PeerRead {
         let counters = &self.tier.counters;
         add(&counters.reads, 1);
-        let asked = peer.open(permits, side, READ, self.request(digest, wanted), within).await;
-        match asked {
+        let outcome = peer.open(permits, scope, READ, self.request(digest, wanted), within).await;
+        match outcome {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
                 let first = first.map_or_else(Bytes::new, |piece: Piece| piece.data);
-                match verify_read(self.blob(first, incoming, side, digest, wanted), digest, wanted)
+                match verify_read(self.blob(first, incoming, scope, digest, wanted), digest, wanted)
                     .await
                 {
-                    Ok(blob) => PeerRead::Given(blob),
+                    Ok(blob) => PeerRead::Found(blob),
                     Err(error) => {
                         tracing::warn!(?peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
                         PeerRead::Failed
@@ -148,7 +149,7 @@ impl InstanceTier {
             }
             // The connection is alive, so the owner is waiting for the bucket. Another node would
             // be no faster.
-            Err(error @ CallError::Late(_)) if side == Side::AllTiers => {
+            Err(error @ CallError::Late(_)) if scope == PeerScope::AllTiers => {
                 tracing::debug!(?peer, %digest, %error, "Owner timed out waiting for the bucket");
                 PeerRead::Failed
             }
@@ -183,7 +184,7 @@ impl InstanceTier {
         &self,
         first: Bytes,
         incoming: Incoming<Piece>,
-        side: Side,
+        scope: PeerScope,
         digest: Digest,
         wanted: Wanted,
     ) -> Blob {
@@ -195,7 +196,7 @@ impl InstanceTier {
         } else {
             let shared = self.clone();
             Content::Stream(
-                PeerStream { shared, side, digest, incoming, range, rest: None }.stream(first),
+                PeerStream { shared, scope, digest, incoming, range, rest: None }.stream(first),
             )
         };
         Blob { size_bytes, encoding: Encoding::Identity, content }
@@ -205,7 +206,7 @@ impl InstanceTier {
 /// A blob that is being streamed from a peer.
 struct PeerStream {
     shared: InstanceTier,
-    side: Side,
+    scope: PeerScope,
     digest: Digest,
     incoming: Incoming<Piece>,
     /// The remaining byte range.
@@ -252,10 +253,10 @@ impl PeerStream {
         tracing::debug!(%digest, offset, why, "Peer read was interrupted; resuming from the bucket");
         add(&self.shared.tier.counters.resumed, 1);
         let part = Wanted::part(offset, Some(self.range.end - offset));
-        let rest = match self.side {
-            Side::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
+        let rest = match self.scope {
+            PeerScope::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
             // The peer may be the blob's writer. The client resumes, so that this read cannot loop.
-            Side::DiskOnly => match self.shared.bucket.get(digest, part).await {
+            PeerScope::DiskOnly => match self.shared.bucket.get(digest, part).await {
                 Err(Error::Missing(_)) if self.shared.tier.writers.has_others() => {
                     Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
                 }

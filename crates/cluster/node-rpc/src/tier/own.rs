@@ -16,35 +16,35 @@ use crate::{CallError, call::WaitsFor, proto, stats::add, wire};
 use super::{InstanceTier, Owner, fetch::PeerRead};
 
 /// How many holders are tried before the bucket.
-const MAX_HOLDERS_ASKED: usize = 3;
+const MAX_HOLDERS_TRIED: usize = 3;
 
 #[derive(Debug)]
-pub(super) struct Blobs {
+pub(super) struct OwnedCas {
     pub(super) shared: InstanceTier,
 }
 
-impl Blobs {
+impl OwnedCas {
     /// Reads a blob from the holder in this node's hints, or else from holders that the digest's
     /// other owners name.
     async fn get_from_holders(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
         let InstanceTier { tier, instance, .. } = &self.shared;
-        let mut asked: Vec<MemberId> = Vec::new();
+        let mut tried: Vec<MemberId> = Vec::new();
         if let Some(holder) = tier.hinted(instance, digest) {
             if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
                 return Some(blob);
             }
-            asked.push(holder);
+            tried.push(holder);
         }
         for owner in tier.owners(digest).filter_map(Owner::other) {
             for holder in self.located(&owner, digest).await {
-                if asked.len() >= MAX_HOLDERS_ASKED {
+                if tried.len() >= MAX_HOLDERS_TRIED {
                     return None;
                 }
-                if !asked.contains(&holder) {
+                if !tried.contains(&holder) {
                     if let Some(blob) = self.try_holder(&holder, digest, wanted).await {
                         return Some(blob);
                     }
-                    asked.push(holder);
+                    tried.push(holder);
                 }
             }
         }
@@ -52,8 +52,8 @@ impl Blobs {
     }
 
     async fn try_holder(&self, holder: &MemberId, digest: Digest, wanted: Wanted) -> Option<Blob> {
-        match self.shared.ask_disk(holder, digest, wanted).await {
-            PeerRead::Given(blob) => Some(blob),
+        match self.shared.get_from_peer_disk(holder, digest, wanted).await {
+            PeerRead::Found(blob) => Some(blob),
             PeerRead::Missing => {
                 self.shared.tier.hints.remove(&self.shared.instance, digest, &holder.name);
                 None
@@ -78,7 +78,7 @@ impl Blobs {
             }
         };
         let view = tier.view.borrow();
-        let names = answer.holders.iter().take(MAX_HOLDERS_ASKED);
+        let names = answer.holders.iter().take(MAX_HOLDERS_TRIED);
         names.filter_map(|name| wire::other_member(&view, name).cloned()).collect()
     }
 
@@ -95,7 +95,7 @@ impl Blobs {
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
-impl Cas for Blobs {
+impl Cas for OwnedCas {
     async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
         if !digest.is_empty()
             && let Some(blob) = self.get_from_holders(digest, wanted).await
@@ -122,7 +122,7 @@ impl Cas for Blobs {
     }
 }
 
-impl fmt::Display for Blobs {
+impl fmt::Display for OwnedCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "holders({})", self.shared.bucket)
     }

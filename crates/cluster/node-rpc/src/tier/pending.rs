@@ -29,8 +29,8 @@ impl InstanceTier {
         }
         let Pending { entries, mut silent } = self.pending(EntryKind::Blob, &[digest]).await;
         for writer in entries.into_iter().filter_map(|entry| entry.node).take(MAX_WRITERS_READ) {
-            match self.ask_writer(&writer, digest, wanted).await {
-                PeerRead::Given(blob) => return Ok(blob),
+            match self.get_from_writer(&writer, digest, wanted).await {
+                PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {}
                 PeerRead::Lost | PeerRead::Failed => silent = Some(writer),
             }

@@ -13,7 +13,7 @@ use crate::stats::add;
 use super::{InstanceTier, Owner, fetch::PeerRead};
 
 #[derive(Debug)]
-pub(super) struct Blobs {
+pub(super) struct RemoteOwnedCas {
     pub(super) shared: InstanceTier,
     /// The store that this node serves to peers.
     pub(super) own: Arc<dyn Cas>,
@@ -21,7 +21,7 @@ pub(super) struct Blobs {
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
-impl Cas for Blobs {
+impl Cas for RemoteOwnedCas {
     async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
         if digest.is_empty() {
             return self.shared.bucket.get(digest, wanted).await;
@@ -33,8 +33,8 @@ impl Cas for Blobs {
                 // This store promises verified reads, which a file on the disk is not.
                 return verify_read(blob, digest, wanted).await;
             };
-            match self.shared.ask_owner(&owner, digest, wanted).await {
-                PeerRead::Given(blob) => return Ok(blob),
+            match self.shared.get_from_owner(&owner, digest, wanted).await {
+                PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {
                     // Otherwise the existence cache would make this node skip the next upload of
                     // the blob.
@@ -68,7 +68,7 @@ impl Cas for Blobs {
     }
 }
 
-impl fmt::Display for Blobs {
+impl fmt::Display for RemoteOwnedCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "owners({})", self.shared.bucket)
     }

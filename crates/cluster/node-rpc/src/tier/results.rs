@@ -24,14 +24,14 @@ const GET: &str = "/build.bazel.remote.execution.v2.ActionCache/GetActionResult"
 const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult";
 
 #[derive(Debug)]
-pub(super) struct Results {
+pub(super) struct RemoteOwnedResults {
     pub(super) shared: InstanceTier,
     /// The action cache that this node serves to peers.
     pub(super) own: Arc<dyn ActionCache>,
 }
 
-impl Results {
-    async fn ask(
+impl RemoteOwnedResults {
+    async fn get_from_owner(
         &self,
         owner: &MemberId,
         action: Digest,
@@ -52,7 +52,7 @@ impl Results {
         }
     }
 
-    async fn give(
+    async fn put_to_owner(
         &self,
         owner: &MemberId,
         action: Digest,
@@ -81,14 +81,14 @@ impl Results {
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
-impl ActionCache for Results {
+impl ActionCache for RemoteOwnedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let tier = &self.shared.tier;
         let Some(owner) = tier.owners(action).next().and_then(Owner::other) else {
             return self.own.get(action).await;
         };
         add(&tier.counters.results, 1);
-        match self.ask(&owner, action).await {
+        match self.get_from_owner(&owner, action).await {
             Ok(result) => Ok(result.map(Arc::new)),
             Err(error) => {
                 self.fall_back(&owner, action, &error);
@@ -103,7 +103,7 @@ impl ActionCache for Results {
             return self.own.put(action, result).await;
         };
         add(&tier.counters.results, 1);
-        match self.give(&owner, action, result.clone()).await {
+        match self.put_to_owner(&owner, action, result.clone()).await {
             Ok(_) => Ok(()),
             // The owner may have stored the result, but writing it again is harmless.
             Err(error) => {
@@ -114,7 +114,7 @@ impl ActionCache for Results {
     }
 }
 
-impl fmt::Display for Results {
+impl fmt::Display for RemoteOwnedResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "owners({})", self.shared.bucket_results)
     }

@@ -34,7 +34,7 @@ const LONG: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(crate) struct Origin {
     manner: Mutex<Manner>,
-    asked: AtomicUsize,
+    request_count: AtomicUsize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,12 +50,12 @@ impl Origin {
         *self.manner.lock().unwrap() = manner;
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    fn request_count(&self) -> usize {
+        self.request_count.load(Ordering::Relaxed)
     }
 
     async fn answer(&self) -> Result<(), Status> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.request_count.fetch_add(1, Ordering::Relaxed);
         let manner = *self.manner.lock().unwrap();
         match manner {
             Manner::Gives => Ok(()),
@@ -102,10 +102,13 @@ async fn one_node_fetches_for_all() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let names = ["a", "b", "c"];
     let fetches = join_all(names.map(|name| fetch(&rig, name, LONG))).await;
-    let given = fetches.iter().flatten().collect::<Vec<_>>();
-    assert_eq!(given, [&"https://files.example/x"; 2], "its owner is told to do it himself");
-    let asked = names.map(|name| rig.node(name).origin.asked());
-    assert!(asked.contains(&2) && asked.iter().sum::<usize>() == 2, "{asked:?}");
+    let urls = fetches.iter().flatten().collect::<Vec<_>>();
+    assert_eq!(urls, [&"https://files.example/x"; 2], "the owner fetches the asset itself");
+    let request_count = names.map(|name| rig.node(name).origin.request_count());
+    assert!(
+        request_count.contains(&2) && request_count.iter().sum::<usize>() == 2,
+        "{request_count:?}"
+    );
     // Directories have a call of their own.
     rig.leave_it_to("a", "b");
     let request = FetchDirectoryRequest { uris: vec!["x:y".to_owned()], ..Default::default() };
@@ -124,7 +127,7 @@ async fn falls_back_when_the_owner_refuses() {
     // An error status does not open the breaker.
     origin.behave(Manner::Gives);
     assert!(fetch(&rig, "a", LONG).await.is_some());
-    assert_eq!(origin.asked(), 2);
+    assert_eq!(origin.request_count(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,7 +145,10 @@ async fn hanging_fetch_times_out_without_opening_the_breaker() {
     rig.node("a").read(&rig.stored(&["b"], 5_000).await).await;
     node.origin.behave(Manner::Gives);
     assert!(fetch(&rig, "a", timeout).await.is_some());
-    assert_eq!((rig.node("a").peers.stats().stepped_over, node.origin.asked()), (before, 2));
+    assert_eq!(
+        (rig.node("a").peers.stats().stepped_over, node.origin.request_count()),
+        (before, 2)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +159,7 @@ async fn falls_back_promptly_when_the_owner_dies_during_a_fetch() {
         let node = rig.node("b");
         node.origin.behave(Manner::Hangs);
         let dying = async {
-            until(|| node.origin.asked() == 1).await;
+            until(|| node.origin.request_count() == 1).await;
             node.link.set(state);
             Instant::now()
         };
@@ -177,7 +183,7 @@ async fn unreachable_owner_times_out_once_and_is_then_skipped() {
     let start = Instant::now();
     assert_eq!(fetch(&rig, "a", LONG).await, None);
     assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
-    assert_eq!(rig.node("b").origin.asked(), 0);
+    assert_eq!(rig.node("b").origin.request_count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -187,11 +193,11 @@ async fn forwarded_fetches_leave_streams_for_blob_reads() {
     rig.node("b").origin.behave(Manner::Hangs);
     let waiting = join_all((0..2_000).map(|_| fetch(&rig, "a", LONG)));
     let reading = async {
-        until(|| rig.node("b").origin.asked() >= 256).await;
+        until(|| rig.node("b").origin.request_count() >= 256).await;
         rig.node("a").read(&rig.stored(&["b"], 5_000).await).await;
         rig.node("b").link.set(State::Cut);
     };
     let (waited, ()) = tokio::join!(waiting, reading);
     assert!(waited.iter().all(Option::is_none));
-    assert_eq!(rig.node("b").origin.asked(), 256);
+    assert_eq!(rig.node("b").origin.request_count(), 256);
 }

@@ -121,38 +121,38 @@ async fn interrupted_transfer_resumes_from_the_bucket() {
     let wanted = Wanted::part(12 << 20, Some(13 << 20));
     let read = rig.node("a").cas().get(digest, wanted).await.unwrap();
     let mut stream = read.into_stream();
-    let mut came = stream.next().await.unwrap().unwrap().to_vec();
+    let mut received = stream.next().await.unwrap().unwrap().to_vec();
     rig.kill("b");
     while let Some(piece) = stream.next().await {
-        came.extend_from_slice(&piece.unwrap());
+        received.extend_from_slice(&piece.unwrap());
     }
-    assert!(came == bytes.slice(12 << 20..25 << 20));
+    assert!(received == bytes.slice(12 << 20..25 << 20));
     assert_eq!(rig.node("a").peers.stats().resumed, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_outage_serves_cached_blobs_and_reports_no_misses() {
     let rig = Rig::bounded(&["a", "b", "c"]).await;
-    let near = rig.blob_of(&["b", "c"], 5_000);
-    rig.node("b").put(&near).await;
-    let far = rig.stored(&["b", "c"], 5_000).await;
+    let on_peer = rig.blob_of(&["b", "c"], 5_000);
+    rig.node("b").put(&on_peer).await;
+    let in_bucket = rig.stored(&["b", "c"], 5_000).await;
     for node in &rig.nodes {
         node.faulty.set(Faults { outage: true, ..Faults::default() });
     }
     let cas = rig.node("a").cas();
     let results = rig.node("a").results();
     let (got, missing, result) = tokio::join!(
-        cas.get(far.0, Wanted::ALL),
-        cas.find_missing(std::slice::from_ref(&far.0)),
-        results.get(far.0)
+        cas.get(in_bucket.0, Wanted::ALL),
+        cas.find_missing(std::slice::from_ref(&in_bucket.0)),
+        results.get(in_bucket.0)
     );
     assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
     assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
     assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
     // The owner timed out because of its bucket, but still serves its disk promptly.
     let start = Instant::now();
-    rig.node("a").read(&near).await;
-    rig.node("c").read(&near).await;
+    rig.node("a").read(&on_peer).await;
+    rig.node("c").read(&on_peer).await;
     assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
 }
 

@@ -11,10 +11,10 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
     let rig = Rig::of(&["a", "b"]).await;
     let a = rig.node("a");
     let b = rig.node("b");
-    let heard = Arc::new(Mutex::new(Vec::new()));
-    let told = Arc::clone(&heard);
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let sink = Arc::clone(&received);
     b.introductions.tell(move |from, properties| {
-        told.lock().unwrap().push((from.clone(), properties));
+        sink.lock().unwrap().push((from.clone(), properties));
     });
     let mut me = a.member.clone();
     me.properties = Properties { version: "1.2".into(), slots: 3, ..Properties::default() };
@@ -23,9 +23,9 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
         assert_eq!(properties, Properties::default());
     }
     assert_eq!(rig.heads(), 2);
-    let heard = heard.lock().unwrap();
-    assert_eq!(heard.len(), 5);
-    assert!(heard.iter().all(|(from, said)| *from == me.id && *said == me.properties));
+    let received = received.lock().unwrap();
+    assert_eq!(received.len(), 5);
+    assert!(received.iter().all(|(from, sent)| *from == me.id && *sent == me.properties));
 }
 
 #[tokio::test(flavor = "multi_thread")]

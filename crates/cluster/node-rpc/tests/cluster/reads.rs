@@ -120,7 +120,7 @@ async fn an_owner_that_has_lost_its_disk_finds_what_others_hold() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hints_of_concurrent_writes_are_batched() {
     // Writes do not wait for their hints, and the first call to each owner hangs until all are queued.
-    let bounds = Bounds { tell: Duration::ZERO, ..Bounds::default().times(200) };
+    let bounds = Bounds { hint_wait: Duration::ZERO, ..Bounds::default().times(200) };
     let rig = Rig::with(&["a", "b", "c"], bounds).await;
     let set_links = |state| ["b", "c"].map(|name| rig.node(name).link.set(state));
     let blobs: Vec<_> = (0..1_000).map(|_| rig.blob_of(&["b", "c"], 300)).collect();

@@ -24,11 +24,11 @@ use super::{
     deletions::{ANNOUNCED, IN_FLIGHT, MAX_LISTED},
     lease::{LEASE_INTERVAL, Lease},
     policy::{Stage, Window},
-    refresh::TEMPORARY_COPIES,
+    renewal::TEMPORARY_COPIES,
 };
 use crate::{
     delete::Deleted,
-    keys::{JOURNAL, Kind},
+    keys::{JOURNAL, ObjectKind},
     retry::Failure,
     stats::{BucketStats, add},
     store::{LIST_PAGE, Part},
@@ -103,7 +103,7 @@ impl Progress {
 }
 
 /// An object to delete if a final check confirms its expiry.
-type Candidate = (Kind, Path);
+type Candidate = (ObjectKind, Path);
 
 /// The collector of one node.
 #[derive(Debug)]
@@ -126,7 +126,7 @@ impl Collector {
     pub(super) async fn run(mut self, stop: &Stop) {
         let collect = async {
             loop {
-                let pause = self.turn().await.unwrap_or_else(|error| {
+                let pause = self.run_once().await.unwrap_or_else(|error| {
                     tracing::warn!(%error, "Failed to collect expired objects; retrying");
                     RETRY_INTERVAL
                 });
@@ -140,14 +140,14 @@ impl Collector {
 
     /// Collects one group of shards if it is due and this node holds the lease. Returns how long to
     /// wait before the next call.
-    async fn turn(&mut self) -> Result<Duration, Failure> {
+    async fn run_once(&mut self) -> Result<Duration, Failure> {
         let policy = self.context.registry.refresh().await?;
         if !policy.may_collect() {
             self.lease.release().await;
             return Ok(RETRY_INTERVAL);
         }
         self.context.clock.check().await?;
-        if !self.lease.hold(self.context.clock.now()).await? {
+        if !self.lease.acquire_or_renew(self.context.clock.now()).await? {
             return Ok(LEASE_INTERVAL);
         }
         let now = self.context.clock.now();
@@ -198,7 +198,9 @@ impl Collector {
             let checked = self.delete_within(&candidates, window).await;
             let _ = self.context.store.delete(&announcement).await;
             candidates.drain(..checked?);
-            if !candidates.is_empty() && !self.lease.hold(self.context.clock.now()).await? {
+            if !candidates.is_empty()
+                && !self.lease.acquire_or_renew(self.context.clock.now()).await?
+            {
                 return Err(Failure::unknown("another node holds the collector lease"));
             }
         }
@@ -269,8 +271,8 @@ impl Collector {
             (ANNOUNCED, TEMPORARY_TTL),
             (IN_FLIGHT, TEMPORARY_TTL),
             ("probe", TEMPORARY_TTL),
-            ("quarantine", context.registry.policy().deletable(Kind::Blob)),
-            (JOURNAL, context.registry.policy().deletable(Kind::Log)),
+            ("quarantine", context.registry.policy().deletable(ObjectKind::Blob)),
+            (JOURNAL, context.registry.policy().deletable(ObjectKind::Log)),
         ];
         for (name, ttl) in left {
             let listed = context.store.list(context.keys.meta(name));
@@ -336,7 +338,8 @@ async fn delete_page(
 }
 
 /// Objects that reference blobs are deleted before blobs.
-const DELETION_ORDER: [Kind; 4] = [Kind::Result, Kind::Log, Kind::Asset, Kind::Blob];
+const DELETION_ORDER: [ObjectKind; 4] =
+    [ObjectKind::Result, ObjectKind::Log, ObjectKind::Asset, ObjectKind::Blob];
 
 /// Lists the deletion candidates in one group of shards. Results come first, so that none outlives
 /// its blobs.

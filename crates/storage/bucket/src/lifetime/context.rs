@@ -6,7 +6,7 @@ use object_store::ObjectMeta;
 
 use super::{clock::ServerClock, deletions::Deletions, policy::Stage, registry::Registry};
 use crate::{
-    keys::{Keys, Kind},
+    keys::{Keys, ObjectKind},
     retry::Failure,
     store::Store,
 };
@@ -35,14 +35,14 @@ impl Context {
 
     /// An object's stage of expiry (fresh, aging, dead or deletable), by the last clock reading and
     /// the last known policy.
-    pub(super) fn stage(&self, kind: Kind, meta: &ObjectMeta) -> Stage {
+    pub(super) fn stage(&self, kind: ObjectKind, meta: &ObjectMeta) -> Stage {
         self.registry.policy().stage(kind, self.clock.age(meta.last_modified.into()))
     }
 
     /// An object's stage, certain enough to tell a client. Costs no request for an object that is alive.
     pub(super) async fn checked_stage(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         meta: &ObjectMeta,
     ) -> Result<Stage, Failure> {
         self.clock.check().await?;

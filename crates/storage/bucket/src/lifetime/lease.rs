@@ -52,7 +52,7 @@ impl Lease {
     ///
     /// # Errors
     /// If a bucket request fails.
-    pub(super) async fn hold(&mut self, now: SystemTime) -> Result<bool, Failure> {
+    pub(super) async fn acquire_or_renew(&mut self, now: SystemTime) -> Result<bool, Failure> {
         if self.held_since.is_some_and(|since| since.elapsed() < LEASE_INTERVAL) {
             return Ok(true);
         }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::keys::Kind;
+use crate::keys::ObjectKind;
 
 /// The shortest accepted `--expire_after`. Below it, clock error could break the retention
 /// guarantee.
@@ -118,7 +118,7 @@ impl Policy {
     }
 
     /// What may be done with an object of this age.
-    pub(crate) fn stage(&self, kind: Kind, age: Duration) -> Stage {
+    pub(crate) fn stage(&self, kind: ObjectKind, age: Duration) -> Stage {
         if age < self.aging() {
             Stage::Fresh
         } else if age < self.dead(kind) {
@@ -141,7 +141,7 @@ impl Policy {
     }
 
     /// The age from which an object may be deleted.
-    pub(crate) fn deletable(&self, kind: Kind) -> Duration {
+    pub(crate) fn deletable(&self, kind: ObjectKind) -> Duration {
         self.dead(kind) + (self.longest / 8).max(MIN_MARGIN)
     }
 
@@ -155,10 +155,10 @@ impl Policy {
     }
 
     /// Blobs outlive the results that name them.
-    fn dead(&self, kind: Kind) -> Duration {
+    fn dead(&self, kind: ObjectKind) -> Duration {
         match kind {
-            Kind::Result | Kind::Log | Kind::Asset => self.longest,
-            Kind::Blob => self.longest * 3 / 2,
+            ObjectKind::Result | ObjectKind::Log | ObjectKind::Asset => self.longest,
+            ObjectKind::Blob => self.longest * 3 / 2,
         }
     }
 }
@@ -234,9 +234,9 @@ mod tests {
         };
         use Stage::{Aging, Dead, Deletable, Fresh};
         let results = [Fresh, Fresh, Aging, Aging, Dead, Dead, Deletable];
-        assert_eq!(stages(Kind::Result)[..7], results);
+        assert_eq!(stages(ObjectKind::Result)[..7], results);
         let blobs = [Fresh, Fresh, Aging, Aging, Aging, Aging, Aging, Aging, Dead, Dead, Deletable];
-        assert_eq!(stages(Kind::Blob), blobs);
+        assert_eq!(stages(ObjectKind::Blob), blobs);
         assert_eq!(policy.guaranteed_lifetime(), 84 * HOUR);
         assert_eq!(policy.existence_ttl(), HOUR);
         assert_eq!(policy.round(), 42 * HOUR);
@@ -258,14 +258,14 @@ mod tests {
             let answered = seen + policy.existence_ttl();
             let at_end = answered + policy.guaranteed_lifetime();
             // A reader whose clock is ahead still considers the blob alive.
-            prop_assert!(at_end + CLOCK_ERROR <= policy.dead(Kind::Blob));
+            prop_assert!(at_end + CLOCK_ERROR <= policy.dead(ObjectKind::Blob));
             // Stages only grow with age, and results are never behind blobs.
-            let age = policy.deletable(Kind::Blob).mul_f64(part);
+            let age = policy.deletable(ObjectKind::Blob).mul_f64(part);
             let older = age + Duration::from_secs(1);
-            for kind in Kind::ALL {
+            for kind in ObjectKind::ALL {
                 prop_assert!(policy.stage(kind, age) <= policy.stage(kind, older));
             }
-            prop_assert!(policy.stage(Kind::Blob, age) <= policy.stage(Kind::Result, age));
+            prop_assert!(policy.stage(ObjectKind::Blob, age) <= policy.stage(ObjectKind::Result, age));
         }
 
         #[test]

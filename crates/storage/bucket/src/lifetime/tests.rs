@@ -1,3 +1,5 @@
+//! Tests of renewal, the collector's lease and the deletion of expired objects.
+
 mod aged;
 mod expiry;
 mod incidents;
@@ -18,7 +20,7 @@ use super::{
     super::{
         budget::Budget,
         folder::Folder,
-        keys::{Keys, Kind},
+        keys::{Keys, ObjectKind},
         retry::Failure,
         stats::BucketStats,
         store::{Objects, Store},
@@ -27,7 +29,7 @@ use super::{
     deletions::ANNOUNCED,
     lease::{LEASE_TTL, Lease},
     policy::{Policy, Window},
-    refresh::Refresher,
+    renewal::Renewer,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -38,7 +40,7 @@ fn keys() -> Keys {
 }
 
 /// The key of the entry whose digest is the hash of `number`.
-fn key(kind: Kind, number: u64) -> Path {
+fn key(kind: ObjectKind, number: u64) -> Path {
     let digest = Digest::of(Function::Sha256, &number.to_be_bytes());
     keys().entry(kind, &InstanceName::default(), digest)
 }
@@ -55,8 +57,8 @@ fn budget() -> Arc<Budget> {
     Arc::new(Budget::new(64 << 20, Duration::from_secs(50)))
 }
 
-fn refresher(objects: Objects, group: &TaskGroup) -> Arc<Refresher> {
-    Arc::new(Refresher::new(bucket(objects), &keys(), budget(), group))
+fn renewer(objects: Objects, group: &TaskGroup) -> Arc<Renewer> {
+    Arc::new(Renewer::new(bucket(objects), &keys(), budget(), group))
 }
 
 async fn start(aged: &Arc<Aged>, expire_after: Duration, tasks: &TaskGroup) -> Arc<Lifetime> {
@@ -89,19 +91,19 @@ async fn selects_the_cheapest_working_renewal_method() {
     ] {
         let store = Aged::new(quirks, 0, 1);
         let tasks = TaskGroup::new("test");
-        let refresher = refresher(objects(&store), &tasks);
+        let renewer = renewer(objects(&store), &tasks);
         for number in 0..10 {
-            let key = key(Kind::Blob, number);
+            let key = key(ObjectKind::Blob, number);
             store.put(&key, "hello".into()).await.unwrap();
             store.age(&key, HOUR);
             let before = store.now();
-            let renewed = refresher.renew(&store.head(&key).await.unwrap(), before).await.unwrap();
+            let renewed = renewer.renew(&store.head(&key).await.unwrap(), before).await.unwrap();
             let after = store.head(&key).await.unwrap();
             assert!(renewed <= std::time::SystemTime::from(after.last_modified), "{quirks:?}");
             assert!(store.now().duration_since(renewed).unwrap() <= Duration::from_secs(1));
             assert_eq!(store.get(&key).await.unwrap().bytes().await.unwrap(), "hello");
         }
-        assert_eq!(refresher.renewed(), 10);
+        assert_eq!(renewer.renewed(), 10);
         assert_eq!(store.copies.load(Relaxed), copies, "{quirks:?}");
         assert_eq!(store.puts.load(Relaxed) - 10, puts, "{quirks:?}");
         assert_eq!(store.keys().await.len(), 10, "something was left aside");
@@ -111,12 +113,12 @@ async fn selects_the_cheapest_working_renewal_method() {
 #[tokio::test(start_paused = true)]
 async fn large_object_is_not_copied_onto_itself() {
     let store = Aged::new(Quirks::default(), 0, 1);
-    let refresher = refresher(objects(&store), &TaskGroup::new("test"));
-    let key = key(Kind::Blob, 1);
+    let renewer = renewer(objects(&store), &TaskGroup::new("test"));
+    let key = key(ObjectKind::Blob, 1);
     for (len, copies) in [((4 << 20) + 1, 2), (4 << 20, 1)] {
         store.put(&key, vec![0; len].into()).await.unwrap();
         store.age(&key, HOUR);
-        refresher.renew(&store.head(&key).await.unwrap(), store.now()).await.unwrap();
+        renewer.renew(&store.head(&key).await.unwrap(), store.now()).await.unwrap();
         assert_eq!(store.copies.swap(0, Relaxed), copies, "{len}");
         assert_eq!(store.keys().await, std::slice::from_ref(&key));
     }
@@ -124,7 +126,7 @@ async fn large_object_is_not_copied_onto_itself() {
 
 /// A blob that nobody has used for an hour.
 async fn hour_old(store: &Aged) -> ObjectMeta {
-    let key = key(Kind::Blob, 1);
+    let key = key(ObjectKind::Blob, 1);
     store.put(&key, "hello".into()).await.unwrap();
     store.age(&key, HOUR);
     store.head(&key).await.unwrap()
@@ -134,14 +136,14 @@ async fn hour_old(store: &Aged) -> ObjectMeta {
 async fn outage_does_not_change_the_renewal_method() {
     let store = Aged::new(Quirks::default(), 0, 1);
     let tasks = TaskGroup::new("test");
-    let refresher = refresher(objects(&store), &tasks);
+    let renewer = renewer(objects(&store), &tasks);
     let meta = hour_old(&store).await;
     store.is_down.store(true, Relaxed);
     for _ in 0..10 {
-        refresher.renew(&meta, store.now()).await.unwrap_err();
+        renewer.renew(&meta, store.now()).await.unwrap_err();
     }
     store.is_down.store(false, Relaxed);
-    refresher.renew(&meta, store.now()).await.unwrap();
+    renewer.renew(&meta, store.now()).await.unwrap();
     assert_eq!((store.copies.load(Relaxed), store.puts.load(Relaxed)), (1, 1));
 }
 
@@ -149,16 +151,16 @@ async fn outage_does_not_change_the_renewal_method() {
 async fn concurrent_renewals_share_one_request() {
     let store = Aged::new(Quirks::default(), 100, 1);
     let tasks = TaskGroup::new("test");
-    let refresher = refresher(objects(&store), &tasks);
+    let renewer = renewer(objects(&store), &tasks);
     let meta = hour_old(&store).await;
-    let all = (0..100).map(|_| refresher.renew(&meta, store.now()));
+    let all = (0..100).map(|_| renewer.renew(&meta, store.now()));
     futures::future::try_join_all(all).await.unwrap();
     assert_eq!(store.copies.load(Relaxed), 1);
     // A cancelled caller does not block later ones.
-    let _ = time::timeout(Duration::ZERO, refresher.renew(&meta, store.now())).await;
-    refresher.renew(&meta, store.now()).await.unwrap();
+    let _ = time::timeout(Duration::ZERO, renewer.renew(&meta, store.now())).await;
+    renewer.renew(&meta, store.now()).await.unwrap();
     store.delete(&meta.location).await.unwrap();
-    let gone = refresher.renew(&meta, store.now()).await.unwrap_err();
+    let gone = renewer.renew(&meta, store.now()).await.unwrap_err();
     assert!(matches!(gone, Failure::Missing), "{gone}");
 }
 
@@ -171,7 +173,10 @@ async fn rewrite_does_not_truncate_a_replaced_object() {
     store.put(&seen.location, "hello in another form".into()).await.unwrap();
     let renewed = life.renew(&seen).await;
     assert!(matches!(renewed, Err(Failure::Condition)), "{renewed:?}");
-    assert!(life.hold(Kind::Blob, &seen, HOUR).await.unwrap(), "it was written a moment ago");
+    assert!(
+        life.ensure_alive(ObjectKind::Blob, &seen, HOUR).await.unwrap(),
+        "it was written a moment ago"
+    );
     let there = store.get(&seen.location).await.unwrap().bytes().await.unwrap();
     assert_eq!(there, "hello in another form");
     assert_eq!(tasks.shut_down(GRACE).await, 0);
@@ -182,19 +187,19 @@ async fn files_are_renewed_in_place() {
     let folder = tempfile::tempdir().unwrap();
     let store = Folder::open(folder.path()).unwrap();
     let tasks = TaskGroup::new("test");
-    let refresher = refresher(Objects::folder(store.clone()), &tasks);
-    let key = key(Kind::Blob, 1);
+    let renewer = renewer(Objects::folder(store.clone()), &tasks);
+    let key = key(ObjectKind::Blob, 1);
     store.put(&key, "hello".into()).await.unwrap();
     let path = folder.path().join(key.as_ref());
     let now = std::time::SystemTime::now();
     std::fs::File::open(&path).unwrap().set_modified(now - HOUR).unwrap();
     let meta = store.head(&key).await.unwrap();
-    let renewed = refresher.renew(&meta, now).await.unwrap();
+    let renewed = renewer.renew(&meta, now).await.unwrap();
     assert!(renewed + Duration::from_secs(1) > now);
     assert_eq!(std::fs::metadata(&path).unwrap().modified().unwrap(), renewed);
     assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
     store.delete(&key).await.unwrap();
-    assert!(matches!(refresher.renew(&meta, now).await, Err(Failure::Missing)));
+    assert!(matches!(renewer.renew(&meta, now).await, Err(Failure::Missing)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -205,23 +210,24 @@ async fn lease_is_exclusive_until_it_expires_or_is_released() {
         let mut one = lease();
         let mut two = lease();
         let now = || store.now();
-        let (first, second) = tokio::join!(one.hold(now()), two.hold(now()));
+        let (first, second) =
+            tokio::join!(one.acquire_or_renew(now()), two.acquire_or_renew(now()));
         assert_eq!(u8::from(first.unwrap()) + u8::from(second.unwrap()), 1);
-        let (holder, other) = if two.hold(now()).await.unwrap() {
+        let (holder, other) = if two.acquire_or_renew(now()).await.unwrap() {
             (&mut two, &mut one)
         } else {
             (&mut one, &mut two)
         };
         for _ in 0..10 {
             time::sleep(LEASE_TTL / 2).await;
-            assert!(holder.hold(now()).await.unwrap());
-            assert!(!other.hold(now()).await.unwrap());
+            assert!(holder.acquire_or_renew(now()).await.unwrap());
+            assert!(!other.acquire_or_renew(now()).await.unwrap());
         }
         time::sleep(LEASE_TTL * 2).await;
-        assert!(other.hold(now()).await.unwrap());
-        assert!(!holder.hold(now()).await.unwrap());
+        assert!(other.acquire_or_renew(now()).await.unwrap());
+        assert!(!holder.acquire_or_renew(now()).await.unwrap());
         other.release().await;
-        assert!(holder.hold(now()).await.unwrap());
+        assert!(holder.acquire_or_renew(now()).await.unwrap());
     }
 }
 
@@ -230,7 +236,7 @@ async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
     let store = Aged::new(Quirks::default(), 20, 7);
     let day = 24 * HOUR;
     for number in 0..2500 {
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             store.put(&key(kind, number), "x".into()).await.unwrap();
             // Every other one is as old as E and its margin; the others were just written.
             store.age(&key(kind, number), if number % 2 == 0 { 10 * day } else { 4 * HOUR });
@@ -256,8 +262,8 @@ async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
     let tasks = TaskGroup::new("test");
     let life = start(&store, 8 * day, &tasks).await;
     time::sleep(2 * day + HOUR).await;
-    assert_eq!((count(Kind::Result).await, count(Kind::Blob).await), (1250, 2500));
-    assert_eq!((count(Kind::Log).await, count(Kind::Asset).await), (1250, 1250));
+    assert_eq!((count(ObjectKind::Result).await, count(ObjectKind::Blob).await), (1250, 2500));
+    assert_eq!((count(ObjectKind::Log).await, count(ObjectKind::Asset).await), (1250, 1250));
     assert_eq!(stats(&life).expired, 3 * 1250);
     assert_eq!(stats(&life).rounds, 1);
     let there = store.keys().await;
@@ -267,7 +273,7 @@ async fn collects_expired_results_before_blobs_and_keeps_the_rest() {
     );
     // The blobs follow at 3E/2 and the margin.
     time::sleep(6 * day).await;
-    assert_eq!((count(Kind::Result).await, count(Kind::Blob).await), (1250, 1250));
+    assert_eq!((count(ObjectKind::Result).await, count(ObjectKind::Blob).await), (1250, 1250));
     for key in &foreign {
         store.head(key).await.unwrap();
     }
@@ -298,8 +304,8 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
     let collector = TaskGroup::new("collector");
     let nodes = TaskGroup::new("nodes");
     let life = start(&store, HOUR, &nodes).await;
-    let doomed = key(Kind::Blob, 1);
-    let other = key(Kind::Blob, 2);
+    let doomed = key(ObjectKind::Blob, 1);
+    let other = key(ObjectKind::Blob, 2);
     let window = Window::open_to_lists(store.now()).next();
     let deletions = &life.context.deletions;
     let list = deletions.list_key(ANNOUNCED, window, "test");
@@ -308,29 +314,29 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
         let begun = Instant::now();
         let write = life.begin_write();
         store.put(key, "x".into()).await.unwrap();
-        let is_kept = life.end_write(Kind::Blob, key, write).await.unwrap();
-        (is_kept, begun.elapsed() > Duration::from_secs(5))
+        let survived = life.end_write(ObjectKind::Blob, key, write).await.unwrap();
+        (survived, begun.elapsed() > Duration::from_secs(5))
     };
     assert_eq!(write(&doomed, &life).await, (true, false), "long before the window");
     time::sleep(window.opens.duration_since(store.now()).unwrap()).await;
     assert_eq!(write(&other, &life).await, (true, false));
     let meta = store.head(&other).await.unwrap();
-    assert_eq!(life.used(Kind::Blob, &meta).await, Used::Alive);
+    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Alive);
     let patience = Duration::from_secs(50);
     let over = async || {
         // Another node wrote it, and waits as this one does.
         store.put(&doomed, "x".into()).await.unwrap();
         let meta = store.head(&doomed).await.unwrap();
-        assert_eq!(life.used(Kind::Blob, &meta).await, Used::Aging);
-        assert!(life.hold(Kind::Blob, &meta, Duration::from_secs(1)).await.is_err());
-        life.hold(Kind::Blob, &meta, patience).await.unwrap()
+        assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Aging);
+        assert!(life.ensure_alive(ObjectKind::Blob, &meta, Duration::from_secs(1)).await.is_err());
+        life.ensure_alive(ObjectKind::Blob, &meta, patience).await.unwrap()
     };
     let delete = async {
         time::sleep(Duration::from_secs(6)).await;
         store.delete(&doomed).await.unwrap();
     };
-    let (is_kept, is_there, ()) = tokio::join!(write(&doomed, &life), over(), delete);
-    assert_eq!((is_kept, is_there), ((false, true), false));
+    let (survived, is_there, ()) = tokio::join!(write(&doomed, &life), over(), delete);
+    assert_eq!((survived, is_there), ((false, true), false));
     assert!(store.now() >= window.over());
     assert_eq!(write(&doomed, &life).await, (true, false), "after the window");
 
@@ -339,7 +345,7 @@ async fn writes_to_announced_keys_wait_for_the_window_to_end() {
     time::sleep(window.opens.duration_since(store.now()).unwrap() - HOUR / 60).await;
     assert_eq!(nodes.shut_down(GRACE).await, 0);
     time::sleep(HOUR / 60).await;
-    life.end_write(Kind::Blob, &other, life.begin_write()).await.unwrap_err();
+    life.end_write(ObjectKind::Blob, &other, life.begin_write()).await.unwrap_err();
     assert_eq!(collector.shut_down(GRACE).await, 0);
 }
 
@@ -348,17 +354,17 @@ async fn read_renews_an_aging_object_in_the_background() {
     let store = Aged::new(Quirks::default(), 0, 1);
     let tasks = TaskGroup::new("test");
     let life = start(&store, HOUR, &tasks).await;
-    let key = key(Kind::Blob, 1);
+    let key = key(ObjectKind::Blob, 1);
     store.put(&key, "x".into()).await.unwrap();
     store.age(&key, HOUR);
     let meta = store.head(&key).await.unwrap();
-    assert_eq!(life.used(Kind::Blob, &meta).await, Used::Aging);
-    assert_eq!(life.used(Kind::Result, &meta).await, Used::Dead);
+    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Aging);
+    assert_eq!(life.used(ObjectKind::Result, &meta).await, Used::Dead);
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(stats(&life).renewed, 1);
     store.age(&key, 2 * HOUR);
     let meta = store.head(&key).await.unwrap();
-    assert_eq!(life.used(Kind::Blob, &meta).await, Used::Dead);
-    assert!(!life.hold(Kind::Blob, &meta, HOUR).await.unwrap());
+    assert_eq!(life.used(ObjectKind::Blob, &meta).await, Used::Dead);
+    assert!(!life.ensure_alive(ObjectKind::Blob, &meta, HOUR).await.unwrap());
     assert_eq!(tasks.shut_down(GRACE).await, 0);
 }

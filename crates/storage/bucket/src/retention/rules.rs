@@ -7,7 +7,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{RetentionFinding, RetentionKind};
 use crate::{
-    keys::{Keys, Kind},
+    keys::{Keys, ObjectKind},
     lifetime::Policy,
     probe::{VERSION, VERSION_NAME},
 };
@@ -168,9 +168,13 @@ impl Rule {
         {
             return None;
         }
-        let given_up = expire_after.map(|after| Policy::clamped(after).deletable(Kind::Blob));
+        let deletable_after =
+            expire_after.map(|after| Policy::clamped(after).deletable(ObjectKind::Blob));
         let is_early = |action: &Action| {
-            action.days.zip(given_up).is_none_or(|(days, given_up)| DAY * days < given_up)
+            action
+                .days
+                .zip(deletable_after)
+                .is_none_or(|(days, deletable_after)| DAY * days < deletable_after)
         };
         let archives = self.transition.iter().filter(|action| {
             action.storage_class.as_deref().is_some_and(|class| ARCHIVE_CLASSES.contains(&class))

@@ -78,9 +78,12 @@ async fn range_reads_are_correct_and_fetch_only_a_part() {
             let end = (offset + limit).min(len);
             let read = read_all(blob).await.unwrap();
             assert!(read == bytes[offset..end], "{form:?}: {offset} {limit}");
-            let came = tier.bucket.stats().bytes_in - before;
+            let downloaded = tier.bucket.stats().bytes_in - before;
             if limit <= MIB && form != Form::Frame {
-                assert!(came < stored / 4, "{form:?}: {came} bytes for {limit} at {offset}");
+                assert!(
+                    downloaded < stored / 4,
+                    "{form:?}: {downloaded} bytes for {limit} at {offset}"
+                );
             }
         }
     }
@@ -182,7 +185,7 @@ async fn dropped_or_mismatched_upload_is_aborted() {
 
 /// Gives `tier` the object that `other` has for a blob.
 async fn replace_object(tier: &Tier, digest: Digest, other: &Tier) {
-    let key = tier.bucket.keys.entry(keys::Kind::Blob, &instance("main"), digest);
+    let key = tier.bucket.keys.entry(keys::ObjectKind::Blob, &instance("main"), digest);
     let object = other.memory.get(&key).await.unwrap().bytes().await.unwrap();
     tier.memory.put(&key, object.into()).await.unwrap();
 }

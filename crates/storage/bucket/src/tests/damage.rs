@@ -20,11 +20,11 @@ async fn read(tier: &Tier, digest: Digest, wanted: Wanted) -> Result<Bytes> {
 }
 
 async fn quarantined(tier: &Tier) -> usize {
-    let aside = tier.bucket.keys.meta("quarantine");
-    tier.memory.list(Some(&aside)).try_collect::<Vec<_>>().await.unwrap().len()
+    let quarantine = tier.bucket.keys.meta("quarantine");
+    tier.memory.list(Some(&quarantine)).try_collect::<Vec<_>>().await.unwrap().len()
 }
 
-fn key(tier: &Tier, kind: keys::Kind, digest: Digest) -> Path {
+fn key(tier: &Tier, kind: keys::ObjectKind, digest: Digest) -> Path {
     tier.bucket.keys.entry(kind, &instance("main"), digest)
 }
 
@@ -47,7 +47,7 @@ async fn damaged_blobs_are_quarantined_and_can_be_uploaded_again() {
                 let tier = tier(BucketSettings { compress, ..settings() });
                 let (digest, bytes) = if compress { text(len) } else { blob(len) };
                 put(&tier.cas, digest, &bytes).await;
-                damage(&tier, &key(&tier, keys::Kind::Blob, digest), at).await;
+                damage(&tier, &key(&tier, keys::ObjectKind::Blob, digest), at).await;
                 let what = format!("byte {at} of {len}, compress {compress}, {wanted:?}");
                 let first = read(&tier, digest, wanted).await;
                 assert!(matches!(first, Err(Error::Unavailable { .. })), "{what}: {first:?}");
@@ -71,7 +71,7 @@ async fn damage_in_one_chunk_does_not_harm_the_others() {
     let tier = tier(BucketSettings { compress: false, ..settings() });
     let (digest, bytes) = blob(20 << 20);
     put(&tier.cas, digest, &bytes).await;
-    damage(&tier, &key(&tier, keys::Kind::Blob, digest), 10 << 20).await;
+    damage(&tier, &key(&tier, keys::ObjectKind::Blob, digest), 10 << 20).await;
     let good = read(&tier, digest, Wanted::part(0, Some(8 << 20))).await.unwrap();
     assert!(good == bytes[..8 << 20]);
     let bad = read(&tier, digest, Wanted::part(9 << 20, Some(2 << 20))).await;
@@ -84,7 +84,7 @@ async fn damaged_results_are_quarantined() {
     let action = blob(10).0;
     let result = ActionResult { exit_code: 7, ..ActionResult::default() };
     tier.results.put(action, result.clone()).await.unwrap();
-    damage(&tier, &key(&tier, keys::Kind::Result, action), 40).await;
+    damage(&tier, &key(&tier, keys::ObjectKind::Result, action), 40).await;
     let first = tier.results.get(action).await;
     assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
     assert!(tier.results.get(action).await.unwrap().is_none());
@@ -96,24 +96,27 @@ async fn damaged_results_are_quarantined() {
 #[tokio::test]
 async fn truncated_or_swapped_objects_count_as_damaged() {
     let tier = tier(settings());
-    for (len, keep) in [(1000, 0), (1000, 10), (1000, 20), (20 << 20, 0), (20 << 20, 9 << 20)] {
+    for (len, cut_len) in [(1000, 0), (1000, 10), (1000, 20), (20 << 20, 0), (20 << 20, 9 << 20)] {
         let (digest, bytes) = blob(len);
         put(&tier.cas, digest, &bytes).await;
-        let key = key(&tier, keys::Kind::Blob, digest);
+        let key = key(&tier, keys::ObjectKind::Blob, digest);
         let object = tier.memory.get(&key).await.unwrap().bytes().await.unwrap();
-        tier.memory.put(&key, object.slice(..keep).into()).await.unwrap();
+        tier.memory.put(&key, object.slice(..cut_len).into()).await.unwrap();
         let first = read(&tier, digest, Wanted::ALL).await;
-        assert!(matches!(first, Err(Error::Unavailable { .. })), "{len} cut to {keep}: {first:?}");
+        assert!(
+            matches!(first, Err(Error::Unavailable { .. })),
+            "{len} cut to {cut_len}: {first:?}"
+        );
         let second = read(&tier, digest, Wanted::ALL).await;
-        assert!(matches!(second, Err(Error::Missing(_))), "{len} cut to {keep}: {second:?}");
+        assert!(matches!(second, Err(Error::Missing(_))), "{len} cut to {cut_len}: {second:?}");
     }
     for len in [1000, 20 << 20] {
         let (one, bytes) = blob(len);
         let (other, others) = blob(len);
         put(&tier.cas, one, &bytes).await;
         put(&tier.cas, other, &others).await;
-        let from = key(&tier, keys::Kind::Blob, one);
-        let to = key(&tier, keys::Kind::Blob, other);
+        let from = key(&tier, keys::ObjectKind::Blob, one);
+        let to = key(&tier, keys::ObjectKind::Blob, other);
         tier.memory.copy(&from, &to).await.unwrap();
         let first = read(&tier, other, Wanted::ALL).await;
         assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
@@ -125,7 +128,8 @@ async fn with_lost_bytes(len: usize, lost: std::ops::Range<u64>) -> (Tier, Diges
     let tier = tier(BucketSettings { compress: false, ..settings() });
     let (digest, bytes) = blob(len);
     put(&tier.cas, digest, &bytes).await;
-    tier.faulty.lose(&tier.memory.head(&key(&tier, keys::Kind::Blob, digest)).await.unwrap(), lost);
+    tier.faulty
+        .lose(&tier.memory.head(&key(&tier, keys::ObjectKind::Blob, digest)).await.unwrap(), lost);
     (tier, digest, bytes)
 }
 

@@ -99,12 +99,12 @@ async fn calls_are_unavailable_during_an_outage_and_then_recover() {
     tier.faulty.set(Faults { outage: true, ..Faults::default() });
     let began = Instant::now();
     let new = blob(5 << 20);
-    let asked = [digest, new.0];
+    let queried = [digest, new.0];
     let all = future::join5(
         tier.cas.get(digest, Wanted::ALL),
         tier.cas.get(big, Wanted::ALL),
         tier.cas.put(new.0, Source::from(new.1.clone())),
-        tier.cas.find_missing(&asked),
+        tier.cas.find_missing(&queried),
         tier.results.get(digest),
     );
     let (one, two, three, four, five) = all.await;

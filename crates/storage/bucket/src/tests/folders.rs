@@ -60,7 +60,7 @@ async fn removes_abandoned_partial_uploads_and_nothing_else() {
     bucket.group.shut_down(Duration::from_secs(60)).await;
     let (digest, bytes) = blob(100);
     put(&bucket.cas(&instance("")), digest, &bytes).await;
-    let key = bucket.keys.entry(keys::Kind::Blob, &instance(""), digest);
+    let key = bucket.keys.entry(keys::ObjectKind::Blob, &instance(""), digest);
     for _ in 0..2 {
         // As after kill -9, no destructor removes the file.
         std::mem::forget(bucket.objects().put_multipart(&key).await.unwrap());

@@ -119,7 +119,7 @@ async fn serves(server: Server) {
     assert!(read_all(part).await.unwrap() == bytes[10 << 20..][..1000]);
     assert!(later.stats().bytes_in < 4 << 20, "{:?}", later.stats());
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
-    damage_is_put_aside(&later).await;
+    damage_is_quarantined(&later).await;
 }
 
 async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
@@ -134,19 +134,19 @@ async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
     }
 }
 
-async fn damage_is_put_aside(bucket: &Arc<Bucket>) {
+async fn damage_is_quarantined(bucket: &Arc<Bucket>) {
     let cas = bucket.cas(&instance("damage"));
     let (digest, bytes) = blob(1000);
     let (other, _) = blob(1000);
     put(&cas, digest, &bytes).await;
-    let key = |digest| bucket.keys.entry(keys::Kind::Blob, &instance("damage"), digest);
+    let key = |digest| bucket.keys.entry(keys::ObjectKind::Blob, &instance("damage"), digest);
     bucket.store.copy(&key(digest), &key(other)).await.unwrap();
     let first = cas.get(other, Wanted::ALL).await;
     assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
     let second = cas.get(other, Wanted::ALL).await;
     assert!(matches!(second, Err(Error::Missing(_))), "{second:?}");
-    bucket.store.head(&bucket.keys.aside(&key(other))).await.unwrap();
-    let shard = bucket.keys.shard(digest.hash()[0], keys::Kind::Blob);
+    bucket.store.head(&bucket.keys.quarantine_key(&key(other))).await.unwrap();
+    let shard = bucket.keys.shard(digest.hash()[0], keys::ObjectKind::Blob);
     let listed: Vec<_> = bucket.store.list(shard).try_collect().await.unwrap();
     assert!(listed.iter().any(|meta| meta.location == key(digest)), "{listed:?}");
 }
@@ -181,7 +181,7 @@ async fn renews(server: Server) {
     let mut seen = Vec::new();
     for (digest, bytes) in &blobs {
         put(&cas, *digest, bytes).await;
-        let key = bucket.keys.entry(keys::Kind::Blob, &instance("renewed"), *digest);
+        let key = bucket.keys.entry(keys::ObjectKind::Blob, &instance("renewed"), *digest);
         seen.push(bucket.store.head(&key).await.unwrap());
     }
     // Timestamps have whole seconds, so wait for the next one. Use a new key each time: on Garage,
@@ -247,8 +247,8 @@ async fn refuses(server: Server, knows_keys: bool) {
     let settings = BucketSettings { location: "no-such-bucket".parse().unwrap(), ..good.clone() };
     let error = server.open(settings).await.unwrap_err();
     // Garage does not reveal whether a bucket exists to a client without access.
-    let is_told = matches!(error, BucketError::NoBucket { .. } | BucketError::Refused { .. });
-    assert!(is_told && error.to_string().contains("--bucket"), "{error}");
+    let is_expected = matches!(error, BucketError::NoBucket { .. } | BucketError::Refused { .. });
+    assert!(is_expected && error.to_string().contains("--bucket"), "{error}");
     if knows_keys {
         let error = open(good.clone(), "wrong").await.unwrap_err();
         assert!(matches!(error, BucketError::Refused { .. }), "{error}");

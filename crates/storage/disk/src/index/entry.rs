@@ -2,7 +2,7 @@
 
 use bbb_digest::{Digest, Function};
 
-use crate::layout::Kind;
+use crate::layout::FileKind;
 
 /// The assumed block size of the file system. File sizes are rounded up to it.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
@@ -23,12 +23,12 @@ pub(crate) struct InstanceId(pub(crate) u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub(crate) instance: InstanceId,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FileKind,
     pub(crate) digest: Digest,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct IndexEntry {
     hash: [u8; 32],
     /// The rest of hashes that are longer than 32 bytes.
     rest: Option<Box<[u8; 32]>>,
@@ -38,11 +38,11 @@ pub(super) struct Entry {
     instance: u32,
     pub(super) pins: u32,
     function: Function,
-    kind: Kind,
+    kind: FileKind,
     pub(super) flags: u8,
 }
 
-impl Entry {
+impl IndexEntry {
     pub(super) fn new(key: &Key) -> Self {
         let bytes = key.digest.hash();
         let mut hash = [0; 32];

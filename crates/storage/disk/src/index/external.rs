@@ -30,10 +30,10 @@ pub(super) struct ExternalEntries {
 struct ExternalEntry {
     bytes: u64,
     stamp: u64,
-    keeps: u32,
+    pins: u32,
     /// The owner has dropped the entry. It is removed with its last pin.
     is_gone: bool,
-    leave: RemoveCallback,
+    on_evict: RemoveCallback,
 }
 
 impl ExternalEntries {
@@ -66,13 +66,14 @@ impl Index {
     }
 
     /// Adds an external entry as the most recently used.
-    pub(crate) fn add_external(&mut self, bytes: u64, leave: RemoveCallback) -> ExternalId {
+    pub(crate) fn add_external(&mut self, bytes: u64, on_evict: RemoveCallback) -> ExternalId {
         self.clock += 1;
         self.used_bytes += bytes;
         let externals = &mut self.externals;
         externals.last += 1;
         externals.bytes += bytes;
-        let external = ExternalEntry { bytes, stamp: self.clock, keeps: 0, is_gone: false, leave };
+        let external =
+            ExternalEntry { bytes, stamp: self.clock, pins: 0, is_gone: false, on_evict };
         externals.all.insert(externals.last, external);
         externals.idle.insert(self.clock, externals.last);
         externals.last
@@ -96,7 +97,7 @@ impl Index {
         let is_there = self.touch_external(number);
         let ExternalEntries { all, idle, .. } = &mut self.externals;
         if let Some(external) = all.get_mut(&number) {
-            external.keeps += 1;
+            external.pins += 1;
             idle.remove(&external.stamp);
         }
         is_there
@@ -108,8 +109,8 @@ impl Index {
         self.touch_external(number);
         let ExternalEntries { all, idle, .. } = &mut self.externals;
         let external = all.get_mut(&number)?;
-        external.keeps = external.keeps.saturating_sub(1);
-        if external.keeps > 0 {
+        external.pins = external.pins.saturating_sub(1);
+        if external.pins > 0 {
             return None;
         }
         if !external.is_gone {
@@ -123,7 +124,7 @@ impl Index {
     /// the index lock.
     pub(crate) fn remove_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
         let external = self.externals.all.get_mut(&number)?;
-        if external.keeps > 0 {
+        if external.pins > 0 {
             external.is_gone = true;
             return None;
         }
@@ -134,10 +135,10 @@ impl Index {
     /// [`Self::release`].
     pub(super) fn take_external(&mut self) -> Option<(RemoveCallback, u64)> {
         let (_, number) = self.externals.idle.first_key_value()?;
-        let ExternalEntry { bytes, leave, .. } = self.externals.remove(*number)?;
+        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(*number)?;
         self.used_bytes -= bytes;
         self.reserved_bytes += bytes;
-        Some((leave, bytes))
+        Some((on_evict, bytes))
     }
 
     /// The count and total size of the external entries.
@@ -146,19 +147,19 @@ impl Index {
     }
 
     fn forget_external(&mut self, number: ExternalId) -> Option<RemoveCallback> {
-        let ExternalEntry { bytes, leave, .. } = self.externals.remove(number)?;
+        let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(number)?;
         self.used_bytes -= bytes;
-        Some(leave)
+        Some(on_evict)
     }
 }
 
 impl fmt::Debug for ExternalEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bytes, stamp, keeps, is_gone, leave: _ } = self;
+        let Self { bytes, stamp, pins, is_gone, on_evict: _ } = self;
         f.debug_struct("ExternalEntry")
             .field("bytes", bytes)
             .field("stamp", stamp)
-            .field("keeps", keeps)
+            .field("pins", pins)
             .field("is_gone", is_gone)
             .finish_non_exhaustive()
     }

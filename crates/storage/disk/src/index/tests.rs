@@ -10,7 +10,7 @@ use super::*;
 /// An item in the LRU order.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Thing {
-    Entry(Key),
+    IndexEntry(Key),
     ExternalEntry(ExternalId),
 }
 
@@ -71,8 +71,8 @@ enum Op {
     Evict,
     AddExternal(u16),
     UseExternal(u64),
-    Keep(u64),
-    Unkeep,
+    PinExternal(u64),
+    UnpinExternal,
     RemoveExternal(u64),
 }
 
@@ -90,8 +90,8 @@ fn ops() -> impl Strategy<Value = Op> {
         3 => Just(Op::Evict),
         2 => (0..30_000u16).prop_map(Op::AddExternal),
         2 => number.clone().prop_map(Op::UseExternal),
-        2 => number.clone().prop_map(Op::Keep),
-        2 => Just(Op::Unkeep),
+        2 => number.clone().prop_map(Op::PinExternal),
+        2 => Just(Op::UnpinExternal),
         1 => number.prop_map(Op::RemoveExternal),
     ]
 }
@@ -99,7 +99,7 @@ fn ops() -> impl Strategy<Value = Op> {
 /// Keys of all kinds and functions, some of which differ in one part alone.
 fn key(number: u8) -> Key {
     let function = Function::ALL[usize::from(number / 2) % Function::ALL.len()];
-    let kind = Kind::ALL[usize::from(number) % 3];
+    let kind = FileKind::ALL[usize::from(number) % 3];
     let instance = InstanceId(u32::from(number) % 2);
     Key { instance, kind, digest: Digest::of(function, b"the same bytes") }
 }
@@ -121,35 +121,35 @@ impl Pair {
                 let key = key(number);
                 let bytes = charge(size.into());
                 index.insert(&key, size.into(), true);
-                match model.position(Thing::Entry(key)) {
+                match model.position(Thing::IndexEntry(key)) {
                     Some(at) => {
                         model.touch(at);
                         model.things.last_mut().unwrap().1 = bytes;
                     }
-                    None => model.things.push((Thing::Entry(key), bytes)),
+                    None => model.things.push((Thing::IndexEntry(key), bytes)),
                 }
             }
             Op::Use(number) => {
                 let key = key(number);
-                let at = model.position(Thing::Entry(key));
+                let at = model.position(Thing::IndexEntry(key));
                 assert_eq!(index.use_entry(&key).is_some(), at.is_some());
                 at.into_iter().for_each(|at| model.touch(at));
             }
             Op::Remove(number) => {
                 let key = key(number);
-                let at = model.position(Thing::Entry(key));
+                let at = model.position(Thing::IndexEntry(key));
                 assert_eq!(index.remove(&key), at.is_some());
                 if let Some(at) = at {
                     model.things.remove(at);
                 }
-                model.pins.retain(|other| *other != Thing::Entry(key));
+                model.pins.retain(|other| *other != Thing::IndexEntry(key));
             }
             Op::Pin(number) => {
                 let key = key(number);
                 if let Some(known) = index.find(&key) {
                     index.pin(known.slot);
                     pinned.push((key, known.slot));
-                    model.pins.push(Thing::Entry(key));
+                    model.pins.push(Thing::IndexEntry(key));
                 }
             }
             Op::Unpin(number) => {
@@ -159,7 +159,7 @@ impl Pair {
                     index.unpin(slot);
                     // The pin may be on an entry that was removed, and the key's entry a newer one.
                     if index.find(&key).is_some_and(|known| known.slot == slot) {
-                        model.unpin(Thing::Entry(key));
+                        model.unpin(Thing::IndexEntry(key));
                     }
                 }
             }
@@ -174,10 +174,10 @@ impl Pair {
                 let left = Arc::clone(left);
                 let number = Arc::new(AtomicU64::default());
                 let own = Arc::clone(&number);
-                let leave = move || {
+                let on_evict = move || {
                     left.lock().unwrap().push(own.load(std::sync::atomic::Ordering::Relaxed));
                 };
-                let external = index.add_external(bytes.into(), Box::new(leave));
+                let external = index.add_external(bytes.into(), Box::new(on_evict));
                 number.store(external, std::sync::atomic::Ordering::Relaxed);
                 model.things.push((Thing::ExternalEntry(external), bytes.into()));
             }
@@ -187,7 +187,7 @@ impl Pair {
                 at.into_iter().for_each(|at| model.touch(at));
             }
             // A dropped external entry cannot be pinned again.
-            Op::Keep(number) if !model.gone.contains(&number) => {
+            Op::PinExternal(number) if !model.gone.contains(&number) => {
                 let at = model.position(Thing::ExternalEntry(number));
                 assert_eq!(index.pin_external(number), at.is_some());
                 if let Some(at) = at {
@@ -195,12 +195,12 @@ impl Pair {
                     model.pins.push(Thing::ExternalEntry(number));
                 }
             }
-            Op::Unkeep => {
-                let kept = model.pins.iter().find_map(|thing| match thing {
+            Op::UnpinExternal => {
+                let entry_pin = model.pins.iter().find_map(|thing| match thing {
                     Thing::ExternalEntry(number) => Some(*number),
-                    Thing::Entry(_) => None,
+                    Thing::IndexEntry(_) => None,
                 });
-                if let Some(number) = kept {
+                if let Some(number) = entry_pin {
                     index.unpin_external(number);
                     model.unpin(Thing::ExternalEntry(number));
                     let at = model.position(Thing::ExternalEntry(number)).unwrap();
@@ -220,11 +220,11 @@ impl Pair {
                     None => {}
                 }
             }
-            _ => self.room(op),
+            _ => self.apply_space_op(op),
         }
     }
 
-    fn room(&mut self, op: Op) {
+    fn apply_space_op(&mut self, op: Op) {
         let Self { index, model, left, .. } = self;
         match op {
             Op::Reserve(bytes) => {
@@ -238,9 +238,9 @@ impl Pair {
             }
             Op::Evict => {
                 let victim = index.take_victim().map(|Victim { what, bytes }| match what {
-                    VictimKind::File(key) => (Thing::Entry(key), bytes),
-                    VictimKind::ExternalEntry(leave) => {
-                        leave();
+                    VictimKind::File(key) => (Thing::IndexEntry(key), bytes),
+                    VictimKind::ExternalEntry(on_evict) => {
+                        on_evict();
                         (Thing::ExternalEntry(left.lock().unwrap().pop().unwrap()), bytes)
                     }
                 });
@@ -264,15 +264,15 @@ proptest! {
             let Pair { index, model, .. } = &pair;
             prop_assert_eq!(index.taken_bytes(), model.taken_bytes());
             prop_assert_eq!(index.externals(), model.externals());
-            let counted: u64 = Kind::ALL.iter().map(|kind| index.count(*kind)).sum();
+            let counted: u64 = FileKind::ALL.iter().map(|kind| index.count(*kind)).sum();
             prop_assert_eq!(counted + model.externals().0, model.things.len() as u64);
         }
         let Pair { index, model, .. } = pair;
         let mut listed: Vec<_> = (0..index.slots()).filter_map(|slot| index.at(slot)).collect();
         listed.sort_by_key(|(_, stamp, ..)| *stamp);
         let listed: Vec<_> =
-            listed.into_iter().map(|(key, _, bytes, _)| (Thing::Entry(key), bytes)).collect();
-        let is_entry = |(thing, _): &(Thing, u64)| matches!(thing, Thing::Entry(_));
+            listed.into_iter().map(|(key, _, bytes, _)| (Thing::IndexEntry(key), bytes)).collect();
+        let is_entry = |(thing, _): &(Thing, u64)| matches!(thing, Thing::IndexEntry(_));
         let entries: Vec<_> = model.things.into_iter().filter(is_entry).collect();
         prop_assert_eq!(listed, entries);
     }
@@ -293,14 +293,14 @@ fn scanned_files_rank_between_snapshot_entries_and_new_uses() {
         digest: Digest::of(Function::Sha256, text),
     };
     let mut index = Index::new(1 << 30);
-    let remembered = key(Kind::Blob, b"remembered");
+    let remembered = key(FileKind::Blob, b"remembered");
     index.expect(1, 4096);
     let opened_at = index.opened();
-    let used = key(Kind::Result, b"used");
+    let used = key(FileKind::Result, b"used");
     index.insert(&used, 1, true);
     index.insert_from_snapshot(&remembered, 1);
-    let blob = key(Kind::Blob, b"found");
-    let result = key(Kind::Result, b"found");
+    let blob = key(FileKind::Blob, b"found");
+    let result = key(FileKind::Result, b"found");
     index.adopt(&blob, 1, true, opened_at);
     index.adopt(&result, 1, true, opened_at);
     for expected in [remembered, result, blob, used] {
@@ -312,7 +312,7 @@ fn scanned_files_rank_between_snapshot_entries_and_new_uses() {
 fn snapshot_bytes_count_until_loaded_or_abandoned() {
     let key = |text: &[u8]| Key {
         instance: InstanceId(0),
-        kind: Kind::Blob,
+        kind: FileKind::Blob,
         digest: Digest::of(Function::Sha256, text),
     };
     let mut index = Index::new(10 * BLOCK_BYTES);
@@ -334,6 +334,6 @@ fn snapshot_bytes_count_until_loaded_or_abandoned() {
 /// Checks the size of the struct, without allocator overhead.
 #[test]
 fn a_million_entries_take_little_memory() {
-    let entry = size_of::<Entry>();
+    let entry = size_of::<IndexEntry>();
     assert!(entry <= 72, "{entry} bytes");
 }

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reopened_journal_lists_its_entries_in_order() {
+    fn reopened_queue_lists_its_entries_in_order() {
         let dir = TempDir::new().unwrap();
         let open = || QueueFolder::open(dir.path().join("queue")).unwrap();
         let (folder, found) = open();

@@ -56,8 +56,8 @@ async fn serves_before_the_scan_ends_without_a_snapshot() {
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.disk.stats().blobs, 0);
     let absent = Digest::of(Function::Sha256, b"absent");
-    let asked = [there[0], absent, there[1]];
-    assert_eq!(store.cas().find_missing(&asked).await.unwrap(), [absent]);
+    let queried = [there[0], absent, there[1]];
+    assert_eq!(store.cas().find_missing(&queried).await.unwrap(), [absent]);
     assert!(store.reads(there[2]).await);
     assert!(!store.reads(absent).await);
     assert!(store.results().get(there[0]).await.unwrap().is_some());
@@ -161,7 +161,7 @@ async fn snapshot_entries_without_files_are_removed() {
     let unasked = store.put(100).await;
     let there = store.put(100).await;
     for digest in [gone, unasked] {
-        fs::remove_file(store.path(Kind::Blob, digest)).unwrap();
+        fs::remove_file(store.path(FileKind::Blob, digest)).unwrap();
     }
     store.close().await;
     let store = Store::open(dir.path(), 1 << 30);
@@ -178,12 +178,12 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
     let store = Store::open(dir.path(), 1 << 30);
     let good = store.put(2 << 20).await;
     let bad = store.put(2 << 20).await;
-    let asked = store.put(70_000).await;
+    let queried = store.put(70_000).await;
     let action = Digest::of(Function::Sha256, b"action");
     store.results().put(action, ActionResult::default()).await.unwrap();
     store.disk.write_snapshot().unwrap();
-    for digest in [bad, asked] {
-        change_unseen(&store.path(Kind::Blob, digest));
+    for digest in [bad, queried] {
+        change_unseen(&store.path(FileKind::Blob, digest));
     }
     store.kill().await;
     pretend_another_boot(dir.path());
@@ -192,7 +192,7 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
     Store::open(dir.path(), 1 << 30).kill().await;
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.cas().find_missing(&[good, bad]).await.unwrap(), [bad]);
-    assert!(!store.reads(asked).await);
+    assert!(!store.reads(queried).await);
     assert!(store.reads(good).await);
     assert!(store.results().get(action).await.unwrap().is_some());
     assert_eq!(store.disk.stats().damaged, 2);
@@ -201,7 +201,7 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
 
     let store = Store::open(dir.path(), 1 << 30);
     assert_eq!(store.disk.mtime, mtime, "the same boot needs no second check");
-    let metadata = fs::metadata(store.path(Kind::Blob, good)).unwrap();
+    let metadata = fs::metadata(store.path(FileKind::Blob, good)).unwrap();
     assert!(file::is_sealed(&metadata, 2 << 20, mtime));
     store.close().await;
     pretend_another_boot(dir.path());
@@ -226,7 +226,7 @@ async fn inputs_keep_their_time_and_are_hashed_after_each_machine_crash() {
             assert!(store.reads(digest).await);
             assert_eq!(link.metadata().unwrap().modified().unwrap(), input_mtime());
         }
-        change_unseen(&store.path(Kind::Blob, bad));
+        change_unseen(&store.path(FileKind::Blob, bad));
         store.kill().await;
         pretend_another_boot(dir.path());
         store = Store::open(dir.path(), 1 << 30);

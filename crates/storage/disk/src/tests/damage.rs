@@ -18,7 +18,7 @@ fn open_without_tasks(dir: &TempDir) -> Store {
 
 async fn put_and_lose(store: &Store, len: usize) -> Digest {
     let digest = store.put(len).await;
-    change_unseen(&store.path(Kind::Blob, digest));
+    change_unseen(&store.path(FileKind::Blob, digest));
     digest
 }
 

@@ -25,7 +25,7 @@ async fn evicts_the_least_recently_used_first() {
     }
     for digest in &digests[2..6] {
         assert!(!store.is_there(*digest).await);
-        assert!(!store.path(Kind::Blob, *digest).exists());
+        assert!(!store.path(FileKind::Blob, *digest).exists());
     }
 }
 
@@ -76,7 +76,7 @@ async fn returns_full_rather_than_evicting_pinned_blobs() {
         store.put(300 * KIB as usize).await;
         assert!(store.disk.stats().taken_bytes <= 1000 * KIB);
     }
-    assert!(store.path(Kind::Blob, in_use).exists());
+    assert!(store.path(FileKind::Blob, in_use).exists());
     let bytes = conformance::data(500 * KIB as usize);
     let digest = Digest::of(Function::Sha256, &bytes);
     let put = store.cas().put(digest, bytes.clone().into()).await;
@@ -160,7 +160,7 @@ async fn blob_stored_again_during_its_eviction_survives() {
     store.cas().put(back, bytes.into()).await.unwrap();
     store.disk.remove_victims(victims);
     assert!(store.is_there(back).await && store.reads(back).await);
-    assert!(!store.is_there(gone).await && !store.path(Kind::Blob, gone).exists());
+    assert!(!store.is_there(gone).await && !store.path(FileKind::Blob, gone).exists());
     assert_eq!(store.disk.stats().taken_bytes, index::charge(70_000));
 }
 
@@ -299,11 +299,11 @@ async fn run(ops: Vec<Op>) {
         }
         assert!(store.disk.stats().taken_bytes <= limit_bytes);
         for (digest, _) in &pins {
-            assert!(store.path(Kind::Blob, *digest).exists(), "what is in use went");
+            assert!(store.path(FileKind::Blob, *digest).exists(), "what is in use went");
         }
         // Check from newest to oldest, so that a concurrent eviction cannot appear out of order.
         let is_left: Vec<bool> =
-            used.iter().rev().map(|digest| store.path(Kind::Blob, *digest).exists()).collect();
+            used.iter().rev().map(|digest| store.path(FileKind::Blob, *digest).exists()).collect();
         if !was_pinned {
             assert!(is_left.is_sorted_by(|newer, older| newer >= older), "{is_left:?}");
         }

@@ -10,19 +10,19 @@ const KIB: u64 = 1 << 10;
 impl Store {
     /// Adds an external entry. Returns it with a count of the calls of its removal callback.
     async fn add_external(&self, bytes: u64) -> (ExternalEntry, Arc<AtomicU32>) {
-        let told = Arc::new(AtomicU32::default());
-        let leave = {
-            let told = Arc::clone(&told);
+        let evicted = Arc::new(AtomicU32::default());
+        let on_evict = {
+            let evicted = Arc::clone(&evicted);
             move || {
-                told.fetch_add(1, Ordering::Relaxed);
+                evicted.fetch_add(1, Ordering::Relaxed);
             }
         };
-        (self.disk.external_entries().take(bytes, Box::new(leave)).await.unwrap(), told)
+        (self.disk.external_entries().take(bytes, Box::new(on_evict)).await.unwrap(), evicted)
     }
 }
 
-fn count(told: &AtomicU32) -> u32 {
-    told.load(Ordering::Relaxed)
+fn count(evicted: &AtomicU32) -> u32 {
+    evicted.load(Ordering::Relaxed)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,21 +31,23 @@ async fn external_entries_and_blobs_share_one_lru_order() {
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     store.until_complete().await;
     let oldest = store.put(100 * KIB as usize).await;
-    let (old, told_old) = store.add_external(100 * KIB).await;
+    let (old, old_evicted) = store.add_external(100 * KIB).await;
     let blob = store.put(100 * KIB as usize).await;
-    let (used, told_used) = store.add_external(100 * KIB).await;
+    let (used, used_evicted) = store.add_external(100 * KIB).await;
     let newest = store.put(100 * KIB as usize).await;
     used.used();
     let _reservation = store.disk.reserve(700 * KIB).await.unwrap();
-    assert!(!store.is_there(oldest).await && count(&told_old) == 1);
-    assert!(store.is_there(blob).await && store.is_there(newest).await && count(&told_used) == 0);
-    assert!(old.keep().is_none(), "it was told to leave");
+    assert!(!store.is_there(oldest).await && count(&old_evicted) == 1);
+    assert!(
+        store.is_there(blob).await && store.is_there(newest).await && count(&used_evicted) == 0
+    );
+    assert!(old.keep().is_none(), "it was evicted");
     let stats = store.disk.stats();
     assert_eq!((stats.externals, stats.external_bytes), (1, 100 * KIB));
     assert_eq!(stats.taken_bytes, 1000 * KIB);
     // Both blobs have been used since.
     let _more = store.disk.reserve(100 * KIB).await.unwrap();
-    assert_eq!(count(&told_used), 1);
+    assert_eq!(count(&used_evicted), 1);
     drop((old, used));
     let stats = store.disk.stats();
     assert_eq!((stats.taken_bytes, stats.externals), (1000 * KIB, 0), "it was given back once");
@@ -56,23 +58,23 @@ async fn external_entry_is_charged_in_blocks_and_released_on_drop() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let (nothing, _) = store.add_external(0).await;
-    let (little, told) = store.add_external(5000).await;
+    let (small, evicted) = store.add_external(5000).await;
     assert_eq!(store.disk.stats().taken_bytes, 12 * KIB);
-    let kept = little.keep().unwrap();
-    drop(little);
+    let entry_pin = small.keep().unwrap();
+    drop(small);
     drop(nothing);
     assert_eq!(store.disk.stats().taken_bytes, 8 * KIB, "someone keeps it");
     assert!(matches!(store.disk.reserve(1000 * KIB).await, Err(Error::Full { .. })));
-    drop(kept);
-    assert_eq!((store.disk.stats().taken_bytes, count(&told)), (0, 0));
+    drop(entry_pin);
+    assert_eq!((store.disk.stats().taken_bytes, count(&evicted)), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
-    let (external_entry, told) = store.add_external(600 * KIB).await;
-    let kept = [external_entry.keep().unwrap(), external_entry.keep().unwrap()];
+    let (external_entry, evicted) = store.add_external(600 * KIB).await;
+    let entry_pin = [external_entry.keep().unwrap(), external_entry.keep().unwrap()];
     for _ in 0..10 {
         store.put(300 * KIB as usize).await;
     }
@@ -80,13 +82,13 @@ async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
     assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
     let too_large = store.disk.external_entries().take(1001 * KIB, Box::new(|| {})).await;
     assert!(matches!(too_large, Err(Error::Full { .. })), "{too_large:?}");
-    let [first, last] = kept;
+    let [first, last] = entry_pin;
     drop(first);
     let full = store.disk.external_entries().take(500 * KIB, Box::new(|| {})).await;
-    assert!(matches!(full, Err(Error::Full { .. })) && count(&told) == 0, "{full:?}");
+    assert!(matches!(full, Err(Error::Full { .. })) && count(&evicted) == 0, "{full:?}");
     drop(last);
     let (_other, _) = store.add_external(500 * KIB).await;
-    assert_eq!(count(&told), 1);
+    assert_eq!(count(&evicted), 1);
 }
 
 /// The entry pins blobs, as a staged tree does. After its eviction they become evictable at their
@@ -105,24 +107,24 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
         pinned.push(digest);
     }
     let gone = Arc::new(Mutex::new(Some(pins)));
-    let leave = Arc::clone(&gone);
+    let on_evict = Arc::clone(&gone);
     let external_entries = store.disk.external_entries();
-    let leave = Box::new(move || drop(leave.lock().unwrap().take()));
-    let external_entry = external_entries.take(4 * KIB, leave).await.unwrap();
+    let on_evict = Box::new(move || drop(on_evict.lock().unwrap().take()));
+    let external_entry = external_entries.take(4 * KIB, on_evict).await.unwrap();
     let newer = store.put(100 * KIB as usize).await;
-    let kept = external_entry.keep().unwrap();
+    let entry_pin = external_entry.keep().unwrap();
     let reserved = store.disk.reserve(500 * KIB).await.unwrap();
     assert!(!store.is_there(newer).await, "all that is older is in use");
     assert!(store.disk.reserve(100 * KIB).await.is_err());
     for digest in &pinned {
-        assert!(store.path(Kind::Blob, *digest).exists());
+        assert!(store.path(FileKind::Blob, *digest).exists());
     }
-    drop((kept, reserved));
+    drop((entry_pin, reserved));
     let newest = store.put(100 * KIB as usize).await;
     let _reserved = store.disk.reserve(700 * KIB).await.unwrap();
     assert!(gone.lock().unwrap().is_none());
     let left: Vec<bool> =
-        pinned.iter().map(|digest| store.path(Kind::Blob, *digest).exists()).collect();
+        pinned.iter().map(|digest| store.path(FileKind::Blob, *digest).exists()).collect();
     assert_eq!(left, [false, false, true, true]);
     assert!(store.is_there(newest).await);
 }
@@ -132,9 +134,9 @@ async fn removal_callback_may_panic_or_use_the_store() {
     let dir = TempDir::new().unwrap();
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let external_entries = store.disk.external_entries();
-    let panics = Box::new(|| panic!("told to leave"));
+    let panics = Box::new(|| panic!("the eviction callback panics"));
     let _panics = external_entries.take(400 * KIB, panics).await.unwrap();
-    let (other, told) = store.add_external(100 * KIB).await;
+    let (other, evicted) = store.add_external(100 * KIB).await;
     // This callback locks the index, both directly and by dropping a `ExternalEntry`.
     let disk = Arc::clone(&store.disk);
     let _uses = external_entries
@@ -143,7 +145,7 @@ async fn removal_callback_may_panic_or_use_the_store() {
         .unwrap();
     let reserved = store.disk.reserve(1000 * KIB).await.unwrap();
     assert_eq!(store.disk.stats().taken_bytes, 1000 * KIB);
-    assert_eq!(count(&told), 1);
+    assert_eq!(count(&evicted), 1);
     drop(reserved);
     store.put(900 * KIB as usize).await;
 }
@@ -156,9 +158,9 @@ async fn dropping_an_external_entry_releases_its_pins() {
     let pin = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
     let external_entry =
         store.disk.external_entries().take(1, Box::new(move || drop(pin))).await.unwrap();
-    let kept = external_entry.keep().unwrap();
+    let entry_pin = external_entry.keep().unwrap();
     drop(external_entry);
-    drop(kept);
+    drop(entry_pin);
     store.disk.reserve(1000 * KIB).await.unwrap();
     assert!(!store.is_there(digest).await, "its pin is gone");
 }
@@ -177,15 +179,15 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
             let mut before = None;
             for round in 0..40 {
                 let gone = Arc::clone(&gone);
-                let leave = move || {
+                let on_evict = move || {
                     gone.fetch_add(1, Ordering::Relaxed);
                 };
-                let taken = store.disk.external_entries().take(64 * KIB, Box::new(leave)).await;
+                let taken = store.disk.external_entries().take(64 * KIB, Box::new(on_evict)).await;
                 let external_entry = taken.unwrap();
                 there.fetch_add(1, Ordering::Relaxed);
-                let kept = external_entry.keep();
+                let entry_pin = external_entry.keep();
                 store.put(((number + round) % 10 * 10 * KIB) as usize + 1).await;
-                drop(kept);
+                drop(entry_pin);
                 external_entry.used();
                 // Some entries are dropped by their owner, and others stay until they are evicted.
                 if round % 2 == 0 {
@@ -224,18 +226,18 @@ async fn reservation_grows_and_shrinks() {
     let external_entries = store.disk.external_entries();
     assert_eq!(external_entries.limit_bytes(), 1000 * KIB);
     let blob = store.put(300 * KIB as usize).await;
-    let mut held = external_entries.reserve(600 * KIB).await.unwrap();
-    held.absorb(external_entries.reserve(100 * KIB).await.unwrap());
-    assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (700 * KIB, 1000 * KIB));
+    let mut reservation = external_entries.reserve(600 * KIB).await.unwrap();
+    reservation.absorb(external_entries.reserve(100 * KIB).await.unwrap());
+    assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (700 * KIB, 1000 * KIB));
     assert!(store.is_there(blob).await);
-    held.give_back(200 * KIB);
-    assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
-    held.absorb(external_entries.reserve(500 * KIB).await.unwrap());
+    reservation.give_back(200 * KIB);
+    assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
+    reservation.absorb(external_entries.reserve(500 * KIB).await.unwrap());
     assert!(!store.is_there(blob).await, "it has made room");
     assert!(matches!(external_entries.reserve(1).await, Err(Error::Full { .. })));
-    held.give_back(u64::MAX);
-    assert_eq!((held.bytes(), store.disk.stats().taken_bytes), (0, 0));
-    drop(held);
+    reservation.give_back(u64::MAX);
+    assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (0, 0));
+    drop(reservation);
     assert_eq!(store.disk.stats().taken_bytes, 0);
 }
 
@@ -247,15 +249,15 @@ async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
     store.until_complete().await;
     let (leaves, mut leaving) = tokio::sync::mpsc::unbounded_channel();
     let (release, may_go) = std::sync::mpsc::channel();
-    let leave = move || {
+    let on_evict = move || {
         leaves.send(()).unwrap();
         may_go.recv().unwrap();
     };
     let _external_entry =
-        store.disk.external_entries().take(800 * KIB, Box::new(leave)).await.unwrap();
+        store.disk.external_entries().take(800 * KIB, Box::new(on_evict)).await.unwrap();
     tokio::select! {
-        given_up = store.disk.reserve(500 * KIB) => panic!("{given_up:?}"),
-        told = leaving.recv() => told.unwrap(),
+        outcome = store.disk.reserve(500 * KIB) => panic!("{outcome:?}"),
+        evicted = leaving.recv() => evicted.unwrap(),
     }
     let mut other = std::pin::pin!(store.disk.reserve(500 * KIB));
     let early = tokio::time::timeout(Duration::from_millis(50), other.as_mut()).await;

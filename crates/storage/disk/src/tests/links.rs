@@ -42,7 +42,7 @@ async fn a_damaged_file_is_never_linked() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let files = store.disk.local_files(&InstanceName::default());
-    for (kind, executable) in [(Kind::Blob, false), (Kind::Executable, true)] {
+    for (kind, executable) in [(FileKind::Blob, false), (FileKind::Executable, true)] {
         let digest = store.put(100).await;
         let file = files.pin(digest, executable).await.unwrap();
         let path = store.path(kind, digest);
@@ -62,7 +62,7 @@ async fn a_damaged_blob_is_never_made_an_executable() {
     let store = Store::open(dir.path(), 1 << 30);
     let files = store.disk.local_files(&InstanceName::default());
     let digest = store.put(100).await;
-    let path = store.path(Kind::Blob, digest);
+    let path = store.path(FileKind::Blob, digest);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     // Same length, other content.
     fs::write(&path, [1; 100]).unwrap();
@@ -76,7 +76,7 @@ async fn file_at_the_link_limit_is_replaced_by_a_copy() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let digest = store.put(100).await;
-    let path = store.path(Kind::Blob, digest);
+    let path = store.path(FileKind::Blob, digest);
     let scratch = store.disk.scratch();
     let full_at =
         (0..70_000).find(|number| fs::hard_link(&path, scratch.join(number.to_string())).is_err());
@@ -108,7 +108,7 @@ async fn a_file_is_taken_over_without_a_copy_unless_it_has_other_links() {
         let inode = path.metadata().unwrap().ino();
         let file = bbb_store::HashedFile::hash(Function::Sha256, &path).unwrap();
         store.cas().put(digest, file.into()).await.unwrap();
-        let stored = store.path(Kind::Blob, digest).metadata().unwrap();
+        let stored = store.path(FileKind::Blob, digest).metadata().unwrap();
         assert_eq!(stored.ino() == inode, !other_links);
         assert_eq!(stored.permissions().mode() & 0o7777, 0o444);
         if other_links {
@@ -140,7 +140,7 @@ async fn link_succeeds_while_the_file_is_being_replaced() {
     let digest = store.put(100).await;
     let file = store.disk.local_files(&InstanceName::default()).pin(digest, false).await.unwrap();
     // Simulates concurrent puts, each of which renames its own file to the same path.
-    let path = store.path(Kind::Blob, digest);
+    let path = store.path(FileKind::Blob, digest);
     let replacing = tokio::task::spawn_blocking({
         let disk = Arc::clone(&store.disk);
         let path = path.clone();
@@ -148,7 +148,7 @@ async fn link_succeeds_while_the_file_is_being_replaced() {
             for at in 0..500 {
                 let copy = disk.scratch().join(format!("copy-{at}"));
                 fs::copy(&path, &copy).unwrap();
-                file::seal(&fs::File::open(&copy).unwrap(), Kind::Blob, disk.mtime).unwrap();
+                file::seal(&fs::File::open(&copy).unwrap(), FileKind::Blob, disk.mtime).unwrap();
                 let _path_lock = disk.path_lock(digest);
                 fs::rename(&copy, &path).unwrap();
             }

@@ -24,15 +24,15 @@ fn replace_while_read(spoil: fn(&Path)) -> [Option<u8>; 2] {
         let action = Digest::of(Function::Sha256, ACTION);
         let results = store.results();
         results.put(action, result(1)).await.unwrap();
-        spoil(&store.path(Kind::Result, action));
+        spoil(&store.path(FileKind::Result, action));
         store.disk.results.clear();
         let byte = |found: Result<Option<Arc<ActionResult>>>| {
             found.unwrap().map(|result| result.stdout_raw[0])
         };
-        let held = one_thread::occupy_thread();
+        let occupied = one_thread::occupy_thread();
         let mut reading = results.get(action);
         assert!(futures::poll!(&mut reading).is_pending());
-        drop(held);
+        drop(occupied);
         results.put(action, result(2)).await.unwrap();
         [byte(reading.await), byte(results.get(action).await)]
     })

@@ -38,8 +38,8 @@ impl Fixture {
     }
 
     fn take_away(&self, digest: Digest) {
-        fs::remove_file(self.store.path(Kind::Blob, digest)).unwrap();
-        let key = index::Key { instance: InstanceId(0), kind: Kind::Blob, digest };
+        fs::remove_file(self.store.path(FileKind::Blob, digest)).unwrap();
+        let key = index::Key { instance: InstanceId(0), kind: FileKind::Blob, digest };
         assert!(self.store.disk.index().remove(&key));
         self.store.disk.forget_in_memory(&key);
     }
@@ -256,8 +256,8 @@ async fn results_are_evicted_before_their_blobs() {
         let has = |kind, digest| {
             index.find(&index::Key { instance: InstanceId(0), kind, digest }).is_some()
         };
-        let has_result = has(Kind::Result, action);
-        let has_blob = has(Kind::Blob, digest);
+        let has_result = has(FileKind::Result, action);
+        let has_blob = has(FileKind::Blob, digest);
         assert!(has_blob || !has_result, "a result has outlived its blob");
         served += usize::from(has_result);
     }

@@ -40,10 +40,10 @@ pub(super) fn encode(name: &EntryName, parts: &[Part]) -> Result<Bytes> {
     let message =
         reapi::ActionResult { output_files: files.collect(), ..reapi::ActionResult::default() };
     let plain = message.encode_to_vec();
-    let packed = zstd::encode_bytes(&plain)
+    let compressed = zstd::encode_bytes(&plain)
         .map_err(|error| Error::unavailable("compressing a log journal entry", error))?;
     let mut rest = (plain.len() as u32).to_le_bytes().to_vec();
-    rest.extend_from_slice(&packed);
+    rest.extend_from_slice(&compressed);
     Ok([MAGIC, checksum(name, &rest).as_bytes(), &rest].concat().into())
 }
 
@@ -58,12 +58,12 @@ pub(super) fn decode(name: &EntryName, entry: &[u8]) -> io::Result<Vec<Part>> {
     if checksum(name, rest).as_bytes() != sum {
         return Err(bad("has a wrong checksum"));
     }
-    let (len, packed) = rest.split_first_chunk().ok_or_else(|| bad("is too short"))?;
+    let (len, compressed) = rest.split_first_chunk().ok_or_else(|| bad("is too short"))?;
     let len = u32::from_le_bytes(*len);
     if u64::from(len) > MAX_ENTRY_BYTES {
         return Err(bad("is too long"));
     }
-    let message = reapi::ActionResult::decode(zstd::decode_bytes(packed, len as usize)?)
+    let message = reapi::ActionResult::decode(zstd::decode_bytes(compressed, len as usize)?)
         .map_err(io::Error::other)?;
     let parts = message.output_files.into_iter().map(part);
     parts.collect::<Option<_>>().ok_or_else(|| bad("has an invalid log name"))

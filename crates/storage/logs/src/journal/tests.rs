@@ -1,3 +1,5 @@
+//! Tests of the journal of live logs and of its stores.
+
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket::{Bucket, BucketSettings, Objects};

@@ -13,11 +13,11 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
 /// Returns once earlier work has ended. A batch thread that is still running would take new jobs out of turn.
 #[must_use]
 pub fn occupy_thread() -> mpsc::Sender<()> {
-    let (release, held) = mpsc::channel();
+    let (release, released) = mpsc::channel();
     let (running, has_started) = mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || {
         drop(running);
-        held.recv()
+        released.recv()
     });
     let _closed = has_started.recv();
     release

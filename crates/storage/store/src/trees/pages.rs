@@ -9,7 +9,7 @@ use super::{Trees, memory::Reservation};
 
 /// The encoded pages of a whole tree, which depend on nothing but its digest.
 #[derive(Debug)]
-pub struct KeptPages {
+pub struct CachedPages {
     /// The pages, in order.
     pub pages: Vec<Bytes>,
     /// The directories in them. The store may have lost some since.
@@ -19,7 +19,7 @@ pub struct KeptPages {
 
 impl Trees {
     /// The pages that were kept for `root`. Counts as a use of the cached tree.
-    pub fn kept_pages(&self, root: Digest) -> Option<Arc<KeptPages>> {
+    pub fn kept_pages(&self, root: Digest) -> Option<Arc<CachedPages>> {
         self.cache.index.find_and_retain(&self.instance, root)?;
         self.cache.index.pages(&self.instance, root)
     }
@@ -33,8 +33,8 @@ impl Trees {
     /// Keeps pages from [`Self::charge_page`] until `root` is evicted, if there is memory for the list of their directories.
     pub async fn keep_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
         if let Some(memory) = self.reserve_now(size_of_val(&*directories)).await {
-            let kept = KeptPages { pages, directories, _directories_memory: memory };
-            self.cache.index.keep_pages(&self.instance, root, Arc::new(kept));
+            let cached = CachedPages { pages, directories, _directories_memory: memory };
+            self.cache.index.keep_pages(&self.instance, root, Arc::new(cached));
         }
     }
 

@@ -105,19 +105,19 @@ impl Trees {
         if !unseen(&subtree) {
             return Ok(true);
         }
-        let asked = children_first(
+        let to_check = children_first(
             subtree,
             |subtree| subtree.digest(),
             |subtree| subtree.below().map(|(_, below)| below).filter(unseen),
         );
-        let blobs = asked.iter().flat_map(|subtree| {
+        let blobs = to_check.iter().flat_map(|subtree| {
             let files = subtree.directory().files.iter().map(|file| file.digest);
             std::iter::once(subtree.digest()).chain(files)
         });
         if !self.absent(Box::new(blobs)).await?.is_empty() {
             return Ok(false);
         }
-        for subtree in asked {
+        for subtree in to_check {
             // A subtree's confirmation is only as recent as its oldest descendant's.
             let below = subtree.below().map(|(_, below)| below.seen());
             subtree.set_seen(below.fold(now, u64::min));

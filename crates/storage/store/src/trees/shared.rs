@@ -10,7 +10,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 
-use super::{KeptPages, Subtree};
+use super::{CachedPages, Subtree};
 
 /// Includes the instance name, to keep instances isolated.
 type Key = (InstanceName, Digest);
@@ -20,11 +20,11 @@ pub(super) const INDEX_ENTRY_BYTES: u64 = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct SubtreeIndex {
-    state: Mutex<State>,
+    state: Mutex<TreeIndexState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct TreeIndexState {
     entries: HashMap<Key, IndexEntry>,
     /// The retained roots, least recently used first.
     order: BTreeMap<u64, Key>,
@@ -44,7 +44,7 @@ struct Retained {
     subtree: Arc<Subtree>,
     last_used: u64,
     /// The answer to `GetTree`, if it was asked for.
-    pages: Option<Arc<KeptPages>>,
+    pages: Option<Arc<CachedPages>>,
 }
 
 // Dropping a subtree takes the lock, so no method may drop one while holding it.
@@ -74,12 +74,17 @@ impl SubtreeIndex {
     }
 
     /// The pages of a retained root.
-    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<KeptPages>> {
+    pub(super) fn pages(&self, instance: &InstanceName, root: Digest) -> Option<Arc<CachedPages>> {
         self.state().entries.get(&(instance.clone(), root))?.retained.as_ref()?.pages.clone()
     }
 
     /// Stores the pages of a root, if it is still retained.
-    pub(super) fn keep_pages(&self, instance: &InstanceName, root: Digest, pages: Arc<KeptPages>) {
+    pub(super) fn keep_pages(
+        &self,
+        instance: &InstanceName,
+        root: Digest,
+        pages: Arc<CachedPages>,
+    ) {
         let mut state = self.state();
         let entry = state.entries.get_mut(&(instance.clone(), root));
         if let Some(retained) = entry.and_then(|entry| entry.retained.as_mut()) {
@@ -126,7 +131,7 @@ impl SubtreeIndex {
         RetentionPause(self)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TreeIndexState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -138,7 +143,7 @@ impl SubtreeIndex {
     }
 }
 
-impl State {
+impl TreeIndexState {
     fn retain_root(&mut self, key: Key, subtree: &Arc<Subtree>) {
         if self.waiting > 0 {
             return;

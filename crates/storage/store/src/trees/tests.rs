@@ -21,7 +21,7 @@ const F: Function = Function::Sha256;
 struct Store {
     blobs: Mutex<HashMap<Digest, Bytes>>,
     reads: AtomicUsize,
-    asked: Mutex<Vec<Digest>>,
+    queried: Mutex<Vec<Digest>>,
 }
 
 impl Store {
@@ -65,8 +65,8 @@ impl Store {
         self.reads.swap(0, Ordering::Relaxed)
     }
 
-    fn asked(&self) -> Vec<Digest> {
-        sorted(mem::take(&mut *self.asked.lock().unwrap()))
+    fn queried(&self) -> Vec<Digest> {
+        sorted(mem::take(&mut *self.queried.lock().unwrap()))
     }
 }
 
@@ -91,7 +91,7 @@ impl Cas for Store {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.asked.lock().unwrap().extend(digests);
+        self.queried.lock().unwrap().extend(digests);
         let blobs = self.blobs.lock().unwrap();
         Ok(digests.iter().filter(|digest| !blobs.contains_key(digest)).copied().collect())
     }
@@ -144,7 +144,7 @@ async fn instances_share_nothing() {
     let elsewhere = Arc::new(Store::default());
     let there = Trees::new("b".parse().unwrap(), elsewhere, Arc::clone(&trees.cache));
     let root = store.directory(&["1"], &[]);
-    let _held = trees.subtree(root).await.unwrap();
+    let _in_use = trees.subtree(root).await.unwrap();
     let unknown = there.subtree(root).await;
     assert!(matches!(unknown, Err(TreeError::Storage(Error::Missing(_)))), "{unknown:?}");
 }
@@ -176,8 +176,8 @@ async fn kept_pages_take_memory_until_their_tree_is_evicted() {
     let pages = vec![trees.charge_page(page.clone()).await.unwrap()];
     trees.keep_pages(root, pages, vec![root; 64]).await;
     assert_eq!(trees.kept_pages(root).unwrap().pages, [page]);
-    let kept_bytes = (8 << 10) + 64 * size_of::<Digest>() as u64;
-    assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - kept_bytes);
+    let cached_bytes = (8 << 10) + 64 * size_of::<Digest>() as u64;
+    assert_eq!(trees.cache.memory.budget.free_bytes(), free_bytes - cached_bytes);
     assert_eq!(trees.charge_page(vec![1; 64 << 10].into()).await, None);
     assert_idle(&trees);
     assert!(trees.kept_pages(root).is_none());
@@ -211,13 +211,13 @@ async fn reader_waits_for_memory() {
     };
     let one = large("a");
     let other = large("b");
-    let held = trees.subtree(one).await.unwrap();
+    let in_use = trees.subtree(one).await.unwrap();
     let late = trees.subtree(other).await;
     assert!(matches!(late, Err(TreeError::Storage(Error::Full { .. }))), "{late:?}");
-    assert!(Arc::ptr_eq(&held, &trees.subtree(one).await.unwrap()));
+    assert!(Arc::ptr_eq(&in_use, &trees.subtree(one).await.unwrap()));
     let (read, ()) = tokio::join!(trees.subtree(other), async {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        drop(held);
+        drop(in_use);
     });
     drop(read.unwrap());
     assert_idle(&trees);
@@ -243,7 +243,7 @@ async fn exponential_tree_costs_only_its_distinct_directories() {
     let bottom = store.directory(&["file"], &[]);
     let root = (0..100).fold(bottom, |below, _| store.directory(&[], &[below, below]));
     let Found::Whole(tree) = trees.find(root).await.unwrap() else { panic!("it is whole") };
-    assert_eq!((store.reads(), store.asked().len()), (101, 102));
+    assert_eq!((store.reads(), store.queried().len()), (101, 102));
     assert_eq!(tree.totals().files, u64::MAX);
     assert_eq!(trees.walk(root).await.unwrap().directories.len(), 101);
     assert_eq!(trees.missing(root).await.unwrap(), []);
@@ -289,19 +289,19 @@ async fn recently_confirmed_subtrees_are_not_rechecked() {
     };
     let all = sorted(vec![one, same, changed("a"), file("1"), file("s"), file("a")]);
     find(one).await;
-    assert_eq!(store.asked(), all);
+    assert_eq!(store.queried(), all);
     tokio::time::advance(Duration::from_secs(4)).await;
     find(one).await;
-    assert_eq!(store.asked(), []);
+    assert_eq!(store.queried(), []);
     find(other).await;
-    assert_eq!(store.asked(), sorted(vec![other, changed("b"), file("1"), file("b")]));
+    assert_eq!(store.queried(), sorted(vec![other, changed("b"), file("1"), file("b")]));
     // The shared subtree was confirmed first. Its expiry also expires the root of `other`.
     tokio::time::advance(Duration::from_secs(2)).await;
     find(other).await;
-    assert_eq!(store.asked(), sorted(vec![other, same, file("1"), file("s")]));
+    assert_eq!(store.queried(), sorted(vec![other, same, file("1"), file("s")]));
     tokio::time::advance(Duration::from_secs(5)).await;
     find(one).await;
-    assert_eq!(store.asked(), all);
+    assert_eq!(store.queried(), all);
 }
 
 #[tokio::test(start_paused = true)]
@@ -325,11 +325,11 @@ async fn one_missing_blob_triggers_a_full_recheck() {
     store.add(bytes);
     assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
     // A directory can be missing from the store while it is still in memory.
-    let held = trees.subtree(one).await.unwrap();
+    let in_use = trees.subtree(one).await.unwrap();
     store.lose(same);
     assert_eq!(trees.missing(one).await.unwrap(), [same]);
     let Found::Missing(missing) = trees.find(one).await.unwrap() else { panic!("not whole") };
     assert_eq!(missing, [same]);
-    drop(held);
+    drop(in_use);
     assert_idle(&trees);
 }

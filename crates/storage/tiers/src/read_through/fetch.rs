@@ -184,7 +184,7 @@ impl Fetch {
                 tokio::select! {
                     biased;
                     ended = &mut download => break ended,
-                    () = self.progress.closed() => if self.leave_if_unread() { return },
+                    () = self.progress.closed() => if self.unregister_if_unread() { return },
                     () = stop.requested() => {
                         let error = io::Error::other("the node is stopping");
                         break Err(Error::unavailable(format!("fetching {}", self.id.1), error));
@@ -204,19 +204,19 @@ impl Fetch {
                 // The fetch stays in the table during the write, so new readers are served from
                 // memory.
                 let is_cached = self.store(&*request.local, &checked).await;
-                self.leave();
+                self.unregister();
                 self.publish(Progress::Complete(completed(is_cached)));
             }
             Ok(End::File(file, frames)) => {
-                self.leave();
+                self.unregister();
                 self.publish(Progress::Complete(CompletedFetch::File { file, frames }));
             }
             Ok(End::NoSpace) => {
-                self.leave();
+                self.unregister();
                 self.publish(Progress::NoSpace);
             }
             Err(error) => {
-                self.leave();
+                self.unregister();
                 self.publish(Progress::Failed(Arc::new(error)));
             }
         }
@@ -348,7 +348,7 @@ impl Fetch {
     }
 
     /// Removes the fetch from the table, so that the next reader starts a new one.
-    fn leave(&self) {
+    fn unregister(&self) {
         let mut running = self.fetches.running();
         if running.get(&self.id).is_some_and(|ours| Arc::ptr_eq(ours, &self.progress)) {
             running.remove(&self.id);
@@ -356,7 +356,7 @@ impl Fetch {
     }
 
     /// Removes the fetch from the table if it has no readers. Returns whether it did.
-    fn leave_if_unread(&self) -> bool {
+    fn unregister_if_unread(&self) -> bool {
         let mut running = self.fetches.running();
         let is_unread = self.progress.receiver_count() == 0;
         if is_unread {
@@ -369,7 +369,7 @@ impl Fetch {
 impl Drop for Fetch {
     fn drop(&mut self) {
         // Covers an aborted task, whose readers would otherwise wait for ever.
-        self.leave();
+        self.unregister();
     }
 }
 

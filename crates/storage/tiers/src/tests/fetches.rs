@@ -48,7 +48,7 @@ async fn concurrent_readers_share_one_fetch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_receive_bytes_while_the_fetch_runs() {
     let rig = Rig::new(1 << 30);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.have(LEN);
     let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
     let mut stream = blob.into_stream();
@@ -104,7 +104,7 @@ async fn the_end_is_held_back_until_the_hash_is_right() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_without_readers_is_cancelled() {
     let rig = Rig::new(1 << 30);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.have(LEN);
     let before = rig.local.stats().taken_bytes;
     let first = rig.cas.get(digest, Wanted::ALL).await.unwrap();
@@ -132,7 +132,7 @@ async fn fetch_without_readers_is_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pin_keeps_a_fetch_running() {
     let rig = Rig::new(1 << 30);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.have(LEN);
     let files = rig.files();
     let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
@@ -153,7 +153,7 @@ async fn pin_keeps_a_fetch_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_survives_cancellation_of_its_first_reader() {
     let rig = Rig::new(1 << 30);
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let (digest, bytes) = rig.remote.have(100);
     // The reader that started the fetch leaves before the backing store answers.
     let mut first = Box::pin(rig.cas.get(digest, Wanted::ALL));
@@ -172,7 +172,7 @@ async fn a_part_deep_in_a_large_blob_does_not_wait_for_its_beginning() {
     let rig = Rig::new(1 << 30);
     let len = 16 << 20;
     let (digest, bytes) = rig.remote.have(len);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let whole = rig.cas.get(digest, Wanted::ALL).await.unwrap();
     // A range near the end is read directly from the backing store.
     let part = Wanted::part(15 << 20, Some(1000));
@@ -206,7 +206,7 @@ async fn blob_that_does_not_fit_the_cache_is_read_directly() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_ends_fetches_and_their_readers() {
     let rig = Rig::new(1 << 30);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let (digest, _) = rig.remote.have(LEN);
     let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
     assert_eq!(rig.group.shut_down(Duration::from_secs(60)).await, 0);
@@ -219,7 +219,7 @@ async fn readers_share_the_zstd_frames_of_a_large_blob() {
     let rig = Rig::new(1 << 30);
     rig.remote.has_frames.store(true, Ordering::SeqCst);
     let (digest, bytes) = rig.remote.have(LEN);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let get = || rig.cas.get(digest, Wanted::ALL_ZSTD);
     let slow = get().await.unwrap();
     let others: Vec<_> = future::join_all((0..5).map(|_| get())).await;
@@ -250,7 +250,7 @@ async fn readers_share_the_zstd_frames_of_a_large_blob() {
 async fn frames_without_readers_are_discarded() {
     let rig = Rig::new(1 << 30);
     rig.remote.has_frames.store(true, Ordering::SeqCst);
-    rig.remote.hold_pieces();
+    rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.have(LEN);
     let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
     let Content::Stream(mut stream) = blob.content else { panic!("{blob:?}") };

@@ -77,7 +77,7 @@ impl Remote {
     }
 
     /// Blocks streams until [`Self::let_pieces`].
-    pub(super) fn hold_pieces(&self) {
+    pub(super) fn pause_pieces(&self) {
         self.pieces.forget_permits(usize::MAX >> 8);
     }
 
@@ -87,7 +87,7 @@ impl Remote {
     }
 
     /// Lets no call through before [`Self::let_calls`].
-    pub(super) fn hold_calls(&self) {
+    pub(super) fn pause_calls(&self) {
         self.calls.forget_permits(usize::MAX >> 8);
     }
 
@@ -362,7 +362,7 @@ impl Rig {
 
     /// The number of temporary files in the local cache.
     pub(super) fn temporary_files(&self) -> usize {
-        let folders = std::fs::read_dir(self.dir.path().join("near/tmp")).unwrap();
+        let folders = std::fs::read_dir(self.dir.path().join("local/tmp")).unwrap();
         folders.map(|folder| std::fs::read_dir(folder.unwrap().path()).unwrap().count()).sum()
     }
 }
@@ -414,7 +414,7 @@ pub(super) fn backing_store_of(
 
 /// Opens a disk tier in a subfolder of `dir`.
 pub(super) fn disk(dir: &Path, limit_bytes: u64, group: &TaskGroup) -> Arc<Disk> {
-    let settings = DiskSettings::new(dir.join("near"), limit_bytes);
+    let settings = DiskSettings::new(dir.join("local"), limit_bytes);
     Disk::open(DiskSettings { scrub_bytes_per_second: 0, ..settings }, group).unwrap()
 }
 

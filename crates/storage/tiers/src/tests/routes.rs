@@ -107,8 +107,8 @@ async fn routes_each_digest_by_its_owner() {
     assert_eq!(node.own.gets() + node.others.gets(), 0);
     let absent: Vec<Digest> =
         (0..20).map(|_| Digest::of(bbb_digest::Function::Sha256, &conformance::data(9))).collect();
-    let asked: Vec<Digest> = absent.iter().chain([&own, &other]).copied().collect();
-    assert_eq!(node.cas().find_missing(&asked).await.unwrap().len(), absent.len());
+    let queried: Vec<Digest> = absent.iter().chain([&own, &other]).copied().collect();
+    assert_eq!(node.cas().find_missing(&queried).await.unwrap().len(), absent.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,8 +132,8 @@ async fn caches_only_results_that_the_node_owns() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_back_follows_the_route_of_each_digest() {
     let node = Node::new(Some(WriteBackSettings::default())).await;
-    node.own.hold_calls();
-    node.others.hold_calls();
+    node.own.pause_calls();
+    node.others.pause_calls();
     let own = node.put(true).await;
     let other = node.put(false).await;
     node.results()
@@ -175,7 +175,7 @@ async fn first_reads_share_a_fetch_and_keep_no_failure() {
     let (digest, bytes) = node.unseen(1000);
     for is_wrong in [true, false] {
         node.others.is_wrong.store(is_wrong, Ordering::SeqCst);
-        node.others.hold_calls();
+        node.others.pause_calls();
         let before = node.others.gets();
         let mut reads = Box::pin(join_all((0..8).map(|_| node.read(digest, Wanted::ALL))));
         assert!(futures::poll!(&mut reads).is_pending());
@@ -196,7 +196,7 @@ async fn a_first_read_does_not_trust_the_miss_of_an_older_fetch() {
     until(|| node.local.stats().is_complete).await;
     let (digest, _) = node.unseen(1000);
     node.others.lose(digest);
-    node.others.hold_calls();
+    node.others.pause_calls();
     let mut reads = Box::pin(join_all([0, 1].map(|_| node.read(digest, Wanted::ALL))));
     assert!(futures::poll!(&mut reads).is_pending());
     node.others.let_calls();

@@ -119,7 +119,7 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
     let bytes = conformance::data(100);
     let digest = Digest::of(Function::Sha256, &bytes);
     rig.cas.put(digest, bytes.into()).await.unwrap();
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     // Enough misses to exhaust any limit that they might share with hits.
     let hanging: Vec<_> = (0..500)
         .map(|_| {
@@ -220,9 +220,9 @@ fn watched(
     let pieces =
         arrived.chunks(arrived.len().div_ceil(40)).map(|piece| Ok(arrived.slice_ref(piece)));
     let pieces: Vec<_> = pieces.chain(end.map(Err)).collect();
-    let (tell, is_read) = watch::channel(false);
+    let (mark_read, is_read) = watch::channel(false);
     let end = stream::poll_fn(move |_| {
-        tell.send_replace(true);
+        mark_read.send_replace(true);
         Poll::Ready(None)
     });
     let content = SourceContent::Stream(stream::iter(pieces).chain(end).boxed());
@@ -236,10 +236,10 @@ async fn hanging_backing_store_does_not_stall_the_client_stream() {
         let bytes = Bytes::from(conformance::data(9 << 20));
         let digest = Digest::of(Function::Sha256, &bytes);
         let (source, mut is_read) = watched(&bytes, encoding, None);
-        rig.remote.hold_calls();
+        rig.remote.pause_calls();
         let mut put = rig.cas.put(digest, source);
         tokio::select! {
-            stored = &mut put => panic!("acknowledged before far has it: {stored:?}"),
+            stored = &mut put => panic!("acknowledged before the backing store has it: {stored:?}"),
             read = is_read.wait_for(|is_read| *is_read) => drop(read.unwrap()),
         }
         assert!(!rig.remote.has(digest));
@@ -253,7 +253,7 @@ async fn hanging_backing_store_does_not_stall_the_client_stream() {
 async fn stream_errors_are_reported_while_the_backing_store_hangs() {
     let rig = Rig::new(1 << 30);
     let bytes = Bytes::from(conformance::data(9 << 20));
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let other = Digest::of(Function::Sha256, &conformance::data((9 << 20) - 1));
     let other = Digest::from_raw(Function::Sha256, other.hash(), 9 << 20).unwrap();
     let (source, _) = watched(&bytes, Encoding::Identity, None);

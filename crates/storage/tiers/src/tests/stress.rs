@@ -125,7 +125,7 @@ async fn storm(seed: u64) {
     rig.remote.is_wrong.store(false, Ordering::SeqCst);
     rig.until_quiet().await;
     until(|| rig.remote.open.load(Ordering::SeqCst) == 0 && rig.temporary_files() == 0).await;
-    let cas = rig.dir.path().join("near/cas");
+    let cas = rig.dir.path().join("local/cas");
     until(|| rig.local.stats().taken_bytes == disk_usage(&cas)).await;
     for (digest, bytes) in &blobs {
         let blob = rig.cas.get(*digest, Wanted::ALL).await.unwrap();

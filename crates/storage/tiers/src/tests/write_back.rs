@@ -105,7 +105,7 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
     assert_eq!(rig.tiered.waiting().dropped, 0);
-    let left: Vec<_> = std::fs::read_dir(rig.dir.path().join("near/queue")).unwrap().collect();
+    let left: Vec<_> = std::fs::read_dir(rig.dir.path().join("local/queue")).unwrap().collect();
     assert_eq!(left.len(), 1, "the name of the instance alone");
 }
 
@@ -129,7 +129,7 @@ async fn pending_writes_resume_after_a_restart() {
     // Simulates an eviction before the queue is reopened.
     let hex = digests[0].hex();
     let hex = hex.as_str();
-    let path = format!("near/cas/%/sha256/{}/{hex}-100", &hex[..2]);
+    let path = format!("local/cas/%/sha256/{}/{hex}-100", &hex[..2]);
     std::fs::remove_file(dir.path().join(path)).unwrap();
 
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
@@ -193,7 +193,7 @@ async fn pending_blobs_are_never_evicted() {
     }
     // Other blobs cycle through the remaining space.
     rig.remote.is_out.store(false, Ordering::SeqCst);
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let cas = rig.local.cas(&"other".parse().unwrap());
     for _ in 0..30 {
         let bytes = conformance::data(300_000);
@@ -211,7 +211,7 @@ async fn pending_blobs_are_never_evicted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn result_is_uploaded_after_its_blobs() {
     let rig = rig().await;
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let digest = rig.put(100).await;
     rig.results.put(action("good"), result_of(digest, 0)).await.unwrap();
     // A result whose blob is missing is dropped.
@@ -235,7 +235,7 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
     rig.results.put(action("bad"), result_of(bad, 0)).await.unwrap();
     rig.results.put(action("good"), result_of(good, 0)).await.unwrap();
     let hex = bad.hex();
-    let path = format!("near/cas/%/sha256/{}/{}-100000", &hex.as_str()[..2], hex.as_str());
+    let path = format!("local/cas/%/sha256/{}/{}-100000", &hex.as_str()[..2], hex.as_str());
     let (dir, remote) = rig.end().await;
     let path = dir.path().join(path);
     let mut permissions = std::fs::metadata(&path).unwrap().permissions();
@@ -257,7 +257,7 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
 async fn clean_stop_drains_the_queue() {
     let settings = WriteBackSettings { drain: Duration::from_secs(60), ..settings() };
     let rig = Rig::write_back(dir(), Remote::new(), 1 << 30, settings).await;
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let digest = rig.put(100).await;
     rig.results.put(action("one"), result_of(digest, 0)).await.unwrap();
     let remote = Arc::clone(&rig.remote);
@@ -395,7 +395,7 @@ async fn node(dir: &Path) -> Node {
 
 /// The child process that the next test kills. Prints each digest once it is acknowledged.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by what_was_acknowledged_near_survives_kill_9"]
+#[ignore = "run by acknowledged_writes_survive_kill_9"]
 async fn child_that_is_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
     let node = node(Path::new(&dir)).await;
@@ -421,7 +421,7 @@ async fn child_that_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_near_survives_kill_9() {
+async fn acknowledged_writes_survive_kill_9() {
     let dir = TempDir::new().unwrap();
     let mut acknowledged = Vec::new();
     let mut waited = 0;

@@ -32,7 +32,7 @@ async fn second_upload_starts_only_after_the_first_is_dropped() {
     let digest = Digest::of(Function::Sha256, &bytes);
     let frames = zstd::encode_bytes(&bytes).unwrap();
     let pieces = frames.chunks(256 << 10).map(|piece| frames.slice_ref(piece)).collect();
-    rig.remote.hold_calls();
+    rig.remote.pause_calls();
     let stored = rig.cas.put(digest, source(Encoding::Zstd, pieces));
     let let_one = async {
         until(|| rig.remote.puts.load(Ordering::SeqCst) == 2).await;
@@ -72,9 +72,9 @@ async fn errors_of_a_slow_client_are_reported() {
     let rig = Rig::new(1 << 30);
     let (digest, begin, _) = halves(1 << 20);
     let gone = io::Error::new(io::ErrorKind::ConnectionReset, "on purpose");
-    for (end, is_told) in [
-        (Ok(begin.clone()), (|told| matches!(told, Error::Mismatch { .. })) as fn(Error) -> bool),
-        (Err(gone), |told| matches!(told, Error::Interrupted { .. })),
+    for (end, is_expected) in [
+        (Ok(begin.clone()), (|error| matches!(error, Error::Mismatch { .. })) as fn(Error) -> bool),
+        (Err(gone), |error| matches!(error, Error::Interrupted { .. })),
     ] {
         let late = async move {
             tokio::time::sleep(Duration::from_secs(60)).await;
@@ -83,7 +83,7 @@ async fn errors_of_a_slow_client_are_reported() {
         let pieces = stream::iter([Ok(begin.clone())]).chain(stream::once(late)).boxed();
         let content = SourceContent::Stream(pieces);
         let stored = rig.cas.put(digest, Source { encoding: Encoding::Identity, content }).await;
-        assert!(is_told(stored.unwrap_err()));
+        assert!(is_expected(stored.unwrap_err()));
         assert!(!rig.remote.has(digest) && !rig.is_local(digest).await);
     }
 }

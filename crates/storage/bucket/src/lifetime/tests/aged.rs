@@ -135,7 +135,7 @@ impl Aged {
     }
 }
 
-fn told(times: &Mutex<HashMap<Path, SystemTime>>, mut meta: ObjectMeta) -> ObjectMeta {
+fn with_fake_time(times: &Mutex<HashMap<Path, SystemTime>>, mut meta: ObjectMeta) -> ObjectMeta {
     meta.last_modified = times.lock().unwrap()[&meta.location].into();
     meta
 }
@@ -179,7 +179,7 @@ impl ObjectStore for Aged {
             return Err(Error::NotFound { path: key.to_string(), source: "lawless".into() });
         }
         let mut got = self.inner.get_opts(key, options).await?;
-        got.meta = told(&self.times, got.meta);
+        got.meta = with_fake_time(&self.times, got.meta);
         self.pass().await?;
         Ok(got)
     }
@@ -230,7 +230,7 @@ impl ObjectStore for Aged {
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let times = Arc::clone(&self.times);
-        self.inner.list(prefix).map(move |meta| Ok(told(&times, meta?))).boxed()
+        self.inner.list(prefix).map(move |meta| Ok(with_fake_time(&times, meta?))).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {

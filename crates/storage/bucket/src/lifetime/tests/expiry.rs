@@ -8,7 +8,7 @@ use bbb_store::{ActionResult, Encoding, Error, Source, SourceContent, Wanted, co
 use object_store::path::Path;
 use tokio::time;
 
-use crate::{Bucket, BucketError, BucketSettings, keys::Kind};
+use crate::{Bucket, BucketError, BucketSettings, keys::ObjectKind};
 
 use super::{
     GRACE, HOUR,
@@ -59,18 +59,18 @@ async fn used_objects_are_renewed_and_expired_ones_are_missing() {
     one.cas(&instance).put(digest, source).await.unwrap();
     assert!(has(&two).await);
     assert_eq!(two.stats().renewed, 0);
-    age(Kind::Blob, 9);
+    age(ObjectKind::Blob, 9);
     assert!(has(&two).await);
     assert_eq!(two.stats().renewed, 1);
     // Reading an aging blob renews it in the background.
-    age(Kind::Blob, 9);
+    age(ObjectKind::Blob, 9);
     one.cas(&instance).get(digest, Wanted::ALL).await.unwrap();
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(one.stats().renewed, 1);
     // Expired, but not yet deleted.
-    age(Kind::Blob, 12);
+    age(ObjectKind::Blob, 12);
     assert!(!has(&two).await);
-    age(Kind::Blob, 12);
+    age(ObjectKind::Blob, 12);
     let dead = one.cas(&instance).get(digest, Wanted::ALL).await;
     assert!(matches!(dead, Err(Error::Missing(_))), "{dead:?}");
     two.cas(&instance).put(digest, blob().1).await.unwrap();
@@ -78,11 +78,11 @@ async fn used_objects_are_renewed_and_expired_ones_are_missing() {
 
     let results = one.action_cache(&instance);
     results.put(digest, ActionResult { exit_code: 7, ..ActionResult::default() }).await.unwrap();
-    age(Kind::Result, 7);
+    age(ObjectKind::Result, 7);
     let renewed = one.stats().renewed;
     assert_eq!(results.get(digest).await.unwrap().unwrap().exit_code, 7);
     assert_eq!(one.stats().renewed, renewed + 1);
-    age(Kind::Result, 8);
+    age(ObjectKind::Result, 8);
     assert!(results.get(digest).await.unwrap().is_none());
     assert_eq!(tasks.shut_down(GRACE).await, 0);
 }

@@ -15,7 +15,8 @@ use super::{
     keys, objects,
 };
 use crate::{
-    Bucket, BucketSettings, clock_jump::WALL_OFFSET, keys::Kind, lifetime::policy::MAX_DELETE_DELAY,
+    Bucket, BucketSettings, clock_jump::WALL_OFFSET, keys::ObjectKind,
+    lifetime::policy::MAX_DELETE_DELAY,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ fn digest() -> Digest {
 }
 
 fn key() -> Path {
-    keys().entry(Kind::Blob, &InstanceName::default(), digest())
+    keys().entry(ObjectKind::Blob, &InstanceName::default(), digest())
 }
 
 struct Node {

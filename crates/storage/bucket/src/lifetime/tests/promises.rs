@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     super::{
-        super::keys::Kind,
+        super::keys::ObjectKind,
         Lifetime, Used,
         policy::{Stage, Window},
     },
@@ -101,7 +101,7 @@ struct Node {
 
 impl Node {
     /// Whether an object is there and may be promised.
-    async fn has(&self, kind: Kind, key: &Path) -> bool {
+    async fn has(&self, kind: ObjectKind, key: &Path) -> bool {
         let is_known = || {
             let seen = self.seen.lock().unwrap().get(key).copied();
             seen.is_some_and(|seen| {
@@ -112,18 +112,18 @@ impl Node {
             return true;
         }
         let looked_at = Instant::now();
-        let held = match self.store.head(key).await {
-            Ok(meta) => self.life.hold(kind, &meta, PATIENCE).await.unwrap(),
+        let is_alive_now = match self.store.head(key).await {
+            Ok(meta) => self.life.ensure_alive(kind, &meta, PATIENCE).await.unwrap(),
             Err(Error::NotFound { .. }) => false,
             Err(error) => panic!("{error}"),
         };
-        if held {
+        if is_alive_now {
             self.seen.lock().unwrap().insert(key.clone(), looked_at);
         }
-        held
+        is_alive_now
     }
 
-    async fn put(&self, kind: Kind, key: &Path) {
+    async fn put(&self, kind: ObjectKind, key: &Path) {
         loop {
             let begun = Instant::now();
             let write = self.life.begin_write();
@@ -136,18 +136,20 @@ impl Node {
     }
 
     async fn does(&self, does: Does, number: u64) {
-        let blob = key(Kind::Blob, number);
-        let result = key(Kind::Result, number);
+        let blob = key(ObjectKind::Blob, number);
+        let result = key(ObjectKind::Result, number);
         let promise = self.life.context.registry.policy().guaranteed_lifetime();
         match does {
-            Does::Build if self.has(Kind::Blob, &blob).await => {}
-            Does::Build | Does::Upload => self.put(Kind::Blob, &blob).await,
+            Does::Build if self.has(ObjectKind::Blob, &blob).await => {}
+            Does::Build | Does::Upload => self.put(ObjectKind::Blob, &blob).await,
             Does::Read => return self.read(&blob).await,
             Does::Result => {
                 // Every answer promises the blob. A result without its blob is a miss.
-                if !(self.has(Kind::Result, &result).await && self.has(Kind::Blob, &blob).await) {
-                    self.put(Kind::Blob, &blob).await;
-                    self.put(Kind::Result, &result).await;
+                if !(self.has(ObjectKind::Result, &result).await
+                    && self.has(ObjectKind::Blob, &blob).await)
+                {
+                    self.put(ObjectKind::Blob, &blob).await;
+                    self.put(ObjectKind::Result, &result).await;
                 }
             }
         }
@@ -158,7 +160,7 @@ impl Node {
     async fn read(&self, key: &Path) {
         let looked_at = Instant::now();
         self.check(key, |meta| async move {
-            match self.life.used(Kind::Blob, &meta).await {
+            match self.life.used(ObjectKind::Blob, &meta).await {
                 Used::Alive => {
                     self.seen.lock().unwrap().insert(key.clone(), looked_at);
                     true
@@ -204,9 +206,11 @@ async fn play(steps: Vec<Step>, expire_after: Duration, quirks: Quirks, seed: u6
             for (node, number) in looking.iter().flat_map(|node| KEYS.map(|number| (node, number)))
             {
                 let is_alive = |meta| {
-                    std::future::ready(node.life.context.stage(Kind::Blob, &meta) < Stage::Dead)
+                    std::future::ready(
+                        node.life.context.stage(ObjectKind::Blob, &meta) < Stage::Dead,
+                    )
                 };
-                node.check(&key(Kind::Blob, number), is_alive).await;
+                node.check(&key(ObjectKind::Blob, number), is_alive).await;
             }
             time::sleep(expire_after / 20).await;
         }
@@ -221,8 +225,8 @@ async fn play(steps: Vec<Step>, expire_after: Duration, quirks: Quirks, seed: u6
                 at.duration_since(store.now()).unwrap()
             }
             Pause::Rush { windows, late_ms } => {
-                let mut at =
-                    store.now() + nodes[0].life.context.registry.policy().deletable(Kind::Blob);
+                let mut at = store.now()
+                    + nodes[0].life.context.registry.policy().deletable(ObjectKind::Blob);
                 for _ in 0..=windows {
                     at = Window::ending_after(at).over();
                 }

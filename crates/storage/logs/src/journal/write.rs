@@ -19,7 +19,7 @@ use super::{
     entry::{self, Part},
     read::JournalReader,
 };
-use crate::{LogBytes, LogError, growing::Growing, tail};
+use crate::{LogBytes, LogError, live_log::LiveLog, tail};
 
 /// The maximum log data in one entry. Any excess goes into the next entry, without delay.
 const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
@@ -31,7 +31,7 @@ const MAX_PART_BYTES: usize = 1 << 20;
 const MAX_PARTS: usize = 1024;
 
 /// The maximum journaled length of a log. Later bytes are lost if the node dies.
-const MAX_KEPT_BYTES: u64 = 1 << 30;
+const MAX_JOURNALED_BYTES: u64 = 1 << 30;
 
 /// The maximum number of stored entries from this process. Journaling pauses at this limit.
 const MAX_ENTRIES: usize = 64 << 10;
@@ -49,11 +49,11 @@ pub(crate) struct Journal {
     life: u32,
     store: Arc<dyn JournalStore>,
     reader: Arc<JournalReader>,
-    state: Mutex<State>,
+    state: Mutex<JournalState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct JournalState {
     last_at_ms: u64,
     last_number: u32,
     entries: HashMap<u32, EntryState>,
@@ -83,14 +83,14 @@ struct JournaledLog {
 /// The offset up to which an entry covers a log.
 struct PartEnd {
     log: LogResource,
-    growing: Arc<Growing>,
+    live: Arc<LiveLog>,
     end: u64,
 }
 
 /// A log to check for new data.
 struct Candidate {
     log: LogResource,
-    growing: Arc<Growing>,
+    live: Arc<LiveLog>,
     /// The number of bytes already journaled.
     journaled: u64,
     /// The latest entry that contains part of the log, or 0.
@@ -120,22 +120,22 @@ impl Journal {
     /// As [`JournalStore::write`]. The next call retries the same data.
     pub(crate) async fn write_entry(
         self: &Arc<Self>,
-        growing: Vec<(LogResource, Arc<Growing>)>,
+        live: Vec<(LogResource, Arc<LiveLog>)>,
     ) -> Result<bool> {
-        let Some(selected) = self.select_logs(growing) else { return Ok(false) };
+        let Some(selected) = self.select_logs(live) else { return Ok(false) };
         let journal = Arc::clone(self);
         let made = blocking("reading live logs", move || {
             let (parts, has_more) = gather(selected);
             if parts.is_empty() {
                 return Ok(None);
             }
-            let (parts, growing): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
+            let (parts, live): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
             let name = journal.name(&parts);
             let bytes = entry::encode(&name, &parts)?;
-            let ends = parts.into_iter().zip(growing).map(|(part, growing)| PartEnd {
+            let ends = parts.into_iter().zip(live).map(|(part, live)| PartEnd {
                 end: part.end(),
                 log: part.log,
-                growing,
+                live,
             });
             Ok(Some((name, bytes, ends.collect::<Vec<_>>(), has_more)))
         });
@@ -173,25 +173,20 @@ impl Journal {
 
     /// Selects the logs to check, least recently journaled first. Returns `None` while there are
     /// too many entries.
-    fn select_logs(&self, growing: Vec<(LogResource, Arc<Growing>)>) -> Option<Vec<Candidate>> {
+    fn select_logs(&self, live: Vec<(LogResource, Arc<LiveLog>)>) -> Option<Vec<Candidate>> {
         let state = self.state();
         if state.entries.len() + state.pending_deletion.len() >= MAX_ENTRIES {
             return None;
         }
-        let old = growing.into_iter().filter(|(_, growing)| growing.began.elapsed() >= MIN_LOG_AGE);
-        let selected = old.map(|(log, growing)| {
+        let old = live.into_iter().filter(|(_, live)| live.created_at.elapsed() >= MIN_LOG_AGE);
+        let selected = old.map(|(log, live)| {
             let journaled = state.logs.get(&log);
             let last =
                 journaled.and_then(|journaled| journaled.entries.last().copied()).unwrap_or(0);
-            Candidate {
-                journaled: journaled.map_or(0, |journaled| journaled.len),
-                last,
-                log,
-                growing,
-            }
+            Candidate { journaled: journaled.map_or(0, |journaled| journaled.len), last, log, live }
         });
         let mut selected: Vec<_> =
-            selected.filter(|selected| selected.journaled < MAX_KEPT_BYTES).collect();
+            selected.filter(|selected| selected.journaled < MAX_JOURNALED_BYTES).collect();
         drop(state);
         selected.sort_by_key(|selected| selected.last);
         Some(selected)
@@ -207,20 +202,20 @@ impl Journal {
         EntryName { host: self.host, at_ms: state.last_at_ms, life: self.life, filter }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, JournalState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl JournalState {
     /// Registers an entry before its write, because even a failed write may leave an object to
     /// delete.
     fn begin(&mut self, name: EntryName, ends: &[PartEnd]) -> u32 {
         self.last_number = self.last_number.wrapping_add(1);
         let number = self.last_number;
         // Skip finished logs: their only `forget` call may be past, so the entry would leak.
-        let growing = ends.iter().filter(|ends| ends.growing.is_growing());
-        let logs = growing
+        let live = ends.iter().filter(|ends| ends.live.is_live());
+        let logs = live
             .map(|ends| self.logs.entry(ends.log.clone()).or_default().entries.push(number))
             .count();
         let entry = EntryState { name, logs, is_written: false };
@@ -263,19 +258,19 @@ impl State {
 }
 
 /// Reads as much new log data as fits in one entry, and returns whether more remains. Blocks.
-fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<Growing>)>, bool) {
+fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<LiveLog>)>, bool) {
     let mut parts = Vec::new();
     let mut remaining = MAX_ENTRY_LOG_BYTES;
     let mut has_more = false;
-    for Candidate { log, growing, journaled, .. } in selected {
+    for Candidate { log, live, journaled, .. } in selected {
         if remaining == 0 || parts.len() == MAX_PARTS {
             return (parts, true);
         }
-        match part(&growing, journaled, remaining.min(MAX_PART_BYTES)) {
+        match part(&live, journaled, remaining.min(MAX_PART_BYTES)) {
             Ok(Some((bytes, has_rest))) => {
                 remaining -= bytes.len();
                 has_more |= has_rest;
-                parts.push((Part { log, offset: journaled, bytes }, growing));
+                parts.push((Part { log, offset: journaled, bytes }, live));
             }
             // The log has no new data, or is being moved into the CAS.
             Ok(None) => {}
@@ -286,17 +281,17 @@ fn gather(selected: Vec<Candidate>) -> (Vec<(Part, Arc<Growing>)>, bool) {
 }
 
 /// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain.
-fn part(growing: &Growing, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
-    let len = match growing.path.symlink_metadata() {
-        Ok(metadata) => metadata.len().min(MAX_KEPT_BYTES),
+fn part(live: &LiveLog, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
+    let len = match live.path.symlink_metadata() {
+        Ok(metadata) => metadata.len().min(MAX_JOURNALED_BYTES),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
     let Some(new) = len.checked_sub(offset).filter(|new| *new > 0) else { return Ok(None) };
     let wanted = usize::try_from(new).unwrap_or(usize::MAX).min(limit);
     let mut bytes = vec![0; wanted];
-    let file: File = tail::open_blocking(&growing.path)?;
+    let file: File = tail::open_blocking(&live.path)?;
     file.read_exact_at(&mut bytes, offset)?;
     // Check after reading: once a log has ended, its file may be reused by another log.
-    if growing.is_growing() { Ok(Some((bytes.into(), new > wanted as u64))) } else { Ok(None) }
+    if live.is_live() { Ok(Some((bytes.into(), new > wanted as u64))) } else { Ok(None) }
 }

@@ -75,7 +75,7 @@ impl RenewalMethod {
 /// The renewal method in use.
 #[derive(Clone, Copy, Debug)]
 struct CurrentMethod {
-    way: RenewalMethod,
+    method: RenewalMethod,
     /// Whether the method has been seen to work.
     proven: bool,
 }
@@ -83,7 +83,7 @@ struct CurrentMethod {
 /// Renews objects. Concurrent requests for one object share a renewal. A renewal finishes even
 /// without waiters, because a big object can take longer than a caller's deadline.
 #[derive(Debug)]
-pub(crate) struct Refresher {
+pub(crate) struct Renewer {
     store: Arc<Store>,
     keys: Keys,
     budget: Arc<Budget>,
@@ -94,14 +94,14 @@ pub(crate) struct Refresher {
     renewed: AtomicU64,
 }
 
-impl Refresher {
+impl Renewer {
     pub(crate) fn new(
         store: Arc<Store>,
         keys: &Keys,
         budget: Arc<Budget>,
         group: &TaskGroup,
     ) -> Self {
-        let way = match store.objects.backend {
+        let method = match store.objects.backend {
             Backend::Files => RenewalMethod::SetTime,
             Backend::Server { .. } => RenewalMethod::CopyOntoItself,
         };
@@ -110,7 +110,7 @@ impl Refresher {
             budget,
             keys: keys.clone(),
             group: group.clone(),
-            known: Mutex::new(CurrentMethod { way, proven: false }),
+            known: Mutex::new(CurrentMethod { method, proven: false }),
             in_flight: SingleFlight::default(),
             permits: Semaphore::new(CONCURRENCY),
             renewed: AtomicU64::new(0),
@@ -132,9 +132,9 @@ impl Refresher {
         meta: &ObjectMeta,
         now: SystemTime,
     ) -> Result<SystemTime, Failure> {
-        let refresher = Arc::clone(self);
+        let renewer = Arc::clone(self);
         let object = meta.clone();
-        let work = async move { refresher.renew_once(&object, now).await };
+        let work = async move { renewer.renew_once(&object, now).await };
         let (renewal, has_joined) = self.in_flight.join_or_start(meta.location.clone(), work);
         if !has_joined {
             self.group.spawn("renewal", renewal.clone().map(drop));
@@ -146,20 +146,20 @@ impl Refresher {
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
         let mut known = *lock(&self.known);
-        if meta.size > MAX_COPY_BYTES && known.way != RenewalMethod::SetTime {
-            known = CurrentMethod { way: RenewalMethod::Rewrite, proven: true };
-        } else if meta.size > MAX_SELF_COPY_BYTES && known.way == RenewalMethod::CopyOntoItself {
-            known = CurrentMethod { way: RenewalMethod::CopyAside, proven: false };
+        if meta.size > MAX_COPY_BYTES && known.method != RenewalMethod::SetTime {
+            known = CurrentMethod { method: RenewalMethod::Rewrite, proven: true };
+        } else if meta.size > MAX_SELF_COPY_BYTES && known.method == RenewalMethod::CopyOntoItself {
+            known = CurrentMethod { method: RenewalMethod::CopyAside, proven: false };
         }
         let mut refused = Vec::new();
         loop {
-            let way = known.way;
-            let failure = match self.renew_by(way, meta).await {
+            let method = known.method;
+            let failure = match self.renew_by(method, meta).await {
                 Ok(()) => match self.verify_renewal(meta, known, now).await? {
                     Some(last_modified) => {
                         // Another method worked, so the earlier refusals were not caused by this
                         // object.
-                        refused.into_iter().for_each(|way| self.give_up(way));
+                        refused.into_iter().for_each(|method| self.abandon_method(method));
                         self.renewed.fetch_add(1, Relaxed);
                         return Ok(last_modified);
                     }
@@ -168,15 +168,15 @@ impl Refresher {
                     ),
                 },
                 Err(failure @ Failure::Refused(_)) => {
-                    refused.push(way);
+                    refused.push(method);
                     failure
                 }
                 Err(failure) => return Err(failure),
             };
             // Try the next method for this object, even if the default method stays the same.
-            let Some(next) = way.next() else { return Err(failure) };
-            tracing::debug!(key = %meta.location, ?way, %failure, "Renewal method failed; trying the next one");
-            known = CurrentMethod { way: next, proven: false };
+            let Some(next) = method.next() else { return Err(failure) };
+            tracing::debug!(key = %meta.location, way = ?method, %failure, "Renewal method failed; trying the next one");
+            known = CurrentMethod { method: next, proven: false };
         }
     }
 
@@ -186,25 +186,25 @@ impl Refresher {
     async fn verify_renewal(
         &self,
         meta: &ObjectMeta,
-        CurrentMethod { way, proven }: CurrentMethod,
+        CurrentMethod { method, proven }: CurrentMethod,
         now: SystemTime,
     ) -> Result<Option<SystemTime>, Failure> {
-        if proven && way != RenewalMethod::SetTime {
+        if proven && method != RenewalMethod::SetTime {
             return Ok(Some(now));
         }
         let last_modified = self.store.head(&meta.location).await?.last_modified;
         let moved = last_modified > meta.last_modified;
         if moved {
-            self.proved(way);
+            self.proved(method);
         } else {
-            self.give_up(way);
+            self.abandon_method(method);
         }
         Ok(moved.then(|| last_modified.into()))
     }
 
-    async fn renew_by(&self, way: RenewalMethod, meta: &ObjectMeta) -> Result<(), Failure> {
+    async fn renew_by(&self, method: RenewalMethod, meta: &ObjectMeta) -> Result<(), Failure> {
         let key = &meta.location;
-        match (way, &self.store.objects.backend) {
+        match (method, &self.store.objects.backend) {
             (RenewalMethod::SetTime, _) => self.set_time(key).await,
             (RenewalMethod::CopyOntoItself, Backend::Server { copier }) => {
                 let copy = || {
@@ -215,13 +215,13 @@ impl Refresher {
                 self.store.run(Request::Copy, meta.size, copy).await
             }
             (RenewalMethod::CopyAside, _) => {
-                let aside = self
+                let temporary_key = self
                     .keys
                     .meta(&format!("{TEMPORARY_COPIES}/{}", uuid::Uuid::new_v4().simple()));
-                self.store.copy_sized(key, &aside, meta.size).await?;
-                let copied = self.store.copy_sized(&aside, key, meta.size).await;
+                self.store.copy_sized(key, &temporary_key, meta.size).await?;
+                let copied = self.store.copy_sized(&temporary_key, key, meta.size).await;
                 // The collector removes the copy if this fails.
-                let _ = self.store.delete(&aside).await;
+                let _ = self.store.delete(&temporary_key).await;
                 copied
             }
             (RenewalMethod::CopyOntoItself | RenewalMethod::Rewrite, _) => self.rewrite(meta).await,
@@ -273,22 +273,22 @@ impl Refresher {
         upload.complete(sent, size_bytes, is_new).await
     }
 
-    fn proved(&self, way: RenewalMethod) {
+    fn proved(&self, method: RenewalMethod) {
         let mut known = lock(&self.known);
-        if known.way == way && !known.proven {
+        if known.method == method && !known.proven {
             known.proven = true;
-            tracing::info!(?way, "Renewal method verified");
+            tracing::info!(way = ?method, "Renewal method verified");
         }
     }
 
-    fn give_up(&self, way: RenewalMethod) {
+    fn abandon_method(&self, method: RenewalMethod) {
         let mut known = lock(&self.known);
-        if let Some(next) = way.next()
-            && known.way == way
+        if let Some(next) = method.next()
+            && known.method == method
             && !known.proven
         {
-            *known = CurrentMethod { way: next, proven: false };
-            tracing::info!(?way, ?next, "Switching to another renewal method");
+            *known = CurrentMethod { method: next, proven: false };
+            tracing::info!(way = ?method, ?next, "Switching to another renewal method");
         }
     }
 }
