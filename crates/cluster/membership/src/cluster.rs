@@ -16,15 +16,15 @@ use tokio::{
     time::{self, Instant},
 };
 
-use self::{driver::Driver, members::Members};
+use self::{gossip_task::GossipTask, introduction_task::IntroductionTask};
 use crate::{
     ClusterView, Introduce, Member, MemberId, Properties, Sealer,
-    gossip::{Gossip, MAX_PACKET_BYTES, Node, Unsound},
+    gossip::{Gossip, GossipId, InvalidId, MAX_PACKET_BYTES},
 };
 
 mod admission;
-mod driver;
-mod members;
+mod gossip_task;
+mod introduction_task;
 mod name_conflicts;
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ const MAX_CANDIDATES: usize = 256;
 
 /// The queue length for unsolicited property updates. Overflow is dropped; the next refresh
 /// recovers it.
-const MAX_HEARD: usize = 256;
+const MAX_PROPERTY_UPDATES: usize = 256;
 
 /// How long leaving may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +70,7 @@ pub type OwnProperties = Arc<dyn Fn() -> Properties + Send + Sync>;
 pub struct Cluster {
     view: watch::Receiver<Arc<ClusterView>>,
     candidates: mpsc::Sender<SocketAddr>,
-    heard: mpsc::Sender<(MemberId, Properties)>,
+    property_updates: mpsc::Sender<(MemberId, Properties)>,
     is_leaving: Arc<watch::Sender<bool>>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -81,12 +81,12 @@ pub struct Cluster {
 pub struct StartError {
     name: Arc<str>,
     #[source]
-    cause: Unsound,
+    cause: InvalidId,
 }
 
 /// The nodes that gossip considers alive.
 #[derive(Clone, Debug, PartialEq)]
-struct Live {
+struct LiveNodes {
     me: MemberId,
     others: Vec<MemberId>,
 }
@@ -94,9 +94,9 @@ struct Live {
 impl Cluster {
     /// Starts gossip on `socket` and introductions, both in `tasks`.
     ///
-    /// `me` holds the advertised addresses. `own` is called every second and on each event, and
-    /// must not block. The node stays alone until it gets [`candidates`](Self::candidates) or
-    /// another node contacts it.
+    /// `me` holds the advertised addresses. `own_properties` is called every second and on each
+    /// event, and must not block. The node stays alone until it gets
+    /// [`candidates`](Self::candidates) or another node contacts it.
     ///
     /// # Errors
     /// If `me` cannot be advertised.
@@ -105,30 +105,42 @@ impl Cluster {
         socket: UdpSocket,
         envelope: impl Envelope,
         introduce: Arc<dyn Introduce>,
-        own: OwnProperties,
+        own_properties: OwnProperties,
         tasks: &TaskGroup,
     ) -> Result<Self, StartError> {
         let name = Arc::clone(&me.name);
-        let node = Node::try_from(me.clone()).map_err(|cause| StartError { name, cause })?;
+        let node = GossipId::try_from(me.clone()).map_err(|cause| StartError { name, cause })?;
         let start = Instant::now();
-        let (to_candidates, candidates) = mpsc::channel(MAX_CANDIDATES);
-        let (to_heard, heard) = mpsc::channel(MAX_HEARD);
-        let (to_leave, leave) = mpsc::channel(1);
-        let (to_live, live) = watch::channel(Arc::new(Live { me: me.clone(), others: Vec::new() }));
-        let (to_is_leaving, is_leaving) = watch::channel(false);
-        let (to_view, view) =
-            watch::channel(Arc::new(ClusterView::new(Member { id: me, properties: own() }, [])));
+        let (candidates_sender, candidates) = mpsc::channel(MAX_CANDIDATES);
+        let (property_updates_sender, property_updates) = mpsc::channel(MAX_PROPERTY_UPDATES);
+        let (leave_sender, leave) = mpsc::channel(1);
+        let (live_sender, live) =
+            watch::channel(Arc::new(LiveNodes { me: me.clone(), others: Vec::new() }));
+        let (is_leaving_sender, is_leaving) = watch::channel(false);
+        let (view_sender, view) = watch::channel(Arc::new(ClusterView::new(
+            Member { id: me, properties: own_properties() },
+            [],
+        )));
         let gossip = Gossip::new(node, rand::random(), Duration::ZERO);
-        let driver = Driver { gossip, socket, envelope, candidates, leave, live: to_live, start };
-        let members = Members { live, heard, is_leaving, introduce, own, view: to_view, start };
-        tasks.spawn("gossip", driver.run(tasks.stop()));
-        tasks.spawn("members", members.run(tasks.stop()));
+        let gossip_task =
+            GossipTask { gossip, socket, envelope, candidates, leave, live: live_sender, start };
+        let introduction_task = IntroductionTask {
+            live,
+            property_updates,
+            is_leaving,
+            introduce,
+            own_properties,
+            view: view_sender,
+            start,
+        };
+        tasks.spawn("gossip", gossip_task.run(tasks.stop()));
+        tasks.spawn("members", introduction_task.run(tasks.stop()));
         Ok(Self {
             view,
-            candidates: to_candidates,
-            heard: to_heard,
-            is_leaving: Arc::new(to_is_leaving),
-            leave: to_leave,
+            candidates: candidates_sender,
+            property_updates: property_updates_sender,
+            is_leaving: Arc::new(is_leaving_sender),
+            leave: leave_sender,
         })
     }
 
@@ -157,7 +169,7 @@ impl Cluster {
     /// a live non-member is contacted immediately. The caller must have authenticated `from`.
     pub fn heard(&self, from: &MemberId, properties: Properties) {
         // If the queue is full, a refresh fetches the properties within seconds.
-        let _ = self.heard.try_send((from.clone(), properties));
+        let _ = self.property_updates.try_send((from.clone(), properties));
     }
 
     /// Marks this node as leaving in its own view and notifies all members.

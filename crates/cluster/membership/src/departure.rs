@@ -1,4 +1,5 @@
-//! Remembers the members that are gone, and whether they left or died.
+//! The members that have dropped out of a [`ClusterView`](crate::ClusterView), and whether they
+//! left or died. The view keeps them for status and health reports.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -10,7 +11,7 @@ const MAX_DEPARTURES: usize = 100;
 /// A node that was a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Departure {
-    /// Its identity.
+    /// The name, generation and addresses that the node had as a member.
     pub id: MemberId,
     /// When it dropped out of this node's view.
     pub at: SystemTime,
@@ -25,7 +26,7 @@ pub(crate) fn record<'a>(
     after: &[Member],
 ) -> Arc<[Departure]> {
     let stays = |member: &Member| {
-        after.binary_search_by(|other| other.order().cmp(&member.order())).is_ok()
+        after.binary_search_by(|other| other.sort_key().cmp(&member.sort_key())).is_ok()
     };
     let mut departures = Vec::new();
     for Member { id, properties } in before.filter(|member| !stays(member)) {

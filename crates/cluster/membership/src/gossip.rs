@@ -1,8 +1,12 @@
 //! Membership by gossip: the SWIM protocol (Das, Gupta, Motivala, 2002), using the foca library.
 //!
-//! This is a pure core, run by `cluster/driver.rs`. Packets, discovered addresses and the time go
-//! in; packets to send come out. It has no clock, socket or task, so a simulation can run it under
-//! loss, delay, partitions and crashes.
+//! A *generation* identifies one life of a node: it increases at a restart, and when the node
+//! rejoins after being declared down. An *incarnation* is SWIM's counter within a generation, with
+//! which a node refutes a suspicion.
+//!
+//! This is a pure core, run by `cluster/gossip_task.rs`. Packets, discovered addresses and the time
+//! go in; packets to send come out. It has no clock, socket or task, so a simulation can run it
+//! under loss, delay, partitions and crashes.
 //!
 //! Guarantees:
 //! - An unresponsive member is removed within seconds; a slow or lossy one is not.
@@ -18,28 +22,28 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, time::Duration};
 use foca::{Foca, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State, Timer};
 use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
-pub(crate) use self::{
-    identity::{Node, Unsound},
-    packet::MAX_PACKET_BYTES,
-};
 use self::{
+    config::ROUND,
     neighbours::Neighbours,
-    packet::{Hello, Known, Packet, Suspected},
+    packet::{Hello, KnownGeneration, Packet, Suspicion},
     renewals::Renewals,
     suspects::Suspects,
     timers::Timers,
-    timing::ROUND,
     unconfirmed::UnconfirmedPeers,
+};
+pub(crate) use self::{
+    identity::{GossipId, InvalidId},
+    packet::MAX_PACKET_BYTES,
 };
 use crate::MemberId;
 
+mod config;
 mod identity;
 mod neighbours;
 mod packet;
 mod renewals;
 mod suspects;
 mod timers;
-mod timing;
 mod unconfirmed;
 
 #[cfg(test)]
@@ -62,14 +66,14 @@ const SYNCS_AFTER_CHANGE: u32 = 4;
 
 /// One node's membership state. `now` is the time since an arbitrary origin, the same in all calls.
 pub(crate) struct Gossip {
-    foca: Foca<Node, PostcardCodec, StdRng, NoCustomBroadcast>,
+    foca: Foca<GossipId, PostcardCodec, StdRng, NoCustomBroadcast>,
     effects: Effects,
     neighbours: Neighbours,
     unconfirmed: UnconfirmedPeers,
     suspects: Suspects,
     renewals: Renewals,
     /// The first generation, and when it was taken.
-    began: (u64, Duration),
+    first_generation: (u64, Duration),
     next_round: Duration,
     /// Remaining rounds in which to request a member list.
     syncs_left: u32,
@@ -87,7 +91,7 @@ struct Effects {
     outbox: Vec<(SocketAddr, Vec<u8>)>,
     timers: Timers,
     /// Members newly declared down.
-    gone: Vec<SocketAddr>,
+    newly_down: Vec<SocketAddr>,
     /// Whether the cluster declared this node down. It can rejoin only with a new generation.
     is_defunct: bool,
     /// Whether the members or this node's identity changed.
@@ -96,12 +100,12 @@ struct Effects {
 
 impl Gossip {
     /// A node that is alone.
-    pub(crate) fn new(me: Node, seed: u64, now: Duration) -> Self {
+    pub(crate) fn new(me: GossipId, seed: u64, now: Duration) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let began = (me.id().generation, now);
+        let first_generation = (me.id().generation, now);
         Self {
-            began,
-            foca: Foca::new(me, timing::config(), rng.fork(), PostcardCodec),
+            first_generation,
+            foca: Foca::new(me, config::foca_config(), rng.fork(), PostcardCodec),
             effects: Effects { now, ..Effects::default() },
             neighbours: Neighbours::new(now),
             unconfirmed: UnconfirmedPeers::default(),
@@ -134,7 +138,7 @@ impl Gossip {
     }
 
     /// Other live nodes that claim this node's name.
-    pub(crate) fn rivals(&self) -> impl Iterator<Item = &MemberId> {
+    pub(crate) fn same_name_nodes(&self) -> impl Iterator<Item = &MemberId> {
         self.active().filter(|id| id.name == self.me().name)
     }
 
@@ -147,7 +151,7 @@ impl Gossip {
                 log_error("packet", source, outcome);
             }
             Some(Packet::Hello(hello)) => self.handle_hello(source, hello),
-            Some(Packet::Suspected(suspected)) => self.handle_suspicion(&suspected),
+            Some(Packet::Suspicion(suspicion)) => self.handle_suspicion(&suspicion),
             Some(Packet::Swim(_)) | None => {
                 tracing::debug!(%source, bytes = packet.len(), "dropped a packet");
             }
@@ -158,7 +162,7 @@ impl Gossip {
     /// Schedules probes of a discovered address.
     pub(crate) fn found(&mut self, address: SocketAddr, now: Duration) {
         if address != self.me().gossip && !self.is_active(address) {
-            self.unconfirmed.found(address, now);
+            self.unconfirmed.add_discovered(address, now);
             self.next_round = self.next_round.min(now);
         }
     }
@@ -193,7 +197,7 @@ impl Gossip {
 
     /// Whether the timer belongs to a suspicion that no longer holds. Such timers must be dropped:
     /// foca 2.0 would still send `TurnUndead`, forcing a healthy member into a new generation.
-    fn is_refuted(&self, timer: &Timer<Node>) -> bool {
+    fn is_refuted(&self, timer: &Timer<GossipId>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_members().any(|member| {
             member.id() == member_id
@@ -250,7 +254,7 @@ impl Gossip {
     /// Marks silent neighbours as suspect or down, and overdue suspects as down.
     fn detect_failures(&mut self) {
         let members = &self.foca;
-        let known = |node: &Node| {
+        let known = |node: &GossipId| {
             let member = members.iter_membership_state().find(|member| member.id() == node)?;
             Some((member.state(), member.incarnation()))
         };
@@ -270,7 +274,7 @@ impl Gossip {
             // The node was discovered under an address other than the one it advertises.
             self.unconfirmed.forget(source);
         }
-        self.neighbours.heard(&hello.from, self.effects.now);
+        self.neighbours.record_hello(&hello.from, self.effects.now);
         // `known` describes this node only if it names this node's address.
         if let Some(known) = hello.known.filter(|known| known.gossip == self.me().gossip)
             && (known.generation > self.me().generation
@@ -278,18 +282,18 @@ impl Gossip {
         {
             self.renew(known.generation);
         }
-        if hello.wants_answer {
+        if hello.wants_reply {
             self.send_hello(from.gossip, false);
         }
         match self.known(from.gossip) {
             Some(known) if known.generation == from.generation && !known.is_down => {}
             // The sender needs a new generation. The next hello tells it so.
             Some(known) if known.generation >= from.generation => {
-                self.unconfirmed.found(from.gossip, self.effects.now);
+                self.unconfirmed.add_discovered(from.gossip, self.effects.now);
             }
             _ => {
                 // The announcement may be lost, so keep probing until the sender is a member.
-                self.unconfirmed.advertised(from.gossip, source.ip(), self.effects.now);
+                self.unconfirmed.add_advertised(from.gossip, source.ip(), self.effects.now);
                 let outcome = self.foca.announce(hello.from, &mut self.effects);
                 log_error("announcement", from.gossip, outcome);
             }
@@ -297,25 +301,29 @@ impl Gossip {
     }
 
     /// Responds to a node that suspects this one.
-    fn handle_suspicion(&mut self, suspected: &Suspected) {
-        let who = suspected.who.id();
+    fn handle_suspicion(&mut self, suspicion: &Suspicion) {
+        let suspect_id = suspicion.suspect_id.id();
         let me = self.me();
-        if who.gossip != me.gossip || suspected.from.id().gossip == me.gossip || self.is_leaving {
+        if suspect_id.gossip != me.gossip
+            || suspicion.from.id().gossip == me.gossip
+            || self.is_leaving
+        {
             return;
         }
-        if who == me {
-            let suspect = Member::new(suspected.who.clone(), suspected.incarnation, State::Suspect);
+        if suspect_id == me {
+            let suspect =
+                Member::new(suspicion.suspect_id.clone(), suspicion.incarnation, State::Suspect);
             let refuted = self.foca.apply_many(std::iter::once(suspect), true, &mut self.effects);
-            log_error("refutation", address_of(&suspected.from), refuted);
+            log_error("refutation", address_of(&suspicion.from), refuted);
             // Any packet carries the refutation. An announcement also requests missed updates.
-            let answered = self.foca.announce(suspected.from.clone(), &mut self.effects);
-            log_error("answer", address_of(&suspected.from), answered);
+            let answered = self.foca.announce(suspicion.from.clone(), &mut self.effects);
+            log_error("answer", address_of(&suspicion.from), answered);
         } else {
             // The suspect is another identity that used this address.
-            if who.generation >= me.generation {
-                self.renew(who.generation);
+            if suspect_id.generation >= me.generation {
+                self.renew(suspect_id.generation);
             }
-            self.send_hello(suspected.from.id().gossip, false);
+            self.send_hello(suspicion.from.id().gossip, false);
         }
     }
 
@@ -324,12 +332,12 @@ impl Gossip {
         let suspects = self.foca.iter_members().filter(|member| member.state() == State::Suspect);
         let from = self.foca.identity();
         for suspect in suspects.take(QUERIES_PER_ROUND) {
-            let question = Suspected {
+            let query = Suspicion {
                 from: from.clone(),
-                who: suspect.id().clone(),
+                suspect_id: suspect.id().clone(),
                 incarnation: suspect.incarnation(),
             };
-            let packet = Packet::Suspected(question).encode();
+            let packet = Packet::Suspicion(query).encode();
             self.effects.outbox.push((suspect.id().id().gossip, packet));
         }
     }
@@ -350,9 +358,9 @@ impl Gossip {
         }
     }
 
-    fn send_hello(&mut self, address: SocketAddr, wants_answer: bool) {
+    fn send_hello(&mut self, address: SocketAddr, wants_reply: bool) {
         let hello =
-            Hello { from: self.foca.identity().clone(), known: self.known(address), wants_answer };
+            Hello { from: self.foca.identity().clone(), known: self.known(address), wants_reply };
         self.effects.outbox.push((address, Packet::Hello(hello).encode()));
     }
 
@@ -361,13 +369,15 @@ impl Gossip {
     /// The generation is at least the current time, so a node that rejoins ranks as younger than
     /// the nodes that stayed.
     fn renew(&mut self, seen: u64) {
-        let (first, at) = self.began;
+        let (first, at) = self.first_generation;
         let lived_ms = u64::try_from(self.effects.now.saturating_sub(at).as_millis());
         let now =
             first.saturating_add(lived_ms.unwrap_or(u64::MAX)).min(identity::MAX_GENERATION - 1);
         let above = seen.max(self.me().generation).max(now);
         let renewed = self.foca.identity().renewed(above.saturating_add(1));
-        if Node::try_from(renewed.id().clone()).is_err() || !self.renewals.allow(self.effects.now) {
+        if GossipId::try_from(renewed.id().clone()).is_err()
+            || !self.renewals.allow(self.effects.now)
+        {
             return;
         }
         tracing::info!(
@@ -382,9 +392,9 @@ impl Gossip {
 
     /// Acts on the notifications collected from foca.
     fn apply_effects(&mut self) {
-        for address in std::mem::take(&mut self.effects.gone) {
+        for address in std::mem::take(&mut self.effects.newly_down) {
             if !self.is_active(address) {
-                self.unconfirmed.gone(address, self.effects.now);
+                self.unconfirmed.add_former_member(address, self.effects.now);
             }
         }
         if self.effects.is_defunct && !self.is_leaving {
@@ -405,10 +415,10 @@ impl Gossip {
         self.active().any(|id| id.gossip == address)
     }
 
-    fn known(&self, address: SocketAddr) -> Option<Known> {
+    fn known(&self, address: SocketAddr) -> Option<KnownGeneration> {
         let member =
             self.foca.iter_membership_state().find(|member| member.id().id().gossip == address)?;
-        Some(Known {
+        Some(KnownGeneration {
             gossip: address,
             generation: member.id().id().generation,
             is_down: member.state() == State::Down,
@@ -416,24 +426,24 @@ impl Gossip {
     }
 }
 
-impl Runtime<Node> for Effects {
-    fn notify(&mut self, notification: Notification<'_, Node>) {
+impl Runtime<GossipId> for Effects {
+    fn notify(&mut self, notification: Notification<'_, GossipId>) {
         match notification {
             Notification::MemberUp(_) | Notification::Rename(_, _) => self.has_changed = true,
             Notification::MemberDown(node) => {
                 self.has_changed = true;
-                self.gone.push(node.id().gossip);
+                self.newly_down.push(node.id().gossip);
             }
             Notification::Defunct => self.is_defunct = true,
             Notification::Active | Notification::Idle | Notification::Rejoin(_) => {}
         }
     }
 
-    fn send_to(&mut self, to: Node, data: &[u8]) {
+    fn send_to(&mut self, to: GossipId, data: &[u8]) {
         self.outbox.push((to.id().gossip, Packet::Swim(data).encode()));
     }
 
-    fn submit_after(&mut self, timer: Timer<Node>, after: Duration) {
+    fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
         self.timers.set(timer, self.now + after);
     }
 }
@@ -444,7 +454,7 @@ impl fmt::Debug for Gossip {
     }
 }
 
-fn address_of(node: &Node) -> SocketAddr {
+fn address_of(node: &GossipId) -> SocketAddr {
     node.id().gossip
 }
 

@@ -1,4 +1,5 @@
-//! Invariants for arbitrary network input, shared by fuzz targets and property tests.
+//! Invariants that hold for arbitrary network input, shared by the fuzz targets and property tests.
+//! Packets are *sealed* (encrypted and authenticated) with a cluster key, and *opened* with it.
 
 use std::{
     net::SocketAddr,
@@ -8,7 +9,7 @@ use std::{
 pub use crate::discovery::{check_contact, check_entry_name};
 use crate::{
     KeyRing, MemberId, Purpose, Refusal, Sealer,
-    gossip::{Gossip, Node},
+    gossip::{Gossip, GossipId},
 };
 
 /// When the packets of the checks are sealed and opened.
@@ -76,7 +77,7 @@ pub fn check_damage(payload: &[u8], damage: &Damage<'_>) {
 pub fn check_gossip(bytes: &[u8]) {
     let port = SocketAddr::from(([10, 0, 0, 1], 7946));
     let me = MemberId { name: "me".into(), generation: 1, gossip: port, port };
-    let Ok(me) = Node::try_from(me) else { return };
+    let Ok(me) = GossipId::try_from(me) else { return };
     let mut gossip = Gossip::new(me, 1, Duration::ZERO);
     gossip.receive(port, bytes, Duration::ZERO);
     gossip.tick(Duration::from_secs(1));

@@ -61,8 +61,8 @@ impl SecretKey {
     /// # Errors
     /// If there are no keys or too many, or a key is duplicate, weak or too long.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, KeyError> {
-        let places = (1..).map(KeyPosition::Key);
-        collect(places.zip(text.split(',')))
+        let positions = (1..).map(KeyPosition::Key);
+        collect(positions.zip(text.split(',')))
     }
 
     /// Parses one key per line, skipping blank lines and lines that begin with `#`.
@@ -107,7 +107,7 @@ impl FromStr for SecretKey {
             return Err(KeyError::Missing);
         }
         if text.len() > MAX_KEY_BYTES {
-            return Err(KeyError::Long { bytes: text.len(), max_bytes: MAX_KEY_BYTES });
+            return Err(KeyError::TooLong { bytes: text.len(), max_bytes: MAX_KEY_BYTES });
         }
         let bits = strength::bits(text);
         if bits < strength::MIN_BITS {
@@ -128,10 +128,10 @@ fn collect<'a>(
     texts: impl Iterator<Item = (KeyPosition, &'a str)>,
 ) -> Result<Vec<SecretKey>, KeyError> {
     let mut keys = Vec::new();
-    for (place, text) in texts {
-        let in_place = |cause| KeyError::At { place, cause: Box::new(cause) };
-        keys.push(text.parse().map_err(in_place)?);
-        check_count(&keys).map_err(in_place)?;
+    for (position, text) in texts {
+        let at_position = |cause| KeyError::At { position, cause: Box::new(cause) };
+        keys.push(text.parse().map_err(at_position)?);
+        check_count(&keys).map_err(at_position)?;
     }
     if keys.is_empty() { Err(KeyError::Missing) } else { Ok(keys) }
 }
@@ -139,19 +139,19 @@ fn collect<'a>(
 /// Fails if the last key exceeds the limit or is a duplicate.
 fn check_count(keys: &[SecretKey]) -> Result<(), KeyError> {
     if keys.len() > MAX_KEYS {
-        return Err(KeyError::Many { max: MAX_KEYS });
+        return Err(KeyError::TooMany { max: MAX_KEYS });
     }
     match keys.split_last() {
-        Some((last, before)) if before.contains(last) => Err(KeyError::Twice),
+        Some((last, before)) if before.contains(last) => Err(KeyError::Duplicate),
         _ => Ok(()),
     }
 }
 
 /// The keys of one cluster. The first encrypts, and any can decrypt. Cheap to clone.
 #[derive(Clone)]
-pub struct KeyRing(Arc<Ring>);
+pub struct KeyRing(Arc<KeyRingData>);
 
-struct Ring {
+struct KeyRingData {
     cluster_name: String,
     tag: ClusterTag,
     is_open: bool,
@@ -184,7 +184,7 @@ impl KeyRing {
 
     fn of(cluster_name: &str, keys: Vec<RootKey>, is_open: bool) -> Self {
         let open = RootKey::new(cluster_name, OPEN_SECRET);
-        Self(Arc::new(Ring {
+        Self(Arc::new(KeyRingData {
             cluster_name: cluster_name.to_owned(),
             tag: ClusterTag(*open.derive(b"cluster tag")),
             is_open,
@@ -208,7 +208,7 @@ impl KeyRing {
         self.0.is_open
     }
 
-    /// The cluster's name.
+    /// `--cluster_name`, which is part of every derived key.
     pub fn cluster_name(&self) -> &str {
         &self.0.cluster_name
     }

@@ -16,9 +16,9 @@ pub mod hostile;
 mod introduce;
 mod keys;
 mod member;
-mod ring;
+mod owners;
+mod refusal_log;
 mod seal;
-mod throttle;
 mod tls;
 mod view;
 
@@ -33,8 +33,8 @@ pub use discovery::{
 pub use introduce::{Introduce, IntroduceError};
 pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};
 pub use member::{Load, Member, MemberId, Properties};
-pub use ring::OWNERS;
+pub use owners::OWNERS;
+pub use refusal_log::RefusalLog;
 pub use seal::{Opened, Purpose, Refusal, Sealer};
-pub use throttle::RefusalLog;
 pub use tls::{NODE_ALPN, NODE_NAME, NodeTls, TlsError};
 pub use view::ClusterView;

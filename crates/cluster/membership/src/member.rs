@@ -1,4 +1,5 @@
-//! The identity and properties of cluster members.
+//! The identity of a cluster member, which gossip carries, and its properties, which nodes exchange
+//! in introductions (the handshake between nodes).
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
 
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// A restarted node has a higher generation, which supersedes its old identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId {
-    /// The node's name.
+    /// `--node_name`. Of several live nodes with one name, only the newest is a member.
     pub name: Arc<str>,
     /// When the node started or rejoined, in Unix milliseconds.
     pub generation: u64,
@@ -37,7 +38,7 @@ pub struct Properties {
     pub platform: BTreeMap<String, String>,
     /// Whether the node is draining. It then owns no keys and takes no work.
     pub is_leaving: bool,
-    /// How busy it is.
+    /// Usage and health figures, which may be a few seconds old.
     pub load: Load,
 }
 
@@ -69,7 +70,7 @@ pub struct Load {
 /// A node of the cluster, this one or another.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Member {
-    /// The node's identity.
+    /// The name, generation and addresses that gossip carries.
     pub id: MemberId,
     /// The properties that the node last reported.
     pub properties: Properties,
@@ -77,7 +78,7 @@ pub struct Member {
 
 impl Member {
     /// The key by which a view sorts its members.
-    pub(crate) fn order(&self) -> (&str, u64) {
+    pub(crate) fn sort_key(&self) -> (&str, u64) {
         (&self.id.name, self.id.generation)
     }
 }

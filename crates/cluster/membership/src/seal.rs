@@ -102,10 +102,6 @@ pub struct Sealer {
 pub struct Opened {
     /// The plaintext.
     pub payload: Vec<u8>,
-    /// The sender's random boot id, which changes at each restart.
-    pub boot: u64,
-    /// The time of sealing, by the sender's clock.
-    pub sealed: SystemTime,
 }
 
 /// Why a packet was refused.
@@ -146,13 +142,13 @@ pub enum Refusal {
     /// The sender's clock is ahead of ours.
     #[error("is from the future by {} s: set the clocks of both machines", by.as_secs())]
     Early {
-        /// By how much.
+        /// The difference between the packet's time and this node's clock.
         by: Duration,
     },
     /// The sender's clock is behind ours, or it is an old packet.
     #[error("is {} s old: set the clocks of both machines", by.as_secs())]
     Late {
-        /// By how much.
+        /// The difference between the packet's time and this node's clock.
         by: Duration,
     },
 }
@@ -187,11 +183,6 @@ impl Sealer {
             counter: AtomicU64::new(0),
             replays: Mutex::default(),
         }
-    }
-
-    /// This sealer's boot id. Compare it with [`Opened::boot`] to recognize the node's own packets.
-    pub fn boot(&self) -> u64 {
-        self.boot
     }
 
     /// Seals a payload: the result is [`OVERHEAD_BYTES`](Self::OVERHEAD_BYTES) longer.
@@ -230,7 +221,7 @@ impl Sealer {
         let mut known = self.keys.iter().filter(|(id, _)| *id == packet.key).peekable();
         if known.peek().is_none() {
             self.ring.count_mismatch();
-            return Err(self.explain(packet.key));
+            return Err(self.unknown_key_refusal(packet.key));
         }
         let opened = known.find_map(|(_, cipher)| packet.decrypt(cipher));
         let mut secret = opened.ok_or(Refusal::Forged)?;
@@ -243,11 +234,11 @@ impl Sealer {
                 return Err(Refusal::Replayed);
             }
         }
-        Ok(Opened { payload: secret, boot, sealed: UNIX_EPOCH + Duration::from_millis(sealed_ms) })
+        Ok(Opened { payload: secret })
     }
 
     /// Splits a packet into fields and checks magic, version and cluster tag.
-    fn parse<'a>(&self, packet: &'a [u8]) -> Result<Packet<'a>, Refusal> {
+    fn parse<'a>(&self, packet: &'a [u8]) -> Result<SealedPacket<'a>, Refusal> {
         let (header, rest) = packet.split_first_chunk::<HEADER_BYTES>().ok_or(Refusal::NotOurs)?;
         let [m0, m1, m2, version, t0, t1, t2, t3, id @ ..] = *header;
         if [m0, m1, m2] != *MAGIC {
@@ -260,11 +251,11 @@ impl Sealer {
             return Err(Refusal::OtherCluster);
         }
         let (nonce, sealed) = rest.split_first_chunk().ok_or(Refusal::NotOurs)?;
-        Ok(Packet { header, key: KeyId(id), nonce, sealed })
+        Ok(SealedPacket { header, key: KeyId(id), nonce, sealed })
     }
 
     /// The refusal for an unknown key id.
-    fn explain(&self, id: KeyId) -> Refusal {
+    fn unknown_key_refusal(&self, id: KeyId) -> Refusal {
         if id == self.ring.open_id() {
             Refusal::SenderHasNoKey
         } else if self.ring.is_open() {
@@ -294,14 +285,14 @@ impl fmt::Debug for Sealer {
 }
 
 /// The fields of a packet, not yet authenticated.
-struct Packet<'a> {
+struct SealedPacket<'a> {
     header: &'a [u8; HEADER_BYTES],
     key: KeyId,
     nonce: &'a [u8; NONCE_BYTES],
     sealed: &'a [u8],
 }
 
-impl Packet<'_> {
+impl SealedPacket<'_> {
     /// Returns stamp and payload if the packet authenticates under `cipher`.
     fn decrypt(&self, cipher: &XChaCha20Poly1305) -> Option<Vec<u8>> {
         let (secret, tag) = self.sealed.split_last_chunk::<TAG_BYTES>()?;

@@ -10,7 +10,7 @@
 mod authority;
 mod error;
 mod explain;
-mod leaves;
+mod leaf;
 
 use std::{fmt, sync::Arc};
 
@@ -27,10 +27,10 @@ use rustls::{
 use crate::KeyRing;
 
 use authority::Authority;
-use leaves::LeafResolver;
+use leaf::LeafResolver;
 
 pub use error::TlsError;
-pub use leaves::NODE_NAME;
+pub use leaf::NODE_NAME;
 
 /// The protocol (ALPN) of connections between nodes.
 pub const NODE_ALPN: &[u8] = b"bbb-node/1";
@@ -66,10 +66,11 @@ impl NodeTls {
         }
         // A ring is never empty, and its first key signs.
         let first = authorities.swap_remove(0);
-        let leaves = Arc::new(LeafResolver::new(first, Arc::clone(&clock), Arc::clone(&provider))?);
+        let leaf_resolver =
+            Arc::new(LeafResolver::new(first, Arc::clone(&clock), Arc::clone(&provider))?);
         Ok(Self {
-            server: Arc::new(server(roots.clone(), &leaves, &clock, &provider)?),
-            client: Arc::new(client(roots, leaves, clock, provider)?),
+            server: Arc::new(server(roots.clone(), &leaf_resolver, &clock, &provider)?),
+            client: Arc::new(client(roots, leaf_resolver, clock, provider)?),
             is_open: ring.is_open(),
         })
     }
@@ -108,7 +109,7 @@ impl fmt::Debug for NodeTls {
 
 fn server(
     roots: RootCertStore,
-    leaves: &Arc<LeafResolver>,
+    leaf_resolver: &Arc<LeafResolver>,
     clock: &Arc<dyn TimeProvider>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<ServerConfig, TlsError> {
@@ -118,7 +119,7 @@ fn server(
     let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::clone(clock))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::clone(leaves) as _);
+        .with_cert_resolver(Arc::clone(leaf_resolver) as _);
     config.alpn_protocols = vec![NODE_ALPN.to_vec()];
     // Disable resumption: it would skip the check of a certificate that may have expired.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -128,14 +129,14 @@ fn server(
 
 fn client(
     roots: RootCertStore,
-    leaves: Arc<LeafResolver>,
+    leaf_resolver: Arc<LeafResolver>,
     clock: Arc<dyn TimeProvider>,
     provider: Arc<CryptoProvider>,
 ) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::builder_with_details(provider, clock)
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(roots)
-        .with_client_cert_resolver(leaves);
+        .with_client_cert_resolver(leaf_resolver);
     config.alpn_protocols = vec![NODE_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(config)

@@ -1,4 +1,5 @@
-//! The cluster as one node sees it: a value, replaced as a whole when it changes.
+//! [`ClusterView`]: the members that one node has admitted, and which of them schedules. It is an
+//! immutable value, replaced as a whole when it changes. Other crates read membership only here.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ impl ClusterView {
     pub fn new(me: Member, others: impl IntoIterator<Item = Member>) -> Self {
         let id = me.id.clone();
         let mut members: Vec<Member> = others.into_iter().chain([me]).collect();
-        members.sort_by(|a, b| a.order().cmp(&b.order()));
+        members.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         let seeds = members.iter().map(|member| seed(&member.id.name)).collect();
         Self { me: id, members: members.into(), seeds, departures: Arc::default() }
     }
@@ -48,7 +49,7 @@ impl ClusterView {
         self.members.iter().find(|member| member.id == self.me).unwrap_or(&self.members[0])
     }
 
-    /// All members.
+    /// All members including this node, sorted by name and generation.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
@@ -65,9 +66,9 @@ impl ClusterView {
     /// lost. This assumes that clock skew, which sealing limits to minutes, is less than its
     /// uptime. A lost node rejoins with a new generation.
     pub fn scheduler(&self) -> &Member {
-        let began = |member: &&Member| (member.properties.is_leaving, member.id.generation);
+        let seniority = |member: &&Member| (member.properties.is_leaving, member.id.generation);
         // `members` is never empty. Ties go to the first name.
-        self.members.iter().min_by_key(began).unwrap_or(&self.members[0])
+        self.members.iter().min_by_key(seniority).unwrap_or(&self.members[0])
     }
 
     /// Whether this node is the only member.

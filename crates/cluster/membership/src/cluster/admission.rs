@@ -1,8 +1,9 @@
-//! Decides which live nodes are members and when to contact them. Pure; driven by `members`.
+//! Decides which live nodes (alive according to gossip) are members, and when to contact them.
+//! Pure; `introduction_task.rs` drives it.
 //!
-//! A live node becomes a member after a successful introduction, which is repeated every few
-//! seconds. An unreachable member is dropped only after [`DROPPED_AFTER`], because gossip still
-//! considers it alive.
+//! A live node becomes a member after a successful introduction: a handshake that checks the bucket
+//! and exchanges properties, repeated every few seconds. An unreachable member is dropped only
+//! after [`DROP_AFTER`], because gossip still considers it alive.
 
 use std::{collections::BTreeMap, error::Error, time::Duration};
 
@@ -11,19 +12,19 @@ use bbb_sync::Backoff;
 use crate::{IntroduceError, Member, MemberId, Properties};
 
 /// How often a member's properties are refreshed.
-const REFRESHED_EVERY: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The backoff for an unreachable node.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
 /// The retry interval for a refused node, whose operator may have fixed its configuration.
-const REFUSED_FOR: Duration = Duration::from_secs(30);
+const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a live member may be unreachable before it is dropped.
-const DROPPED_AFTER: Duration = Duration::from_secs(30);
+const DROP_AFTER: Duration = Duration::from_secs(30);
 
 /// How long a non-member may be unreachable before a warning is logged.
-const MISSED_AFTER: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// How many introductions run at a time.
 const MAX_INTRODUCTIONS: usize = 32;
@@ -31,22 +32,22 @@ const MAX_INTRODUCTIONS: usize = 32;
 /// The admission state of all live nodes. `now` is measured from the same origin in all calls.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    nodes: BTreeMap<MemberId, Node>,
+    nodes: BTreeMap<MemberId, LiveNode>,
 }
 
 #[derive(Debug)]
-struct Node {
+struct LiveNode {
     /// The latest properties. `None` unless the node is a member.
     properties: Option<Properties>,
     /// The time of the last successful introduction, or of discovery.
-    answered: Duration,
+    last_success: Duration,
     /// The time of the next introduction.
     due: Duration,
     /// Consecutive failures to reach the node.
     failures: u32,
-    is_asked: bool,
+    is_in_flight: bool,
     /// Whether our properties changed after the running introduction was sent.
-    is_behind: bool,
+    sent_stale_properties: bool,
     /// Whether the refusal or unreachability has been logged.
     is_logged: bool,
 }
@@ -56,18 +57,18 @@ impl Admission {
     pub(super) fn set_live(&mut self, live: &[MemberId], now: Duration) {
         self.nodes.retain(|id, _| live.contains(id));
         for id in live {
-            self.nodes.entry(id.clone()).or_insert_with(|| Node::new(now));
+            self.nodes.entry(id.clone()).or_insert_with(|| LiveNode::new(now));
         }
     }
 
     /// Returns the nodes to contact now. A node is not returned again until
     /// [`introduced`](Self::introduced) is called for it.
     pub(super) fn take_due(&mut self, now: Duration) -> Vec<MemberId> {
-        let running = self.nodes.values().filter(|node| node.is_asked).count();
+        let running = self.nodes.values().filter(|node| node.is_in_flight).count();
         let mut due: Vec<(Duration, &MemberId)> = self
             .nodes
             .iter()
-            .filter(|(_, node)| !node.is_asked && node.due <= now)
+            .filter(|(_, node)| !node.is_in_flight && node.due <= now)
             .map(|(id, node)| (node.due, id))
             .collect();
         due.sort_unstable();
@@ -78,7 +79,7 @@ impl Admission {
             .collect();
         for id in &due {
             if let Some(node) = self.nodes.get_mut(id) {
-                node.is_asked = true;
+                node.is_in_flight = true;
             }
         }
         due
@@ -87,8 +88,9 @@ impl Admission {
     /// When the next introduction is due. `None` if none is pending or the concurrency limit is
     /// reached.
     pub(super) fn next_due(&self) -> Option<Duration> {
-        let is_full = self.nodes.values().filter(|node| node.is_asked).count() >= MAX_INTRODUCTIONS;
-        self.nodes.values().filter(|node| !node.is_asked && !is_full).map(|node| node.due).min()
+        let is_full =
+            self.nodes.values().filter(|node| node.is_in_flight).count() >= MAX_INTRODUCTIONS;
+        self.nodes.values().filter(|node| !node.is_in_flight && !is_full).map(|node| node.due).min()
     }
 
     /// Records the result of an introduction. `jitter`, between 0 and 1, spreads out the refreshes.
@@ -100,29 +102,34 @@ impl Admission {
         jitter: f64,
     ) {
         let Some(node) = self.nodes.get_mut(id) else { return };
-        node.is_asked = false;
+        node.is_in_flight = false;
         match outcome {
             Ok(properties) => node.admit(id, properties, now, jitter),
-            Err(IntroduceError::Unreachable(error)) => node.miss(id, &*error, now),
+            Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
                 if !node.is_logged || node.properties.is_some() {
                     tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster");
                 }
                 node.is_logged = true;
                 node.properties = None;
-                node.due = now + REFUSED_FOR;
+                node.due = now + REFUSED_RETRY_INTERVAL;
             }
         }
-        if std::mem::take(&mut node.is_behind) {
+        if std::mem::take(&mut node.sent_stale_properties) {
             node.due = now;
         }
     }
 
     /// Records unsolicited properties. A non-member becomes due immediately.
-    pub(super) fn heard(&mut self, id: &MemberId, properties: Properties, now: Duration) {
+    pub(super) fn update_properties(
+        &mut self,
+        id: &MemberId,
+        properties: Properties,
+        now: Duration,
+    ) {
         let Some(node) = self.nodes.get_mut(id) else { return };
         match &mut node.properties {
-            // Leave `answered` unchanged: an incoming call does not prove that we can reach the
+            // Leave `last_success` unchanged: an incoming call does not prove that we can reach the
             // node.
             Some(known) => *known = properties,
             None => node.due = node.due.min(now),
@@ -130,11 +137,11 @@ impl Admission {
     }
 
     /// Makes all nodes due, to send them our changed properties.
-    pub(super) fn ask_all(&mut self, now: Duration) {
+    pub(super) fn make_all_due(&mut self, now: Duration) {
         for node in self.nodes.values_mut() {
             node.due = node.due.min(now);
             // A running introduction carries the old properties.
-            node.is_behind = node.is_asked;
+            node.sent_stale_properties = node.is_in_flight;
         }
     }
 
@@ -146,25 +153,25 @@ impl Admission {
 }
 
 /// Formats an error with its root cause, omitting the redundant causes in between.
-fn with_root(error: &(dyn Error + Send + Sync + 'static)) -> String {
+fn with_root_cause(error: &(dyn Error + Send + Sync + 'static)) -> String {
     let mut root: &dyn Error = error;
     while let Some(source) = root.source() {
         root = source;
     }
-    let what = error.to_string();
-    let why = root.to_string();
-    if what == why { what } else { format!("{what}: {why}") }
+    let outer = error.to_string();
+    let cause = root.to_string();
+    if outer == cause { outer } else { format!("{outer}: {cause}") }
 }
 
-impl Node {
+impl LiveNode {
     const fn new(now: Duration) -> Self {
         Self {
             properties: None,
-            answered: now,
+            last_success: now,
             due: now,
             failures: 0,
-            is_asked: false,
-            is_behind: false,
+            is_in_flight: false,
+            sent_stale_properties: false,
             is_logged: false,
         }
     }
@@ -174,19 +181,24 @@ impl Node {
             tracing::info!(member = %id, port = %id.port, version = properties.version, "Member joined");
         }
         self.properties = Some(properties);
-        self.answered = now;
-        self.due = now + REFRESHED_EVERY.mul_f64(0.8 + 0.4 * jitter);
+        self.last_success = now;
+        self.due = now + REFRESH_INTERVAL.mul_f64(0.8 + 0.4 * jitter);
         self.failures = 0;
         self.is_logged = false;
     }
 
     /// Records a failed introduction.
-    fn miss(&mut self, id: &MemberId, error: &(dyn Error + Send + Sync + 'static), now: Duration) {
+    fn record_failure(
+        &mut self,
+        id: &MemberId,
+        error: &(dyn Error + Send + Sync + 'static),
+        now: Duration,
+    ) {
         self.due = now + BACKOFF.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
-        let patience = if self.properties.is_some() { DROPPED_AFTER } else { MISSED_AFTER };
-        let error = with_root(error);
-        if now.saturating_sub(self.answered) < patience {
+        let grace_period = if self.properties.is_some() { DROP_AFTER } else { WARN_AFTER };
+        let error = with_root_cause(error);
+        if now.saturating_sub(self.last_success) < grace_period {
             tracing::debug!(node = %id, error, "Handshake with a node failed");
             return;
         }
@@ -195,7 +207,7 @@ impl Node {
             self.is_logged = true;
             tracing::warn!(
                 node = %id, port = %id.port, error,
-                "Node not admitted: it gossips, but its port gave no answer for {patience:?}. \
+                "Node not admitted: it gossips, but its port gave no answer for {grace_period:?}. \
                  Check that firewalls allow TCP to it",
             );
         }

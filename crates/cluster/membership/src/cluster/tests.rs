@@ -1,4 +1,5 @@
-//! Tests with real loopback sockets and clocks, and fake introductions.
+//! Tests of [`Cluster`] with real loopback sockets and clocks. Introductions (the handshake between
+//! nodes) are direct calls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,15 +17,15 @@ use super::*;
 use crate::{IntroduceError, KeyRing, Purpose};
 
 /// A timeout that is long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A sealer that counts what goes out through it.
-struct Counted {
+/// An envelope that counts the packets (`counts[0]`) and bytes (`counts[1]`) that it seals.
+struct CountingEnvelope {
     sealer: Sealer,
     counts: Arc<[AtomicU64; 2]>,
 }
 
-impl Envelope for Counted {
+impl Envelope for CountingEnvelope {
     fn seal(&mut self, packet: &[u8]) -> Vec<u8> {
         let sealed = self.sealer.seal(SystemTime::now(), packet);
         self.counts[0].fetch_add(1, Ordering::Relaxed);
@@ -62,7 +63,7 @@ impl Introduce for TestNetwork {
     }
 }
 
-struct Real {
+struct TestNode {
     cluster: Cluster,
     id: MemberId,
     tasks: TaskGroup,
@@ -70,30 +71,31 @@ struct Real {
 }
 
 impl TestNetwork {
-    async fn start(self: &Arc<Self>, name: &str, generation: u64) -> Real {
+    async fn start(self: &Arc<Self>, name: &str, generation: u64) -> TestNode {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let gossip = socket.local_addr().unwrap();
         let id = MemberId { name: name.into(), generation, gossip, port: gossip };
         let tasks = TaskGroup::new("test");
         let own = || Properties { version: "1".to_owned(), ..Properties::default() };
         let counts = Arc::<[AtomicU64; 2]>::default();
-        let envelope = Counted { sealer: sealer("test"), counts: Arc::clone(&counts) };
+        let envelope = CountingEnvelope { sealer: sealer("test"), counts: Arc::clone(&counts) };
         let introduce: Arc<dyn Introduce> = Arc::clone(self) as _;
         let cluster =
             Cluster::start(id.clone(), socket, envelope, introduce, Arc::new(own), &tasks).unwrap();
         self.clusters.lock().unwrap().insert(Arc::clone(&id.name), cluster.clone());
-        Real { cluster, id, tasks, counts }
+        TestNode { cluster, id, tasks, counts }
     }
 }
 
-impl Real {
-    async fn sees(&self, is_so: impl FnMut(&Arc<ClusterView>) -> bool) {
-        let seen =
-            time::timeout(PATIENCE, async { self.cluster.view().wait_for(is_so).await.map(drop) });
+impl TestNode {
+    async fn wait_for_view(&self, condition: impl FnMut(&Arc<ClusterView>) -> bool) {
+        let seen = time::timeout(TIMEOUT, async {
+            self.cluster.view().wait_for(condition).await.map(drop)
+        });
         seen.await.expect("it is seen in time").unwrap();
     }
 
-    async fn meets(&self, other: &Self) {
+    async fn discover(&self, other: &Self) {
         self.cluster.candidates().send(other.id.gossip).await.unwrap();
     }
 }
@@ -103,64 +105,64 @@ fn names(view: &ClusterView) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn three_meet_and_one_leaves() {
+async fn three_nodes_join_and_one_leaves() {
     let test_network = Arc::new(TestNetwork::default());
     let a = test_network.start("a", 1).await;
     let b = test_network.start("b", 1).await;
     let c = test_network.start("c", 1).await;
-    b.meets(&a).await;
-    c.meets(&b).await;
+    b.discover(&a).await;
+    c.discover(&b).await;
     for node in [&a, &b, &c] {
-        node.sees(|view| names(view) == ["a", "b", "c"]).await;
+        node.wait_for_view(|view| names(view) == ["a", "b", "c"]).await;
     }
     c.cluster.set_leaving();
-    c.sees(|view| view.own().properties.is_leaving).await;
+    c.wait_for_view(|view| view.own().properties.is_leaving).await;
     for node in [&a, &b] {
-        node.sees(|view| view.members()[2].properties.is_leaving).await;
+        node.wait_for_view(|view| view.members()[2].properties.is_leaving).await;
         assert_eq!(node.cluster.view().borrow().owners(b"12345678").iter().flatten().count(), 2);
     }
     let before = std::time::Instant::now();
     c.cluster.leave().await;
     for node in [&a, &b] {
-        node.sees(|view| names(view) == ["a", "b"]).await;
+        node.wait_for_view(|view| names(view) == ["a", "b"]).await;
     }
     assert!(
         before.elapsed() < Duration::from_millis(2_500),
         "sooner than silence would be noticed"
     );
     for node in [a, b, c] {
-        assert_eq!(node.tasks.shut_down(PATIENCE).await, 0);
+        assert_eq!(node.tasks.shut_down(TIMEOUT).await, 0);
     }
 }
 
 #[tokio::test]
-async fn who_is_refused_is_no_member() {
+async fn refused_node_is_not_a_member() {
     let test_network = Arc::new(TestNetwork::default());
     test_network.refused.lock().unwrap().insert("foreign".into());
     let a = test_network.start("a", 1).await;
     let b = test_network.start("b", 1).await;
     let foreign = test_network.start("foreign", 1).await;
-    foreign.meets(&a).await;
-    b.meets(&foreign).await;
+    foreign.discover(&a).await;
+    b.discover(&foreign).await;
     for node in [&a, &b] {
-        node.sees(|view| names(view) == ["a", "b"]).await;
+        node.wait_for_view(|view| names(view) == ["a", "b"]).await;
     }
-    foreign.sees(|view| names(view) == ["a", "b", "foreign"]).await;
+    foreign.wait_for_view(|view| names(view) == ["a", "b", "foreign"]).await;
     // Gossip knows the refused node, but the others' views exclude it.
     assert_eq!(names(&a.cluster.view().borrow()), ["a", "b"]);
     assert_eq!(names(&b.cluster.view().borrow()), ["a", "b"]);
 }
 
 #[tokio::test]
-async fn who_starts_again_elsewhere_replaces_its_former_self_at_once() {
+async fn node_restarted_at_another_address_replaces_its_old_identity() {
     let test_network = Arc::new(TestNetwork::default());
     let a = test_network.start("a", 1).await;
     let old = test_network.start("b", 1).await;
-    a.meets(&old).await;
-    a.sees(|view| names(view) == ["a", "b"]).await;
+    a.discover(&old).await;
+    a.wait_for_view(|view| names(view) == ["a", "b"]).await;
     let new = test_network.start("b", 2).await;
-    new.meets(&a).await;
-    a.sees(|view| view.members().iter().any(|member| member.id == new.id)).await;
+    new.discover(&a).await;
+    a.wait_for_view(|view| view.members().iter().any(|member| member.id == new.id)).await;
     assert_eq!(names(&a.cluster.view().borrow()), ["a", "b"]);
 }
 
@@ -169,14 +171,14 @@ async fn older_node_of_one_name_is_alone_until_the_newer_leaves() {
     let test_network = Arc::new(TestNetwork::default());
     let a = test_network.start("a", 1).await;
     let old = test_network.start("b", 1).await;
-    a.meets(&old).await;
-    old.sees(|view| names(view) == ["a", "b"]).await;
+    a.discover(&old).await;
+    old.wait_for_view(|view| names(view) == ["a", "b"]).await;
     let new = test_network.start("b", 1_000_000).await;
-    new.meets(&a).await;
-    old.sees(|view| view.is_alone()).await;
-    new.sees(|view| names(view) == ["a", "b"]).await;
+    new.discover(&a).await;
+    old.wait_for_view(|view| view.is_alone()).await;
+    new.wait_for_view(|view| names(view) == ["a", "b"]).await;
     new.cluster.leave().await;
-    old.sees(|view| names(view) == ["a", "b"]).await;
+    old.wait_for_view(|view| names(view) == ["a", "b"]).await;
 }
 
 #[tokio::test]
@@ -184,8 +186,8 @@ async fn garbage_changes_nothing() {
     let test_network = Arc::new(TestNetwork::default());
     let a = test_network.start("a", 1).await;
     let b = test_network.start("b", 1).await;
-    a.meets(&b).await;
-    a.sees(|view| names(view) == ["a", "b"]).await;
+    a.discover(&b).await;
+    a.wait_for_view(|view| names(view) == ["a", "b"]).await;
     let before = a.cluster.view().borrow().clone();
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     for length in (0..2_000).step_by(7) {
@@ -202,52 +204,52 @@ async fn garbage_changes_nothing() {
             .unwrap();
     }
     let c = test_network.start("c", 1).await;
-    c.meets(&a).await;
-    a.sees(|view| names(view) == ["a", "b", "c"]).await;
+    c.discover(&a).await;
+    a.wait_for_view(|view| names(view) == ["a", "b", "c"]).await;
     assert_eq!(before.members(), &a.cluster.view().borrow().members()[..2]);
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_be_told_of_is_refused() {
+async fn node_with_an_unspecified_address_cannot_start() {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let gossip = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 7946));
     let id = MemberId { name: "a".into(), generation: 1, gossip, port: gossip };
     let tasks = TaskGroup::new("test");
     let test_network = Arc::new(TestNetwork::default());
     let own: OwnProperties = Arc::new(Properties::default);
-    let envelope = Counted { sealer: sealer("test"), counts: Arc::default() };
+    let envelope = CountingEnvelope { sealer: sealer("test"), counts: Arc::default() };
     assert!(Cluster::start(id, socket, envelope, test_network, own, &tasks).is_err());
     assert!(tasks.is_empty());
 }
 
 /// Joins `nodes` nodes through the first one and waits until all views are complete.
-async fn crowd(nodes: usize) -> Vec<Real> {
+async fn start_cluster(nodes: usize) -> Vec<TestNode> {
     let test_network = Arc::new(TestNetwork::default());
-    let mut crowd = Vec::new();
+    let mut cluster = Vec::new();
     for number in 0..nodes {
-        crowd.push(test_network.start(&format!("node-{number}"), 1).await);
+        cluster.push(test_network.start(&format!("node-{number}"), 1).await);
     }
-    for node in &crowd[1..] {
-        node.meets(&crowd[0]).await;
+    for node in &cluster[1..] {
+        node.discover(&cluster[0]).await;
     }
-    for node in &crowd {
-        node.sees(|view| view.members().len() == nodes).await;
+    for node in &cluster {
+        node.wait_for_view(|view| view.members().len() == nodes).await;
     }
-    crowd
+    cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_nodes_form_a_cluster() {
     let began = std::time::Instant::now();
-    let nodes = crowd(50).await;
+    let nodes = start_cluster(50).await;
     println!("{} nodes see each other after {:?}", nodes.len(), began.elapsed());
     assert!(began.elapsed() < Duration::from_secs(15));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement of ten seconds: run it with --run-ignored=only --no-capture"]
-async fn what_gossip_costs() {
-    let nodes = crowd(50).await;
+async fn measure_idle_gossip_traffic() {
+    let nodes = start_cluster(50).await;
     // Let the join traffic settle before measuring.
     time::sleep(Duration::from_secs(5)).await;
     let sent = |at: usize| {

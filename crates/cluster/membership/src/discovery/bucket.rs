@@ -41,7 +41,7 @@ use crate::{KeyRing, Purpose, Sealer};
 
 #[cfg(any(test, feature = "hostile"))]
 pub use entry::check_entry_name;
-use entry::{EntryName, MAX_ENTRY_BYTES, Triage, triage};
+use entry::{Classified, EntryName, MAX_ENTRY_BYTES, classify};
 
 /// How often a node writes its entry.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
@@ -83,11 +83,11 @@ enum RequestError {
 
 /// State kept between listings.
 #[derive(Debug, Default)]
-struct Reader {
+struct ListingState {
     /// The key to resume after, if the last listing was truncated.
     after: Option<Path>,
-    listing: Throttle,
-    refused: Throttle,
+    listing_warning: Throttle,
+    refusal_warning: Throttle,
 }
 
 impl BucketList {
@@ -97,16 +97,22 @@ impl BucketList {
         Self { store, prefix, sealer: Sealer::new(ring, Purpose::BucketList) }
     }
 
-    /// Rewrites this node's entry until shutdown, notifying `tried` after each attempt. `written`
-    /// holds the key of the last attempt, even a failed one, so that the caller can delete it.
-    async fn write_loop(&self, mut meeting: Meeting, written: &mut Option<Path>, tried: &Notify) {
+    /// Rewrites this node's entry until shutdown, notifying `write_attempted` after each attempt.
+    /// `written` holds the key of the last attempt, even a failed one, so that the caller can
+    /// delete it.
+    async fn write_loop(
+        &self,
+        mut context: Meeting,
+        written: &mut Option<Path>,
+        write_attempted: &Notify,
+    ) {
         let throttle = Throttle::default();
         loop {
-            let outcome = self.write(&meeting, written).await;
-            tried.notify_one();
+            let outcome = self.write(&context, written).await;
+            write_attempted.notify_one();
             let pause = if outcome.is_ok() { WRITE_INTERVAL } else { WRITE_RETRY_DELAY };
             report(outcome, &throttle, "write this node's entry to the bucket");
-            if meeting.wait(pause, pause).await.is_break() {
+            if context.wait(pause, pause).await.is_break() {
                 return;
             }
         }
@@ -114,10 +120,10 @@ impl BucketList {
 
     async fn write(
         &self,
-        meeting: &Meeting,
+        context: &Meeting,
         written: &mut Option<Path>,
     ) -> Result<(), RequestError> {
-        let me = meeting.me();
+        let me = context.me();
         let contact = Contact::of(&me, false);
         let Some(contact) = contact.gossip().and_then(|_| contact.encode()) else { return Ok(()) };
         let key = EntryName::of(&me.name, me.generation).key(&self.prefix);
@@ -132,17 +138,17 @@ impl BucketList {
     }
 
     /// Looks for other nodes until shutdown.
-    async fn read_loop(&self, mut meeting: Meeting, tried: &Notify) {
+    async fn read_loop(&self, mut context: Meeting, write_attempted: &Notify) {
         // Write before listing, so that of two nodes starting together at least one sees the other.
-        tried.notified().await;
+        write_attempted.notified().await;
         let started = Instant::now();
-        let mut reader = Reader::default();
+        let mut state = ListingState::default();
         loop {
-            let outcome = self.read(&meeting, &mut reader).await;
-            report(outcome, &reader.listing, "read the list of members in the bucket");
+            let outcome = self.read(&context, &mut state).await;
+            report(outcome, &state.listing_warning, "read the list of members in the bucket");
             let alone =
                 if started.elapsed() < STARTUP_PHASE { STARTUP_INTERVAL } else { INTERVAL_ALONE };
-            if meeting.wait(alone, INTERVAL_WITH_PEERS).await.is_break() {
+            if context.wait(alone, INTERVAL_WITH_PEERS).await.is_break() {
                 return;
             }
         }
@@ -150,9 +156,9 @@ impl BucketList {
 
     /// Lists entries, offers a sample of the unknown nodes and deletes a sample of the expired
     /// entries.
-    async fn read(&self, meeting: &Meeting, reader: &mut Reader) -> Result<(), RequestError> {
-        let listed = self.list(&mut reader.after).await?;
-        let Triage { unknown, expired } = triage(&self.prefix, &listed, &meeting.view());
+    async fn read(&self, context: &Meeting, state: &mut ListingState) -> Result<(), RequestError> {
+        let listed = self.list(&mut state.after).await?;
+        let Classified { unknown, expired } = classify(&self.prefix, &listed, &context.view());
         let unknown = unknown.into_iter().sample(&mut rand::rng(), MAX_READ);
         let expired = expired.into_iter().sample(&mut rand::rng(), MAX_REMOVED);
         let reads: Vec<_> = unknown.iter().map(|key| self.fetch(key)).collect();
@@ -160,7 +166,7 @@ impl BucketList {
         while let Some((key, sealed)) = reads.next().await {
             // A deleted or slow entry must not block the others.
             match sealed {
-                Ok(sealed) => self.offer_entry(key, &sealed, meeting, reader).await,
+                Ok(sealed) => self.offer_entry(key, &sealed, context, state).await,
                 Err(error) => {
                     tracing::debug!(%key, %error, "cannot read an entry of the list of members");
                 }
@@ -200,11 +206,17 @@ impl BucketList {
 
     /// Offers the entry's address if the entry is sealed by this cluster and stored under the key
     /// that matches its content.
-    async fn offer_entry(&self, key: &Path, sealed: &[u8], meeting: &Meeting, reader: &mut Reader) {
+    async fn offer_entry(
+        &self,
+        key: &Path,
+        sealed: &[u8],
+        context: &Meeting,
+        state: &mut ListingState,
+    ) {
         let opened = match self.sealer.open(SystemTime::now(), sealed) {
             Ok(opened) => opened,
             Err(refusal) => {
-                if reader.refused.admit().is_some() {
+                if state.refusal_warning.admit().is_some() {
                     tracing::warn!(%key, "Refused a member list entry in the bucket: it {refusal}");
                 }
                 return;
@@ -213,9 +225,9 @@ impl BucketList {
         let contact = Contact::decode(&opened.payload).filter(|contact| {
             EntryName::of(contact.name(), contact.generation()).key(&self.prefix) == *key
         });
-        let me = meeting.me();
+        let me = context.me();
         match contact.and_then(|contact| contact.gossip()) {
-            Some(gossip) if gossip != me.gossip => meeting.offer(gossip).await,
+            Some(gossip) if gossip != me.gossip => context.offer(gossip).await,
             _ => {
                 tracing::debug!(%key, "ignoring a member list entry: malformed, misplaced or without a peer address");
             }
@@ -225,18 +237,18 @@ impl BucketList {
 
 #[async_trait]
 impl Discovery for BucketList {
-    async fn run(&self, meeting: Meeting) {
-        if meeting.me().gossip.ip().is_unspecified() {
+    async fn run(&self, context: Meeting) {
+        if context.me().gossip.ip().is_unspecified() {
             tracing::warn!(
                 "This node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"
             );
         }
         let mut written = None;
         {
-            let tried = Notify::new();
-            let writing = self.write_loop(meeting.clone(), &mut written, &tried);
-            let reading = self.read_loop(meeting.clone(), &tried);
-            meeting.stop.until_requested(future::join(writing, reading)).await;
+            let write_attempted = Notify::new();
+            let writing = self.write_loop(context.clone(), &mut written, &write_attempted);
+            let reading = self.read_loop(context.clone(), &write_attempted);
+            context.stop.until_requested(future::join(writing, reading)).await;
         }
         if let Some(own) = written
             && !matches!(timeout(DEREGISTER_TIMEOUT, self.store.delete(&own)).await, Ok(Ok(())))
@@ -266,14 +278,14 @@ async fn with_timeout<T>(
 }
 
 /// Logs a failure (throttled) or the recovery from one.
-fn report(outcome: Result<(), RequestError>, throttle: &Throttle, what: &str) {
+fn report(outcome: Result<(), RequestError>, throttle: &Throttle, action: &str) {
     match outcome {
-        Ok(()) if throttle.clear() => tracing::info!("Able to {what} again"),
+        Ok(()) if throttle.clear() => tracing::info!("Able to {action} again"),
         Ok(()) => {}
         Err(error) if throttle.admit().is_some() => {
-            tracing::warn!(%error, "Failed to {what}; will retry");
+            tracing::warn!(%error, "Failed to {action}; will retry");
         }
-        Err(error) => tracing::debug!(%error, "Still cannot {what}"),
+        Err(error) => tracing::debug!(%error, "Still cannot {action}"),
     }
 }
 

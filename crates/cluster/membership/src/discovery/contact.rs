@@ -1,4 +1,5 @@
-//! The payload of UDP announcements and member list entries.
+//! [`Contact`]: what a node publishes so that others can find it. It is the payload of UDP
+//! announcements and of the entries in the bucket's member list.
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -8,7 +8,7 @@ pub(super) const MAX_HOSTS: usize = 256;
 /// The longest name, in bytes (RFC 1035).
 const MAX_NAME_BYTES: usize = 255;
 
-/// What is wrong with a list of hosts.
+/// Why the value of `--join` is invalid.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum JoinError {
     /// An entry cannot be parsed.
@@ -38,11 +38,11 @@ impl FromStr for HostPort {
     type Err = JoinError;
 
     fn from_str(text: &str) -> Result<Self, JoinError> {
-        let wrong = || JoinError::NotHostPort(text.to_owned());
-        let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
-        let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(wrong)?;
-        let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-        let good = match bare {
+        let invalid = || JoinError::NotHostPort(text.to_owned());
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
+        let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
+        let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let is_valid = match unbracketed {
             Some(v6) => text.parse::<SocketAddr>().is_ok() && !v6.is_empty(),
             None => {
                 !host.is_empty()
@@ -50,10 +50,10 @@ impl FromStr for HostPort {
                     && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
             }
         };
-        if !good {
-            return Err(wrong());
+        if !is_valid {
+            return Err(invalid());
         }
-        Ok(Self { host: bare.unwrap_or(host).to_owned(), port })
+        Ok(Self { host: unbracketed.unwrap_or(host).to_owned(), port })
     }
 }
 

@@ -1,4 +1,5 @@
-//! `--join`: a list of hosts that may be members.
+//! `--join`: discovery through a list of hosts that may be members. The list is resolved
+//! periodically, and each address that is not a member's is offered to gossip, which probes it.
 
 use std::{collections::BTreeSet, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -33,17 +34,8 @@ pub struct JoinList {
 }
 
 impl JoinList {
-    /// Parses `--join`: comma-separated `host:port` entries. The list may include this node; its
-    /// advertised address and `bound`, where its gossip listens, are skipped.
-    ///
-    /// # Errors
-    /// If the list is malformed or too long.
-    pub fn parse(list: &str, bound: SocketAddr) -> Result<Self, JoinError> {
-        let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
-        Self::new(entries.map(str::parse).collect::<Result<_, _>>()?, bound)
-    }
-
-    /// A list of hosts; see [`JoinList::parse`].
+    /// Creates the list. It may include this node: the advertised address and `bound`, where its
+    /// gossip listens, are skipped.
     ///
     /// # Errors
     /// If it is too long.
@@ -62,8 +54,8 @@ impl JoinList {
     }
 
     /// Replaces the system resolver.
-    #[must_use]
-    pub fn with_resolver(self, resolver: Arc<dyn Resolve>) -> Self {
+    #[cfg(test)]
+    fn with_resolver(self, resolver: Arc<dyn Resolve>) -> Self {
         Self { resolver, ..self }
     }
 
@@ -74,7 +66,7 @@ impl JoinList {
 
     /// Offers the listed addresses that belong to neither a member nor this node. Returns whether
     /// there were any. `throttles` has one element per host.
-    async fn offer_all(&self, meeting: &Meeting, throttles: &[Throttle]) -> bool {
+    async fn offer_all(&self, context: &Meeting, throttles: &[Throttle]) -> bool {
         let lookups: Vec<_> = self
             .hosts
             .iter()
@@ -87,8 +79,8 @@ impl JoinList {
             let tried =
                 addresses.into_iter().map(canonical).sample(&mut rand::rng(), MAX_ADDRESSES);
             for address in tried {
-                if self.is_candidate(address, meeting) && offered.insert(address) {
-                    meeting.offer(address).await;
+                if self.is_candidate(address, context) && offered.insert(address) {
+                    context.offer(address).await;
                 }
             }
         }
@@ -114,8 +106,8 @@ impl JoinList {
     }
 
     /// Whether `address` could belong to a node that is not yet a member.
-    fn is_candidate(&self, address: SocketAddr, meeting: &Meeting) -> bool {
-        let view = meeting.view();
+    fn is_candidate(&self, address: SocketAddr, context: &Meeting) -> bool {
+        let view = context.view();
         let is_member = view.members().iter().any(|member| canonical(member.id.gossip) == address);
         !is_member && address != canonical(self.bound) && address.port() != 0
     }
@@ -123,24 +115,24 @@ impl JoinList {
 
 #[async_trait]
 impl Discovery for JoinList {
-    async fn run(&self, mut meeting: Meeting) {
+    async fn run(&self, mut context: Meeting) {
         let throttles: Vec<Throttle> = self.hosts.iter().map(|_| Throttle::default()).collect();
         let mut warning = AloneWarning::default();
-        let stop = meeting.stop.clone();
+        let stop = context.stop.clone();
         loop {
             let has_candidates = tokio::select! {
-                has_candidates = self.offer_all(&meeting, &throttles) => has_candidates,
+                has_candidates = self.offer_all(&context, &throttles) => has_candidates,
                 () = stop.requested() => return,
             };
-            if warning.is_due(has_candidates && meeting.view().is_alone()) {
-                let me = meeting.me().gossip;
+            if warning.is_due(has_candidates && context.view().is_alone()) {
+                let me = context.me().gossip;
                 tracing::warn!(
                     "This node is alone: no host of the {self} has admitted it. Check that they \
                      run, that UDP reaches them and {me} (--advertise_host), and that all have \
                      the same --cluster_name and --secret_key. Their logs report key mismatches"
                 );
             }
-            if meeting.wait(INTERVAL_ALONE, INTERVAL_WITH_PEERS).await.is_break() {
+            if context.wait(INTERVAL_ALONE, INTERVAL_WITH_PEERS).await.is_break() {
                 return;
             }
         }

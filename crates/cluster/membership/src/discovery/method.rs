@@ -1,4 +1,5 @@
-//! The trait of discovery methods and the context in which they run.
+//! [`Discovery`], the trait of the methods that find other nodes' gossip addresses, and the context
+//! in which they run. The node runs one task for each method that its flags enable.
 
 use std::{
     fmt,
@@ -26,7 +27,7 @@ const JITTER_PERCENT: RangeInclusive<u32> = 80..=120;
 pub trait Discovery: fmt::Display + Send + Sync {
     /// Looks for other nodes and advertises this one until asked to stop. Then removes any external
     /// state, which takes a few seconds at most.
-    async fn run(&self, meeting: Meeting);
+    async fn run(&self, context: Meeting);
 }
 
 /// The context of a discovery method: the cluster view, a channel for discovered addresses and the
@@ -70,13 +71,13 @@ impl Meeting {
     /// Returns `Break` on shutdown.
     pub(super) async fn wait(&mut self, alone: Duration, with_peers: Duration) -> ControlFlow<()> {
         let from = Instant::now();
-        let share = jitter();
+        let factor = jitter();
         loop {
             let pause = if self.view.borrow_and_update().is_alone() { alone } else { with_peers };
             tokio::select! {
                 biased;
                 () = self.stop.requested() => return ControlFlow::Break(()),
-                () = tokio::time::sleep_until(from + pause.mul_f64(share)) => return ControlFlow::Continue(()),
+                () = tokio::time::sleep_until(from + pause.mul_f64(factor)) => return ControlFlow::Continue(()),
                 changed = self.view.changed() => if changed.is_err() {
                     return ControlFlow::Break(());
                 },

@@ -1,4 +1,4 @@
-//! Host name resolution.
+//! Resolves the host names of `--join`, with a timeout and a bounded number of blocking threads.
 
 use std::{
     io,

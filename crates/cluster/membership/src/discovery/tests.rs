@@ -1,3 +1,5 @@
+//! The [`Fixture`] that runs a discovery method in tests, and tests of the wait between its rounds.
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
@@ -22,16 +24,16 @@ pub(super) struct Fixture {
 impl Fixture {
     /// Starts `method` for a node that is alone.
     pub(super) fn new(me: MemberId, method: impl Discovery + 'static) -> Self {
-        let group = TaskGroup::new("bed");
-        let (view, found, meeting) = meeting(me, group.stop());
-        group.spawn("way", async move { method.run(meeting).await });
+        let group = TaskGroup::new("test");
+        let (view, found, context) = lone_context(me, group.stop());
+        group.spawn("discovery", async move { method.run(context).await });
         Self { view, found, group }
     }
 
     /// The next address that was found.
     pub(super) async fn next(&mut self) -> SocketAddr {
         let found = tokio::time::timeout(DEADLINE, self.found.recv()).await;
-        found.expect("somebody is found").expect("the way to meet goes on")
+        found.expect("somebody is found").expect("the method is still running")
     }
 
     /// Asserts that nothing is discovered during `pause`.
@@ -60,7 +62,7 @@ impl Fixture {
 }
 
 /// A context for a lone node, and the other ends of its channels.
-pub(super) fn meeting(
+pub(super) fn lone_context(
     me: MemberId,
     stop: Stop,
 ) -> (watch::Sender<Arc<ClusterView>>, mpsc::Receiver<SocketAddr>, Meeting) {
@@ -88,14 +90,14 @@ async fn measure_wait(before: bool, after: bool) -> Duration {
     let view = |alone: bool| {
         Arc::new(ClusterView::new(member(me.clone()), (!alone).then(|| member(other.clone()))))
     };
-    let (sender, _found, mut meeting) = meeting(me.clone(), Stop::default());
+    let (sender, _found, mut context) = lone_context(me.clone(), Stop::default());
     sender.send_replace(view(before));
     let from = Instant::now();
     let change = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         sender.send_replace(view(after));
     };
-    let (wait, ()) = tokio::join!(meeting.wait(SHORT, LONG), change);
+    let (wait, ()) = tokio::join!(context.wait(SHORT, LONG), change);
     assert!(wait.is_continue());
     from.elapsed()
 }
@@ -108,15 +110,15 @@ async fn interval_is_short_alone_and_long_with_peers() {
         };
         assert!(within(measure_wait(true, true).await, SHORT));
         assert!(within(measure_wait(false, false).await, LONG));
-        assert!(within(measure_wait(true, false).await, LONG), "company comes");
-        assert!(within(measure_wait(false, true).await, SHORT), "company goes");
+        assert!(within(measure_wait(true, false).await, LONG), "a peer joins");
+        assert!(within(measure_wait(false, true).await, SHORT), "the last peer leaves");
     }
 }
 
 #[tokio::test]
 async fn wait_ends_on_shutdown() {
     let group = TaskGroup::new("test");
-    let (_view, _found, mut meeting) = meeting(node("me", "127.0.0.1:1"), group.stop());
+    let (_view, _found, mut context) = lone_context(node("me", "127.0.0.1:1"), group.stop());
     group.shut_down(Duration::ZERO).await;
-    assert!(meeting.wait(LONG, LONG).await.is_break());
+    assert!(context.wait(LONG, LONG).await.is_break());
 }

@@ -62,8 +62,8 @@ impl Udp {
     }
 
     /// This node's sealed contact.
-    fn packet(&self, meeting: &Meeting, wants_reply: bool) -> Option<Vec<u8>> {
-        let contact = Contact::of(&meeting.me(), wants_reply).encode()?;
+    fn packet(&self, context: &Meeting, wants_reply: bool) -> Option<Vec<u8>> {
+        let contact = Contact::of(&context.me(), wants_reply).encode()?;
         Some(self.sealer.seal(SystemTime::now(), &contact))
     }
 
@@ -79,22 +79,22 @@ impl Udp {
     }
 
     /// Offers the sender to gossip if it is unknown. Returns whether to reply.
-    fn handle_packet(&self, packet: &[u8], from: SocketAddr, meeting: &Meeting) -> bool {
+    fn handle_packet(&self, packet: &[u8], from: SocketAddr, context: &Meeting) -> bool {
         let Some(contact) = self.open(packet, from) else { return false };
-        let view = meeting.view();
+        let view = context.view();
         let gossip = contact.gossip_from(from);
         let mut known = view.members().iter().map(|member| &member.id);
         if known.any(|id| contact.is_of(id)) || gossip == view.me().gossip {
             return false;
         }
-        meeting.try_offer(gossip);
+        context.try_offer(gossip);
         contact.wants_reply
     }
 }
 
 #[async_trait]
 impl Discovery for Udp {
-    async fn run(&self, meeting: Meeting) {
+    async fn run(&self, context: Meeting) {
         let started = Instant::now();
         let mut announce_at = started;
         let mut refresh_at = started;
@@ -110,7 +110,7 @@ impl Discovery for Udp {
             };
             let received = tokio::select! {
                 biased;
-                () = meeting.stop.requested() => return,
+                () = context.stop.requested() => return,
                 () = sleep_until(announce_at) => None,
                 received = received => Some(received),
             };
@@ -121,7 +121,7 @@ impl Discovery for Udp {
                         transport.refresh().await;
                         refresh_at = now + REFRESH_INTERVAL;
                     }
-                    if let Some(packet) = self.packet(&meeting, true) {
+                    if let Some(packet) = self.packet(&context, true) {
                         transport.announce(&packet).await;
                     }
                     announce_at = now + pause_after(now - started).mul_f64(jitter());
@@ -136,11 +136,11 @@ impl Discovery for Udp {
                     }
                     if length <= MAX_PACKET_BYTES
                         && limits.allow_open(now, from.ip())
-                        && self.handle_packet(&buffer[..length], from, &meeting)
+                        && self.handle_packet(&buffer[..length], from, &context)
                         && limits.allow_reply(now)
-                        && let Some(packet) = self.packet(&meeting, false)
+                        && let Some(packet) = self.packet(&context, false)
                     {
-                        transport.answer(from, &packet).await;
+                        transport.reply(from, &packet).await;
                     }
                 }
             }

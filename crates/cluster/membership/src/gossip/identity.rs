@@ -1,4 +1,5 @@
-//! A member's identity as foca sees it.
+//! A member's identity in the form that foca, the SWIM library, needs. Its generation increases
+//! when the node restarts or rejoins.
 
 use std::net::SocketAddr;
 
@@ -21,11 +22,11 @@ pub(crate) const MAX_GENERATION: u64 = 1 << 48;
 /// picks one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "MemberId", into = "MemberId")]
-pub(crate) struct Node(MemberId);
+pub(crate) struct GossipId(MemberId);
 
 /// Why a [`MemberId`] is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unsound {
+pub(crate) enum InvalidId {
     #[error("a node name must have between 1 and {MAX_NAME_BYTES} bytes, all of them printable")]
     Name,
     #[error("a node's generation must be between 1 and {MAX_GENERATION}")]
@@ -34,7 +35,7 @@ pub(crate) enum Unsound {
     Address(SocketAddr),
 }
 
-impl Node {
+impl GossipId {
     pub(crate) const fn id(&self) -> &MemberId {
         &self.0
     }
@@ -45,35 +46,35 @@ impl Node {
     }
 }
 
-impl TryFrom<MemberId> for Node {
-    type Error = Unsound;
+impl TryFrom<MemberId> for GossipId {
+    type Error = InvalidId;
 
-    fn try_from(id: MemberId) -> Result<Self, Unsound> {
+    fn try_from(id: MemberId) -> Result<Self, InvalidId> {
         if id.name.is_empty()
             || id.name.len() > MAX_NAME_BYTES
             || id.name.chars().any(char::is_control)
         {
-            return Err(Unsound::Name);
+            return Err(InvalidId::Name);
         }
         if id.generation == 0 || id.generation > MAX_GENERATION {
-            return Err(Unsound::Generation);
+            return Err(InvalidId::Generation);
         }
         for address in [id.gossip, id.port] {
             if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
-                return Err(Unsound::Address(address));
+                return Err(InvalidId::Address(address));
             }
         }
         Ok(Self(id))
     }
 }
 
-impl From<Node> for MemberId {
-    fn from(node: Node) -> Self {
+impl From<GossipId> for MemberId {
+    fn from(node: GossipId) -> Self {
         node.0
     }
 }
 
-impl Identity for Node {
+impl Identity for GossipId {
     type Addr = SocketAddr;
 
     /// Disables foca's automatic renewal. `Gossip` renews the identity itself, with a rate limit.

@@ -2,40 +2,40 @@
 //!
 //! foca probes one random member per period, so a dead node can go unnoticed for a while: up to 7 s
 //! in 200 simulated deaths among ten nodes. Neighbours are therefore probed continuously. One that
-//! is silent for [`SILENCE`] becomes a suspect and is queried in every round. It is declared down
-//! after [`SUSPICION`] more without a reply or a refutation.
+//! is silent for [`SUSPECT_AFTER`] becomes a suspect and is queried in every round. It is declared
+//! down after [`SUSPICION_TIMEOUT`] more without a reply or a refutation.
 
 use std::time::Duration;
 
 use foca::{Member, State};
 
-use super::identity::Node;
+use super::identity::GossipId;
 use crate::MemberId;
 
 /// How many successors each node monitors.
-const WATCHED: usize = 2;
+const MONITORED_SUCCESSORS: usize = 2;
 
 /// Probe interval.
-const WATCHED_EVERY: Duration = Duration::from_millis(400);
+const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Silence after which a neighbour is suspected: three lost probes or replies.
-const SILENCE: Duration = Duration::from_millis(1_200);
+const SUSPECT_AFTER: Duration = Duration::from_millis(1_200);
 
 /// How long a suspected neighbour has to respond.
-const SUSPICION: Duration = Duration::from_millis(2_000);
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// The neighbours that a node watches.
 #[derive(Debug)]
 pub(super) struct Neighbours {
-    watched: Vec<Watched>,
+    watched: Vec<Neighbour>,
     /// Time of the next probe.
     due: Duration,
 }
 
 #[derive(Debug)]
-struct Watched {
-    node: Node,
-    heard: Duration,
+struct Neighbour {
+    node: GossipId,
+    last_hello: Duration,
     /// The suspected incarnation and the start of the suspicion.
     suspected: Option<(u16, Duration)>,
 }
@@ -48,19 +48,19 @@ impl Neighbours {
     /// If a probe is due, recomputes the neighbours from `members` and returns them.
     pub(super) fn take_due<'a>(
         &mut self,
-        me: &Node,
-        members: impl Iterator<Item = &'a Node>,
+        me: &GossipId,
+        members: impl Iterator<Item = &'a GossipId>,
         now: Duration,
-    ) -> Vec<Node> {
+    ) -> Vec<GossipId> {
         if now < self.due {
             return Vec::new();
         }
-        self.due = now + WATCHED_EVERY;
+        self.due = now + PROBE_INTERVAL;
         let ring_position = ring_position(me.id());
-        let mut ring: Vec<(u64, &Node)> = members
+        let mut ring: Vec<(u64, &GossipId)> = members
             .map(|node| (self::ring_position(node.id()).wrapping_sub(ring_position), node))
             .collect();
-        let next = WATCHED.min(ring.len());
+        let next = MONITORED_SUCCESSORS.min(ring.len());
         if next < ring.len() {
             ring.select_nth_unstable_by_key(next, |(distance, node)| (*distance, node.id().gossip));
         }
@@ -70,9 +70,9 @@ impl Neighbours {
                 .iter()
                 .position(|watched| watched.node == **node)
                 .map(|at| before.swap_remove(at));
-            self.watched.push(known.unwrap_or_else(|| Watched {
+            self.watched.push(known.unwrap_or_else(|| Neighbour {
                 node: (*node).clone(),
-                heard: now,
+                last_hello: now,
                 suspected: None,
             }));
         }
@@ -80,9 +80,9 @@ impl Neighbours {
     }
 
     /// Records a hello from `node`.
-    pub(super) fn heard(&mut self, node: &Node, now: Duration) {
+    pub(super) fn record_hello(&mut self, node: &GossipId, now: Duration) {
         if let Some(watched) = self.watched.iter_mut().find(|watched| watched.node == *node) {
-            watched.heard = now;
+            watched.last_hello = now;
             watched.suspected = None;
         }
     }
@@ -90,7 +90,7 @@ impl Neighbours {
     /// Restarts all timeouts after this node has stalled.
     pub(super) fn reset_timeouts(&mut self, now: Duration) {
         for watched in &mut self.watched {
-            watched.heard = now;
+            watched.last_hello = now;
             watched.suspected = None;
         }
     }
@@ -99,18 +99,18 @@ impl Neighbours {
     /// incarnation.
     pub(super) fn detect_failures(
         &mut self,
-        known: impl Fn(&Node) -> Option<(State, u16)>,
+        known: impl Fn(&GossipId) -> Option<(State, u16)>,
         now: Duration,
-    ) -> Vec<Member<Node>> {
+    ) -> Vec<Member<GossipId>> {
         let mut updates = Vec::new();
         for watched in &mut self.watched {
             let Some((state, incarnation)) = known(&watched.node) else { continue };
-            if state == State::Down || now.saturating_sub(watched.heard) < SILENCE {
+            if state == State::Down || now.saturating_sub(watched.last_hello) < SUSPECT_AFTER {
                 continue;
             }
             match watched.suspected {
                 Some((suspected, since)) if suspected == incarnation && state == State::Suspect => {
-                    if now.saturating_sub(since) >= SUSPICION {
+                    if now.saturating_sub(since) >= SUSPICION_TIMEOUT {
                         updates.push(Member::new(watched.node.clone(), incarnation, State::Down));
                     }
                 }

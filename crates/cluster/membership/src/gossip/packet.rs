@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::identity::Node;
+use super::identity::GossipId;
 
 /// Size limit before sealing. With seal and headers a packet fits the minimum IPv6 MTU of 1,280
 /// bytes, which avoids fragmentation.
@@ -15,29 +15,29 @@ pub(crate) const MAX_PACKET_BYTES: usize = 1_120;
 
 const SWIM: u8 = 0;
 const HELLO: u8 = 1;
-const SUSPECTED: u8 = 2;
+const SUSPICION: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
     /// A foca message.
     Swim(&'a [u8]),
     Hello(Hello),
-    Suspected(Suspected),
+    Suspicion(Suspicion),
 }
 
 /// A probe, or the reply to one. It carries the sender's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    pub(crate) from: Node,
+    pub(crate) from: GossipId,
     /// The sender's record of the destination address.
-    pub(crate) known: Option<Known>,
+    pub(crate) known: Option<KnownGeneration>,
     /// Whether the receiver should reply with a hello.
-    pub(crate) wants_answer: bool,
+    pub(crate) wants_reply: bool,
 }
 
 /// The newest generation that a node has seen at an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct KnownGeneration {
     pub(crate) gossip: SocketAddr,
     pub(crate) generation: u64,
     /// Whether that generation was declared down, so that only a newer one can join.
@@ -46,10 +46,10 @@ pub(crate) struct Known {
 
 /// Asks a suspect to refute the suspicion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Suspected {
-    pub(crate) from: Node,
+pub(crate) struct Suspicion {
+    pub(crate) from: GossipId,
     /// The suspect.
-    pub(crate) who: Node,
+    pub(crate) suspect_id: GossipId,
     /// The suspected incarnation. A refutation needs a higher one.
     pub(crate) incarnation: u16,
 }
@@ -64,7 +64,7 @@ impl<'a> Packet<'a> {
         match kind {
             SWIM => Some(Self::Swim(rest)),
             HELLO => decode_exact(rest).map(Self::Hello),
-            SUSPECTED => decode_exact(rest).map(Self::Suspected),
+            SUSPICION => decode_exact(rest).map(Self::Suspicion),
             _ => None,
         }
     }
@@ -73,7 +73,7 @@ impl<'a> Packet<'a> {
         match self {
             Self::Swim(swim) => [&[SWIM], *swim].concat(),
             Self::Hello(hello) => tagged(HELLO, hello),
-            Self::Suspected(suspected) => tagged(SUSPECTED, suspected),
+            Self::Suspicion(suspicion) => tagged(SUSPICION, suspicion),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Rate limit on new generations.
+//! Limits how often a node renews its identity, that is, takes a new generation to rejoin after the
+//! cluster declared it down.
 
 use std::time::Duration;
 
@@ -10,26 +11,26 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// A token bucket. It keeps two nodes that force each other to renew from flooding the network.
 #[derive(Debug)]
 pub(super) struct Renewals {
-    left: u32,
-    since: Duration,
+    tokens: u32,
+    refilled_at: Duration,
 }
 
 impl Renewals {
     pub(super) const fn new(now: Duration) -> Self {
-        Self { left: BURST, since: now }
+        Self { tokens: BURST, refilled_at: now }
     }
 
     /// Takes a token if one is available.
     pub(super) fn allow(&mut self, now: Duration) -> bool {
-        while self.left < BURST && now.saturating_sub(self.since) >= REFILL_INTERVAL {
-            self.left += 1;
-            self.since += REFILL_INTERVAL;
+        while self.tokens < BURST && now.saturating_sub(self.refilled_at) >= REFILL_INTERVAL {
+            self.tokens += 1;
+            self.refilled_at += REFILL_INTERVAL;
         }
-        if self.left == BURST {
-            self.since = now;
+        if self.tokens == BURST {
+            self.refilled_at = now;
         }
-        let is_allowed = self.left > 0;
-        self.left = self.left.saturating_sub(1);
+        let is_allowed = self.tokens > 0;
+        self.tokens = self.tokens.saturating_sub(1);
         is_allowed
     }
 }

@@ -1,4 +1,5 @@
-//! A simulated network and clock for deterministic tests of gossip.
+//! A simulated network and clock that run many [`Gossip`] cores deterministically, for the tests in
+//! `scenarios`. A *flap* is a running node being declared down.
 
 mod scenarios;
 
@@ -11,7 +12,7 @@ use std::{
 
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-use super::{Gossip, MAX_PACKET_BYTES, Node};
+use super::{Gossip, GossipId, MAX_PACKET_BYTES};
 use crate::MemberId;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -29,10 +30,10 @@ struct Net {
     /// Minimum latency and maximum jitter.
     delay: (Duration, Duration),
     /// Partitions the hosts below this index from the rest.
-    cut: Option<usize>,
+    partition_at: Option<usize>,
     /// How often a live node was declared down.
     flaps: usize,
-    watches_for_flaps: bool,
+    counts_flaps: bool,
 }
 
 struct Host {
@@ -68,9 +69,9 @@ impl Net {
             sent: (0, 0),
             loss: 0.0,
             delay: (Duration::from_micros(100), Duration::from_micros(300)),
-            cut: None,
+            partition_at: None,
             flaps: 0,
-            watches_for_flaps: false,
+            counts_flaps: false,
         };
         for host in 0..hosts {
             net.hosts.push(Host {
@@ -109,7 +110,7 @@ impl Net {
         let name = self.hosts[host].name.as_str().into();
         let gossip = self.hosts[host].address;
         let port = SocketAddr::new(gossip.ip(), 1234);
-        let id = Node::try_from(MemberId { name, generation, gossip, port }).unwrap();
+        let id = GossipId::try_from(MemberId { name, generation, gossip, port }).unwrap();
         let seed = self.rng.random();
         self.hosts[host].node = Some(Gossip::new(id, seed, self.now));
         self.hosts[host].queue.clear();
@@ -149,7 +150,7 @@ impl Net {
     }
 
     /// A fifth of all packets is lost, and each takes 100 ms.
-    fn worsen(&mut self) {
+    fn degrade(&mut self) {
         self.loss = 0.2;
         self.delay = (Duration::from_millis(100), Duration::from_millis(5));
     }
@@ -230,7 +231,7 @@ impl Net {
             let live: BTreeSet<String> =
                 self.node(host).live().keys().map(ToString::to_string).collect();
             let lost = self.hosts[host].live.difference(&live).count();
-            if self.watches_for_flaps {
+            if self.counts_flaps {
                 self.flaps += lost;
             }
             self.hosts[host].live = live;
@@ -243,9 +244,10 @@ impl Net {
         self.sent.0 += 1;
         self.sent.1 += packet.len() as u64;
         let target = self.hosts.iter().position(|host| host.address == to);
-        let is_cut =
-            self.cut.is_some_and(|cut| target.is_some_and(|target| (host < cut) != (target < cut)));
-        if is_cut || self.rng.random_bool(self.loss) {
+        let is_partitioned = self.partition_at.is_some_and(|partition_at| {
+            target.is_some_and(|target| (host < partition_at) != (target < partition_at))
+        });
+        if is_partitioned || self.rng.random_bool(self.loss) {
             return;
         }
         let spread = self.delay.1.as_secs_f64() * self.rng.random::<f64>();

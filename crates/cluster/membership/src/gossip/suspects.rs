@@ -1,10 +1,11 @@
-//! Times out suspects whose Down update never reached this node.
+//! Times out suspects: members that failed a probe, and whose Down update (SWIM's verdict) never
+//! reached this node. [`Gossip`](super::Gossip) updates them in each round.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use foca::{Member, State};
 
-use super::identity::Node;
+use super::identity::GossipId;
 
 /// How long a member may stay suspect despite being queried in every round. By then the node that
 /// raised the suspicion has decided, and its update must have been lost.
@@ -20,9 +21,9 @@ impl Suspects {
     /// Records the current suspects and returns Down updates for the overdue ones.
     pub(super) fn update<'a>(
         &mut self,
-        suspects: impl Iterator<Item = &'a Member<Node>>,
+        suspects: impl Iterator<Item = &'a Member<GossipId>>,
         now: Duration,
-    ) -> Vec<Member<Node>> {
+    ) -> Vec<Member<GossipId>> {
         let before = std::mem::take(&mut self.since);
         let mut overdue = Vec::new();
         for suspect in suspects {

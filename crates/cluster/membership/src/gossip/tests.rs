@@ -1,4 +1,5 @@
-//! Unit tests of the gossip components.
+//! Unit tests of the parts of gossip: identities, packets, probes of unconfirmed peers, the limit
+//! on new generations and neighbour monitoring. Whole clusters are tested in `sim`.
 
 use std::net::SocketAddr;
 
@@ -20,27 +21,27 @@ fn id(name: &str, generation: u64) -> MemberId {
     MemberId { name: name.into(), generation, gossip: address(1), port: address(2) }
 }
 
-fn node(name: &str, generation: u64) -> Node {
-    Node::try_from(id(name, generation)).unwrap()
+fn node(name: &str, generation: u64) -> GossipId {
+    GossipId::try_from(id(name, generation)).unwrap()
 }
 
 #[test]
 fn an_id_that_cannot_be_reached_or_named_is_refused() {
-    assert!(Node::try_from(id("a", 1)).is_ok());
-    assert_eq!(Node::try_from(id("", 1)), Err(Unsound::Name));
-    assert_eq!(Node::try_from(id("a\n", 1)), Err(Unsound::Name));
-    assert_eq!(Node::try_from(id(&"a".repeat(MAX_NAME_BYTES + 1), 1)), Err(Unsound::Name));
-    assert_eq!(Node::try_from(id("a", 0)), Err(Unsound::Generation));
-    assert_eq!(Node::try_from(id("a", MAX_GENERATION + 1)), Err(Unsound::Generation));
+    assert!(GossipId::try_from(id("a", 1)).is_ok());
+    assert_eq!(GossipId::try_from(id("", 1)), Err(InvalidId::Name));
+    assert_eq!(GossipId::try_from(id("a\n", 1)), Err(InvalidId::Name));
+    assert_eq!(GossipId::try_from(id(&"a".repeat(MAX_NAME_BYTES + 1), 1)), Err(InvalidId::Name));
+    assert_eq!(GossipId::try_from(id("a", 0)), Err(InvalidId::Generation));
+    assert_eq!(GossipId::try_from(id("a", MAX_GENERATION + 1)), Err(InvalidId::Generation));
     for wrong in ["0.0.0.0:1", "[::]:1", "10.0.0.1:0", "224.0.0.1:1"] {
         let wrong: SocketAddr = wrong.parse().unwrap();
         assert_eq!(
-            Node::try_from(MemberId { gossip: wrong, ..id("a", 1) }),
-            Err(Unsound::Address(wrong))
+            GossipId::try_from(MemberId { gossip: wrong, ..id("a", 1) }),
+            Err(InvalidId::Address(wrong))
         );
         assert_eq!(
-            Node::try_from(MemberId { port: wrong, ..id("a", 1) }),
-            Err(Unsound::Address(wrong))
+            GossipId::try_from(MemberId { port: wrong, ..id("a", 1) }),
+            Err(InvalidId::Address(wrong))
         );
     }
 }
@@ -58,16 +59,20 @@ fn the_newer_generation_wins_and_there_is_always_a_winner() {
 
 #[test]
 fn packets_round_trip() {
-    let known = Some(Known { gossip: address(1), generation: 3, is_down: true });
+    let known = Some(KnownGeneration { gossip: address(1), generation: 3, is_down: true });
     let packets = [
         Packet::Swim(b"swim"),
-        Packet::Hello(Hello { from: node("a", 1), known, wants_answer: true }),
+        Packet::Hello(Hello { from: node("a", 1), known, wants_reply: true }),
         Packet::Hello(Hello {
             from: node(&"n".repeat(MAX_NAME_BYTES), 1),
             known: None,
-            wants_answer: false,
+            wants_reply: false,
         }),
-        Packet::Suspected(Suspected { from: node("a", 1), who: node("b", 2), incarnation: 7 }),
+        Packet::Suspicion(Suspicion {
+            from: node("a", 1),
+            suspect_id: node("b", 2),
+            incarnation: 7,
+        }),
     ];
     for packet in packets {
         let bytes = packet.encode();
@@ -92,13 +97,13 @@ proptest! {
 #[test]
 fn discovered_address_is_probed_for_a_few_seconds() {
     let mut unconfirmed = UnconfirmedPeers::default();
-    unconfirmed.found(address(1), SECOND);
+    unconfirmed.add_discovered(address(1), SECOND);
     let mut probed = 0;
     for tenth in 10..200 {
         let now = SECOND * tenth / 10;
         // Rediscovery must not raise the probe rate.
         if tenth < 20 {
-            unconfirmed.found(address(1), now);
+            unconfirmed.add_discovered(address(1), now);
         }
         probed += unconfirmed.take_due(now).len();
     }
@@ -109,7 +114,7 @@ fn discovered_address_is_probed_for_a_few_seconds() {
 #[test]
 fn former_member_is_probed_for_hours_with_backoff() {
     let mut unconfirmed = UnconfirmedPeers::default();
-    unconfirmed.gone(address(1), Duration::ZERO);
+    unconfirmed.add_former_member(address(1), Duration::ZERO);
     let mut probed = [0; 8];
     for second in 0..8 * 3_600 {
         probed[second / 3_600] += unconfirmed.take_due(SECOND * second as u32).len();
@@ -123,7 +128,7 @@ fn former_member_is_probed_for_hours_with_backoff() {
 fn unconfirmed_peers_are_bounded_and_all_probed() {
     let mut unconfirmed = UnconfirmedPeers::default();
     for number in 0..5_000 {
-        unconfirmed.found(address(number), Duration::from_millis(u64::from(number) / 10));
+        unconfirmed.add_discovered(address(number), Duration::from_millis(u64::from(number) / 10));
     }
     let mut probed = std::collections::BTreeSet::new();
     for round in 0..100 {
@@ -149,15 +154,15 @@ fn new_generations_are_bounded() {
 #[test]
 fn peer_cannot_force_unlimited_renewals() {
     let mut gossip = Gossip::new(node("me", 1), 1, SECOND);
-    let from = Node::try_from(MemberId { gossip: address(9), ..id("other", 1) }).unwrap();
+    let from = GossipId::try_from(MemberId { gossip: address(9), ..id("other", 1) }).unwrap();
     for _ in 0..1_000 {
         // It claims to have seen a newer generation each time.
-        let known = Some(Known {
+        let known = Some(KnownGeneration {
             gossip: address(1),
             generation: gossip.me().generation + 5,
             is_down: false,
         });
-        let hello = Packet::Hello(Hello { from: from.clone(), known, wants_answer: true });
+        let hello = Packet::Hello(Hello { from: from.clone(), known, wants_reply: true });
         gossip.receive(address(9), &hello.encode(), SECOND * 2);
     }
     // The first renewal also accounts for the elapsed second.
@@ -168,15 +173,15 @@ fn peer_cannot_force_unlimited_renewals() {
 fn handles_maximum_generation_and_incarnation() {
     let mut gossip = Gossip::new(node("me", 1), 1, SECOND);
     let from =
-        Node::try_from(MemberId { gossip: address(9), ..id("other", MAX_GENERATION) }).unwrap();
+        GossipId::try_from(MemberId { gossip: address(9), ..id("other", MAX_GENERATION) }).unwrap();
     for generation in [u64::MAX, MAX_GENERATION] {
-        let known = Some(Known { gossip: address(1), generation, is_down: true });
-        let hello = Packet::Hello(Hello { from: from.clone(), known, wants_answer: true });
+        let known = Some(KnownGeneration { gossip: address(1), generation, is_down: true });
+        let hello = Packet::Hello(Hello { from: from.clone(), known, wants_reply: true });
         gossip.receive(address(9), &hello.encode(), SECOND * 2);
     }
     assert_eq!(gossip.me().generation, 1, "there is none above");
-    let who = node("me", 1);
-    let last = Packet::Suspected(Suspected { from, who, incarnation: u16::MAX });
+    let suspect_id = node("me", 1);
+    let last = Packet::Suspicion(Suspicion { from, suspect_id, incarnation: u16::MAX });
     gossip.receive(address(9), &last.encode(), SECOND * 2);
     assert_eq!(gossip.me().generation, 1_002, "no incarnation is left, but generations are");
 }
@@ -191,17 +196,17 @@ fn silent_neighbour_is_suspected_until_it_replies() {
         neighbours.take_due(&me, std::iter::once(&other), at(0)),
         std::slice::from_ref(&other)
     );
-    let alive = |_: &Node| Some((State::Alive, 3));
-    let suspect = |_: &Node| Some((State::Suspect, 3));
+    let alive = |_: &GossipId| Some((State::Alive, 3));
+    let suspect = |_: &GossipId| Some((State::Suspect, 3));
     assert!(neighbours.detect_failures(alive, at(11)).is_empty());
     assert_eq!(neighbours.detect_failures(alive, at(12))[0].state(), State::Suspect);
     assert!(neighbours.detect_failures(suspect, at(31)).is_empty());
     assert_eq!(neighbours.detect_failures(suspect, at(32))[0].state(), State::Down);
-    neighbours.heard(&other, at(33));
+    neighbours.record_hello(&other, at(33));
     assert!(neighbours.detect_failures(suspect, at(34)).is_empty());
     assert_eq!(neighbours.detect_failures(alive, at(45))[0].state(), State::Suspect);
     // A refutation through other members restarts the timeout.
-    let refuted = |_: &Node| Some((State::Alive, 4));
+    let refuted = |_: &GossipId| Some((State::Alive, 4));
     assert_eq!(neighbours.detect_failures(refuted, at(60))[0].incarnation(), 4);
     neighbours.reset_timeouts(at(61));
     assert!(neighbours.detect_failures(refuted, at(62)).is_empty());

@@ -16,72 +16,72 @@ const MAX_PEERS: usize = 512;
 const PROBES_PER_ROUND: usize = 16;
 
 /// Probe interval for a discovered address. Repeating covers packet loss.
-const FOUND_EVERY: Duration = Duration::from_millis(500);
+const DISCOVERED_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a discovered address is probed.
-const FOUND_FOR: Duration = Duration::from_secs(5);
+const DISCOVERED_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Initial probe interval for a former member.
-const GONE_EVERY: Duration = Duration::from_secs(2);
+const FORMER_MEMBER_INTERVAL: Duration = Duration::from_secs(2);
 /// Backoff starts after a member has been down for this long.
 const BACKOFF_AFTER: Duration = Duration::from_secs(300);
 /// Upper bound of the backoff.
-const GONE_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
+const FORMER_MEMBER_MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a former member is probed.
-const GONE_FOR: Duration = Duration::from_secs(6 * 60 * 60);
+const FORMER_MEMBER_LIFETIME: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Minimum interval between warnings about unreachable advertised addresses.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedPeers {
-    by_address: HashMap<SocketAddr, Peer>,
+    by_address: HashMap<SocketAddr, UnconfirmedPeer>,
     /// Time of the last warning about an unreachable advertised address.
     last_warning: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Peer {
+struct UnconfirmedPeer {
     since: Duration,
     last_probe: Duration,
     due: Duration,
-    is_gone_member: bool,
+    is_former_member: bool,
     /// The source IP of the hello that advertised this address, if any.
     advertised_by: Option<IpAddr>,
 }
 
 impl UnconfirmedPeers {
     /// Schedules probes of a discovered address.
-    pub(super) fn found(&mut self, address: SocketAddr, now: Duration) {
+    pub(super) fn add_discovered(&mut self, address: SocketAddr, now: Duration) {
         self.evict_if_full(address);
-        let fresh = Peer {
+        let fresh = UnconfirmedPeer {
             since: now,
             last_probe: now,
             due: now,
-            is_gone_member: false,
+            is_former_member: false,
             advertised_by: None,
         };
         self.by_address
             .entry(address)
-            .and_modify(|peer| peer.due = peer.due.min(peer.last_probe + FOUND_EVERY))
+            .and_modify(|peer| peer.due = peer.due.min(peer.last_probe + DISCOVERED_INTERVAL))
             .or_insert(fresh);
     }
 
     /// Schedules probes of an address advertised in a hello from `source`.
-    pub(super) fn advertised(&mut self, address: SocketAddr, source: IpAddr, now: Duration) {
-        self.found(address, now);
+    pub(super) fn add_advertised(&mut self, address: SocketAddr, source: IpAddr, now: Duration) {
+        self.add_discovered(address, now);
         if let Some(peer) = self.by_address.get_mut(&address) {
             peer.advertised_by = Some(source);
         }
     }
 
     /// Schedules probes of a member that went down.
-    pub(super) fn gone(&mut self, address: SocketAddr, now: Duration) {
+    pub(super) fn add_former_member(&mut self, address: SocketAddr, now: Duration) {
         self.evict_if_full(address);
-        let peer = Peer {
+        let peer = UnconfirmedPeer {
             since: now,
             last_probe: now,
-            due: now + GONE_EVERY,
-            is_gone_member: true,
+            due: now + FORMER_MEMBER_INTERVAL,
+            is_former_member: true,
             advertised_by: None,
         };
         self.by_address.insert(address, peer);
@@ -118,8 +118,8 @@ impl UnconfirmedPeers {
         let last_warning = &mut self.last_warning;
         self.by_address.retain(|address, peer| {
             let stays = now.saturating_sub(peer.since) < peer.lifetime();
-            let is_quiet = last_warning.is_none_or(|then| now.saturating_sub(then) >= WARN_EVERY);
-            if let Some(source) = peer.advertised_by.filter(|_| !stays && is_quiet) {
+            let may_warn = last_warning.is_none_or(|then| now.saturating_sub(then) >= WARN_INTERVAL);
+            if let Some(source) = peer.advertised_by.filter(|_| !stays && may_warn) {
                 *last_warning = Some(now);
                 tracing::warn!(
                     %address, %source,
@@ -143,18 +143,22 @@ impl UnconfirmedPeers {
     }
 }
 
-impl Peer {
+impl UnconfirmedPeer {
     const fn lifetime(&self) -> Duration {
-        if self.is_gone_member { GONE_FOR } else { FOUND_FOR }
+        if self.is_former_member { FORMER_MEMBER_LIFETIME } else { DISCOVERED_LIFETIME }
     }
 
     /// The delay until the next probe.
     fn pause(&self, now: Duration) -> Duration {
-        if !self.is_gone_member {
-            return FOUND_EVERY;
+        if !self.is_former_member {
+            return DISCOVERED_INTERVAL;
         }
         let age = now.saturating_sub(self.since);
         // Back off to 1% of the downtime: 3 s after 5 minutes, 60 s after 100.
-        if age < BACKOFF_AFTER { GONE_EVERY } else { (age / 100).min(GONE_AT_LEAST_EVERY) }
+        if age < BACKOFF_AFTER {
+            FORMER_MEMBER_INTERVAL
+        } else {
+            (age / 100).min(FORMER_MEMBER_MAX_INTERVAL)
+        }
     }
 }

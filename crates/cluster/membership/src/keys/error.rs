@@ -1,4 +1,4 @@
-//! What is wrong with a secret key.
+//! Why a cluster's secret key, from a flag or a key file, is refused.
 
 use std::{fmt, io, path::PathBuf};
 
@@ -18,10 +18,10 @@ pub enum KeyError {
     },
     /// The text is too long to be a key.
     #[error("secret key of {bytes} bytes is longer than {max_bytes}")]
-    Long {
-        /// The actual length.
+    TooLong {
+        /// The length of the text, without surrounding white space.
         bytes: usize,
-        /// The limit.
+        /// The length of the longest accepted key.
         max_bytes: usize,
     },
     /// There is no key where one was expected.
@@ -29,25 +29,25 @@ pub enum KeyError {
     Missing,
     /// There are too many keys.
     #[error("more than {max} secret keys")]
-    Many {
-        /// The limit.
+    TooMany {
+        /// The most keys that a cluster can have.
         max: usize,
     },
     /// The key is a duplicate.
     #[error("the same secret key is given twice")]
-    Twice,
+    Duplicate,
     /// One of several keys is wrong.
-    #[error("{place}: {cause}")]
+    #[error("{position}: {cause}")]
     At {
         /// The key's position.
-        place: KeyPosition,
+        position: KeyPosition,
         /// What is wrong with it.
         cause: Box<Self>,
     },
     /// The content of a key file is invalid.
     #[error("{}: {cause}", path.display())]
     InFile {
-        /// The file.
+        /// The path of the key file, as configured.
         path: PathBuf,
         /// What is wrong with it.
         cause: Box<Self>,
@@ -55,17 +55,17 @@ pub enum KeyError {
     /// The file is too large to be a key file.
     #[error("{} is larger than {max_bytes} bytes: is it the file of secret keys?", path.display())]
     LargeFile {
-        /// The file.
+        /// The path of the key file, as configured.
         path: PathBuf,
-        /// The limit.
+        /// The size of the largest accepted key file.
         max_bytes: u64,
     },
     /// The file cannot be read.
     #[error("{} cannot be read: {cause}", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the key file, as configured.
         path: PathBuf,
-        /// The I/O error.
+        /// The I/O error, or advice if the file is not text.
         cause: io::Error,
     },
 }

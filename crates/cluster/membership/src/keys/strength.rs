@@ -1,4 +1,4 @@
-//! Estimates the entropy of a secret.
+//! Estimates the entropy of a cluster's secret key, so that weak ones are refused.
 //!
 //! A secret is treated as random text over the alphabet it uses, unless it looks like words.
 //! Repetitions and runs along the alphabet or a keyboard row count as one character. There is no
@@ -36,7 +36,7 @@ const MIN_PART_BYTES: usize = 22;
 const UUID_DIGITS: usize = 30;
 
 /// Well-known sequences, which count as repetitions in either direction.
-const ROWS: &str = "01234567890 abcdefghijklmnopqrstuvwxyz qwertyuiop asdfghjkl zxcvbnm qwertzuiop yxcvbnm azertyuiop qsdfghjklm wxcvbn";
+const SEQUENCES: &str = "01234567890 abcdefghijklmnopqrstuvwxyz qwertyuiop asdfghjkl zxcvbnm qwertzuiop yxcvbnm azertyuiop qsdfghjklm wxcvbn";
 
 /// About how many bits an attacker has to guess.
 ///
@@ -53,7 +53,7 @@ pub(super) fn bits(secret: &str) -> u32 {
 
 fn bits_of_whole(secret: &str) -> u32 {
     let mut chars: Vec<char> = secret.chars().collect();
-    if is_hex_but_for(&chars, &['-', ':', ' ']) {
+    if is_hex_except(&chars, &['-', ':', ' ']) {
         chars.retain(|c| !matches!(c, '-' | ':' | ' '));
         // A UUID (RFC 9562) has six fixed bits, and its generator may not be cryptographic.
         let is_uuid = secret.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
@@ -67,7 +67,8 @@ fn bits_of_whole(secret: &str) -> u32 {
 /// The length when each repeated run counts as one character.
 fn effective_len(chars: &[char]) -> usize {
     let fold = |from: &char| from.to_lowercase().next().unwrap_or(*from);
-    let mut seen: Vec<char> = ROWS.chars().chain([' ']).chain(ROWS.chars().rev()).collect();
+    let mut seen: Vec<char> =
+        SEQUENCES.chars().chain([' ']).chain(SEQUENCES.chars().rev()).collect();
     let start = seen.len();
     seen.extend(chars.iter().map(fold));
     let mut at = start;
@@ -86,7 +87,7 @@ fn effective_len(chars: &[char]) -> usize {
 }
 
 /// Whether all characters except `others` are hexadecimal digits of one case.
-fn is_hex_but_for(chars: &[char], others: &[char]) -> bool {
+fn is_hex_except(chars: &[char], others: &[char]) -> bool {
     let all = |letters: RangeInclusive<char>| {
         chars.iter().all(|c| c.is_ascii_digit() || letters.contains(c) || others.contains(c))
     };
@@ -98,7 +99,7 @@ fn bits_per_char(chars: &[char]) -> f64 {
     if all(char::is_ascii_digit) {
         return 10_f64.log2();
     }
-    if is_hex_but_for(chars, &[]) {
+    if is_hex_except(chars, &[]) {
         return 4.0;
     }
     let has = |is: fn(&char) -> bool| chars.iter().any(is);

@@ -1,3 +1,5 @@
+//! Tests of secret keys: the strength check, parsing from flags and files, and key derivation.
+
 use proptest::prelude::*;
 
 use super::*;

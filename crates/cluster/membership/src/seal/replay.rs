@@ -23,13 +23,13 @@ const WORDS: usize = WINDOW as usize / 64;
 /// The replay windows by boot id.
 #[derive(Default)]
 pub(super) struct Replays {
-    senders: HashMap<u64, Sender>,
+    senders: HashMap<u64, ReplayWindow>,
     /// The newest timestamp among evicted senders.
     evicted_ms: Option<u64>,
 }
 
 /// One sender's replay window.
-struct Sender {
+struct ReplayWindow {
     newest_ms: u64,
     /// [`Replays::evicted_ms`] when the sender entered the table.
     evicted_ms: Option<u64>,
@@ -48,7 +48,7 @@ impl Replays {
         if Some(sealed_ms) <= self.evicted_ms {
             return false;
         }
-        let sender = Sender::new(counter, sealed_ms, self.evicted_ms);
+        let sender = ReplayWindow::new(counter, sealed_ms, self.evicted_ms);
         if self.senders.len() >= MAX_SENDERS {
             self.evict_oldest();
         }
@@ -72,7 +72,7 @@ impl Replays {
     }
 }
 
-impl Sender {
+impl ReplayWindow {
     fn new(counter: u64, sealed_ms: u64, evicted_ms: Option<u64>) -> Self {
         let mut sender =
             Self { newest_ms: sealed_ms, evicted_ms, highest: counter, seen: [0; WORDS] };

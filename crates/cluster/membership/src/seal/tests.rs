@@ -1,3 +1,5 @@
+//! Tests of sealing (authenticated encryption of cluster packets): keys, clock skew and replays.
+
 use std::collections::HashSet;
 
 use proptest::prelude::*;
@@ -24,7 +26,7 @@ fn now() -> SystemTime {
 }
 
 /// Seals a packet with one ring and opens it with another.
-fn sent(from: &KeyRing, to: &KeyRing) -> Result<Vec<u8>, Refusal> {
+fn seal_and_open(from: &KeyRing, to: &KeyRing) -> Result<Vec<u8>, Refusal> {
     let packet = Sealer::new(from, Purpose::Gossip).seal(now(), b"hello");
     Sealer::new(to, Purpose::Gossip).open(now(), &packet).map(|opened| opened.payload)
 }
@@ -39,8 +41,8 @@ fn opens_only_with_the_same_key_and_cluster_name() {
         (&[], &[A], Err(Refusal::SenderHasNoKey)),
         (&[A], &[], Err(Refusal::WeHaveNoKey)),
     ] {
-        assert_eq!(sent(&ring("x", from), &ring("x", to)), expected, "{from:?} to {to:?}");
-        assert_eq!(sent(&ring("x", from), &ring("y", to)), Err(Refusal::OtherCluster));
+        assert_eq!(seal_and_open(&ring("x", from), &ring("x", to)), expected, "{from:?} to {to:?}");
+        assert_eq!(seal_and_open(&ring("x", from), &ring("y", to)), Err(Refusal::OtherCluster));
     }
 }
 
@@ -50,10 +52,14 @@ fn key_rotation_keeps_packets_readable() {
     let steps = [ring("x", &[A]), ring("x", &[A, B]), ring("x", &[B, A]), ring("x", &[B])];
     for step in steps.windows(2) {
         for (from, to) in [(0, 1), (1, 0), (0, 0), (1, 1)] {
-            assert!(sent(&step[from], &step[to]).is_ok(), "{:?}", [&step[from], &step[to]]);
+            assert!(
+                seal_and_open(&step[from], &step[to]).is_ok(),
+                "{:?}",
+                [&step[from], &step[to]]
+            );
         }
     }
-    assert_eq!(sent(&steps[2], &steps[0]), Err(Refusal::OtherKey), "a step was left out");
+    assert_eq!(seal_and_open(&steps[2], &steps[0]), Err(Refusal::OtherKey), "a step was left out");
 }
 
 #[test]
@@ -63,16 +69,6 @@ fn refuses_packets_sealed_for_another_purpose() {
     for purpose in [Purpose::Udp, Purpose::BucketList] {
         assert_eq!(Sealer::new(&ring, purpose).open(now(), &packet), Err(Refusal::Forged));
     }
-}
-
-#[test]
-fn opened_packet_carries_boot_id_and_time() {
-    let ring = ring("x", &[A]);
-    let one = Sealer::new(&ring, Purpose::Udp);
-    let other = Sealer::new(&ring, Purpose::Udp);
-    let opened = other.open(now(), &one.seal(now(), b"hello")).unwrap();
-    assert_eq!((opened.boot, opened.sealed), (one.boot(), now()));
-    assert_ne!(one.boot(), other.boot());
 }
 
 #[test]
@@ -198,7 +194,7 @@ proptest! {
 
 #[test]
 #[ignore = "a measurement: prints microseconds"]
-fn costs() {
+fn measure_sealing() {
     let ring = ring("x", &[A]);
     let from = Sealer::new(&ring, Purpose::Gossip);
     let to = Sealer::new(&ring, Purpose::Gossip);

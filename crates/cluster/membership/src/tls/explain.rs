@@ -1,4 +1,7 @@
 //! Turns TLS handshake errors between nodes into advice for operators.
+//!
+//! [`NodeTls::explain`](super::NodeTls::explain) is the entry point. `has_no_key` says that this
+//! node runs without `--secret_key`.
 
 use std::{error::Error, io};
 
@@ -6,14 +9,14 @@ use bbb_sync::with_causes;
 use rustls::{AlertDescription, CertificateError, Error as Tls, pki_types::UnixTime};
 
 /// Returns one line whose implied subject is the other node.
-pub(super) fn explain(error: &(dyn Error + 'static), we_are_open: bool) -> String {
+pub(super) fn explain(error: &(dyn Error + 'static), has_no_key: bool) -> String {
     let Some(tls) = find(error) else { return with_causes(error) };
     match tls {
-        Tls::InvalidCertificate(certificate) => explain_certificate(certificate, we_are_open),
+        Tls::InvalidCertificate(certificate) => explain_certificate(certificate, has_no_key),
         Tls::NoCertificatesPresented => {
             "presents no certificate: it is not a node of this cluster".to_owned()
         }
-        Tls::AlertReceived(alert) => explain_alert(*alert, we_are_open),
+        Tls::AlertReceived(alert) => explain_alert(*alert, has_no_key),
         Tls::NoApplicationProtocol => {
             "offers no node protocol that this node supports: run the same version on all nodes"
                 .to_owned()
@@ -25,10 +28,10 @@ pub(super) fn explain(error: &(dyn Error + 'static), we_are_open: bool) -> Strin
 }
 
 /// Explains why this node rejected the peer's certificate.
-fn explain_certificate(error: &CertificateError, we_are_open: bool) -> String {
+fn explain_certificate(error: &CertificateError, has_no_key: bool) -> String {
     let apart = |a: UnixTime, b: UnixTime| a.as_secs().abs_diff(b.as_secs());
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => other_key(we_are_open),
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => other_key(has_no_key),
         CertificateError::ExpiredContext { time, not_after } => format!(
             "presents a certificate that expired {} s ago: set the clocks of both machines",
             apart(*time, *not_after)
@@ -46,11 +49,11 @@ fn explain_certificate(error: &CertificateError, we_are_open: bool) -> String {
 }
 
 /// Explains an alert sent by the peer.
-fn explain_alert(alert: AlertDescription, we_are_open: bool) -> String {
+fn explain_alert(alert: AlertDescription, has_no_key: bool) -> String {
     match alert {
         AlertDescription::UnknownCA
         | AlertDescription::DecryptError
-        | AlertDescription::BadCertificate => other_key(we_are_open),
+        | AlertDescription::BadCertificate => other_key(has_no_key),
         AlertDescription::CertificateExpired => {
             "rejects this node's certificate as expired or not yet valid: set the clocks of both \
              machines"
@@ -63,8 +66,8 @@ fn explain_alert(alert: AlertDescription, we_are_open: bool) -> String {
     }
 }
 
-fn other_key(we_are_open: bool) -> String {
-    if we_are_open {
+fn other_key(has_no_key: bool) -> String {
+    if has_no_key {
         "has a --secret_key or another --cluster_name, and this node has no key: give both the same"
             .to_owned()
     } else {

@@ -1,3 +1,6 @@
+//! Tests of mutual TLS between nodes, by real handshakes over in-memory pipes with a settable
+//! clock.
+
 use std::{
     error::Error,
     io,
@@ -17,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use super::{leaves::BACKDATED, *};
+use super::{leaf::BACKDATED, *};
 use crate::SecretKey;
 
 const A: &str = "Zm9vYmFyIGlzIG5vdCBhIGtleSwgYnV0IHRoaXM/Xx8=";
@@ -94,19 +97,19 @@ impl Handshake {
 /// Performs a handshake and exchanges a message, because a TLS 1.3 client sees a rejection only
 /// when it reads.
 async fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Handshake {
-    let (near, far) = tokio::io::duplex(1 << 16);
+    let (client_pipe, server_pipe) = tokio::io::duplex(1 << 16);
     let connect = async {
         let connector = TlsConnector::from(client);
-        let mut stream = connector.connect(NodeTls::server_name(), near).await?;
+        let mut stream = connector.connect(NodeTls::server_name(), client_pipe).await?;
         stream.write_all(b"hello").await?;
-        let mut word = [0; 5];
-        stream.read_exact(&mut word).await?;
+        let mut message = [0; 5];
+        stream.read_exact(&mut message).await?;
         Ok(stream)
     };
     let accept = async {
-        let mut stream = TlsAcceptor::from(server).accept(far).await?;
-        let mut word = [0; 5];
-        stream.read_exact(&mut word).await?;
+        let mut stream = TlsAcceptor::from(server).accept(server_pipe).await?;
+        let mut message = [0; 5];
+        stream.read_exact(&mut message).await?;
         stream.write_all(b"hello").await?;
         stream.flush().await?;
         Ok(stream)
@@ -135,7 +138,7 @@ async fn nodes_with_the_same_key_connect() {
 }
 
 #[tokio::test]
-async fn others_are_refused_and_told_why() {
+async fn other_keys_and_cluster_names_are_refused_with_advice() {
     for (client, server) in [
         (ring(&[A]), ring(&[B])),
         (ring(&[]), ring(&[A])),
@@ -146,10 +149,16 @@ async fn others_are_refused_and_told_why() {
         let client = tls(&client);
         let server = tls(&server);
         let outcome = connect_nodes(&client, &server).await;
-        let seen = client.explain(outcome.client_error());
-        assert!(seen.contains("--secret_key") && seen.contains("give both"), "{seen}");
-        let told = server.explain(outcome.server_error());
-        assert!(told.contains("--secret_key") && told.contains("give both"), "{told}");
+        let own_advice = client.explain(outcome.client_error());
+        assert!(
+            own_advice.contains("--secret_key") && own_advice.contains("give both"),
+            "{own_advice}"
+        );
+        let peer_advice = server.explain(outcome.server_error());
+        assert!(
+            peer_advice.contains("--secret_key") && peer_advice.contains("give both"),
+            "{peer_advice}"
+        );
     }
 }
 
@@ -159,8 +168,8 @@ fn leaf(ring: &KeyRing, after: Duration) -> Arc<CertifiedKey> {
     clock.set(after);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let authority = Authority::derive(&ring.roots()[0]).unwrap();
-    let leaves = LeafResolver::new(authority, Arc::new(clock), provider).unwrap();
-    ResolvesClientCert::resolve(&leaves, &[], &[]).unwrap()
+    let leaf_resolver = LeafResolver::new(authority, Arc::new(clock), provider).unwrap();
+    ResolvesClientCert::resolve(&leaf_resolver, &[], &[]).unwrap()
 }
 
 fn self_signed() -> Arc<CertifiedKey> {
@@ -191,25 +200,29 @@ async fn server_rejects_clients_without_a_node_certificate() {
     let ring_a = ring(&[A]);
     let honest = tls(&ring_a);
     let server = tls(&ring_a);
-    let shows = |key: Arc<CertifiedKey>| Arc::new(SingleCertAndKey::from(key)) as Arc<_>;
+    let presenting = |key: Arc<CertifiedKey>| Arc::new(SingleCertAndKey::from(key)) as Arc<_>;
     let none: Arc<dyn ResolvesClientCert> = Arc::new(NoCertificate);
-    for (shown, for_server, for_client) in [
+    for (presented, for_server, for_client) in [
         (
             none,
             "presents no certificate: it is not a node",
             "aborted the handshake (CertificateRequired)",
         ),
-        (shows(self_signed()), "another --secret_key", "another --secret_key"),
-        (shows(leaf(&ring(&[B]), Duration::ZERO)), "another --secret_key", "another --secret_key"),
-        (shows(leaf(&ring(&[]), Duration::ZERO)), "or no key", "another --secret_key"),
+        (presenting(self_signed()), "another --secret_key", "another --secret_key"),
+        (
+            presenting(leaf(&ring(&[B]), Duration::ZERO)),
+            "another --secret_key",
+            "another --secret_key",
+        ),
+        (presenting(leaf(&ring(&[]), Duration::ZERO)), "or no key", "another --secret_key"),
     ] {
         let mut config = (*honest.client()).clone();
-        config.client_auth_cert_resolver = shown;
+        config.client_auth_cert_resolver = presented;
         let outcome = handshake(Arc::new(config), server.server()).await;
-        let seen = server.explain(outcome.server_error());
-        let told = honest.explain(outcome.client_error());
-        assert!(seen.contains(for_server), "{seen}");
-        assert!(told.contains(for_client), "{told}");
+        let own_advice = server.explain(outcome.server_error());
+        let peer_advice = honest.explain(outcome.client_error());
+        assert!(own_advice.contains(for_server), "{own_advice}");
+        assert!(peer_advice.contains(for_client), "{peer_advice}");
     }
 }
 
@@ -218,12 +231,12 @@ async fn client_rejects_servers_without_a_node_certificate() {
     let ring_a = ring(&[A]);
     let client = tls(&ring_a);
     let honest = tls(&ring_a);
-    for shown in [self_signed(), leaf(&ring(&[B]), Duration::ZERO)] {
+    for presented in [self_signed(), leaf(&ring(&[B]), Duration::ZERO)] {
         let mut config = (*honest.server()).clone();
-        config.cert_resolver = Arc::new(SingleCertAndKey::from(shown));
+        config.cert_resolver = Arc::new(SingleCertAndKey::from(presented));
         let outcome = handshake(client.client(), Arc::new(config)).await;
-        let seen = client.explain(outcome.client_error());
-        assert!(seen.contains("another --secret_key"), "{seen}");
+        let own_advice = client.explain(outcome.client_error());
+        assert!(own_advice.contains("another --secret_key"), "{own_advice}");
     }
 }
 
@@ -235,17 +248,17 @@ async fn stale_certificates_are_refused() {
     let server = tls(&ring);
     let day = Duration::from_hours(24);
     let minute = Duration::from_mins(1);
-    for (made, seen, told) in [
+    for (made, own_advice, peer_advice) in [
         (Duration::ZERO, None, ""),
         (BACKDATED - minute, None, ""),
         (BACKDATED + minute, Some("valid in 60 s: set the clocks"), "not yet valid"),
     ] {
         let outcome = with_leaf(&client, &server, leaf(&ring, made)).await;
-        let Some(seen) = seen else {
+        let Some(own_advice) = own_advice else {
             assert!(outcome.iter().all(Handshake::is_connected), "{outcome:?}");
             continue;
         };
-        assert_refused(&client, &outcome, seen, told);
+        assert_refused(&client, &outcome, own_advice, peer_advice);
     }
     let clock = Clock::new();
     clock.set(day + minute);
@@ -266,13 +279,13 @@ async fn with_leaf(client: &NodeTls, server: &NodeTls, leaf: Arc<CertifiedKey>) 
     ]
 }
 
-fn assert_refused(tls: &NodeTls, outcome: &[Handshake; 2], seen: &str, told: &str) {
+fn assert_refused(tls: &NodeTls, outcome: &[Handshake; 2], own_advice: &str, peer_advice: &str) {
     let [as_client, as_server] = outcome;
     for (error, expected) in [
-        (as_client.server_error(), seen),
-        (as_client.client_error(), told),
-        (as_server.client_error(), seen),
-        (as_server.server_error(), told),
+        (as_client.server_error(), own_advice),
+        (as_client.client_error(), peer_advice),
+        (as_server.client_error(), own_advice),
+        (as_server.server_error(), peer_advice),
     ] {
         let text = tls.explain(error);
         assert!(text.contains(expected), "{text}");
@@ -295,17 +308,17 @@ async fn key_rotation_keeps_nodes_connecting() {
 async fn certificates_are_renewed_after_half_their_lifetime() {
     let clock = Clock::new();
     let node = NodeTls::with_clock(&ring(&[A]), Arc::new(clock.clone())).unwrap();
-    let mut shown = Vec::new();
+    let mut presented = Vec::new();
     for hours in [0, 11, 13, 24, 26, 0] {
         clock.set(Duration::from_hours(hours));
         let outcome = connect_nodes(&node, &node).await;
         assert!(outcome.is_connected(), "after {hours} h: {outcome:?}");
         let [of_client, of_server] = outcome.certificates();
         assert_eq!(of_client, of_server, "one for both sides");
-        shown.push(of_client);
+        presented.push(of_client);
     }
-    let is_kept: Vec<bool> = shown.windows(2).map(|pair| pair[0] == pair[1]).collect();
-    assert_eq!(is_kept, [true, false, true, false, false], "the last: the clock was set back");
+    let is_unchanged: Vec<bool> = presented.windows(2).map(|pair| pair[0] == pair[1]).collect();
+    assert_eq!(is_unchanged, [true, false, true, false, false], "the last: the clock was set back");
 }
 
 #[tokio::test]
@@ -324,8 +337,8 @@ async fn nothing_older_than_tls_1_3() {
         ))));
     old.alpn_protocols = vec![NODE_ALPN.to_vec()];
     let outcome = handshake(Arc::new(old), node.server()).await;
-    let seen = node.explain(outcome.server_error());
-    assert!(seen.contains("does not support TLS 1.3"), "{seen}");
+    let own_advice = node.explain(outcome.server_error());
+    assert!(own_advice.contains("does not support TLS 1.3"), "{own_advice}");
 }
 
 #[tokio::test]
@@ -384,7 +397,7 @@ fn the_authority_is_the_same_everywhere() {
 
 #[tokio::test]
 #[ignore = "a measurement: prints microseconds"]
-async fn costs() {
+async fn measure_handshakes() {
     let ring = ring(&[A]);
     let per = |begun: std::time::Instant, count| begun.elapsed() / count;
     let begun = std::time::Instant::now();

@@ -1,3 +1,6 @@
+//! Tests of admission: when a live node becomes or stops being a member, and when its next
+//! introduction (the handshake between nodes) is due.
+
 use std::net::SocketAddr;
 
 use super::*;
@@ -22,7 +25,7 @@ fn names(admission: &Admission) -> Vec<String> {
 }
 
 /// One live node whose first introduction ended with `outcome`.
-fn asked(outcome: Result<Properties, IntroduceError>) -> Admission {
+fn after_introduction(outcome: Result<Properties, IntroduceError>) -> Admission {
     let mut admission = Admission::default();
     admission.set_live(&[id("a", 1)], SECOND);
     assert_eq!(admission.take_due(SECOND), [id("a", 1)]);
@@ -32,8 +35,8 @@ fn asked(outcome: Result<Properties, IntroduceError>) -> Admission {
 }
 
 #[test]
-fn who_was_introduced_is_a_member_until_it_is_gone() {
-    let mut admission = asked(Ok(Properties::default()));
+fn introduced_node_is_a_member_while_it_is_live() {
+    let mut admission = after_introduction(Ok(Properties::default()));
     assert_eq!(names(&admission), ["a"]);
     assert_eq!(admission.next_due(), Some(6 * SECOND));
     // Another generation is another node.
@@ -45,23 +48,23 @@ fn who_was_introduced_is_a_member_until_it_is_gone() {
 }
 
 #[test]
-fn who_does_not_answer_is_asked_ever_more_rarely() {
-    let mut admission = asked(unreachable());
-    let mut asked = 0;
+fn unreachable_node_is_retried_with_backoff() {
+    let mut admission = after_introduction(unreachable());
+    let mut attempts = 0;
     for tenth in 10..610 {
         let now = SECOND * tenth / 10;
         for id in admission.take_due(now) {
-            asked += 1;
+            attempts += 1;
             admission.introduced(&id, unreachable(), now, 0.5);
         }
     }
-    assert!((14..20).contains(&asked), "{asked}");
+    assert!((14..20).contains(&attempts), "{attempts}");
     assert!(names(&admission).is_empty());
 }
 
 #[test]
-fn a_member_that_does_not_answer_is_kept_for_a_while() {
-    let mut admission = asked(Ok(Properties::default()));
+fn unreachable_member_is_dropped_after_a_grace_period() {
+    let mut admission = after_introduction(Ok(Properties::default()));
     let mut dropped = None;
     for tenth in 10..610 {
         let now = SECOND * tenth / 10;
@@ -69,23 +72,23 @@ fn a_member_that_does_not_answer_is_kept_for_a_while() {
             admission.introduced(&id, unreachable(), now, 0.5);
         }
         // Incoming introductions do not keep a node in the view.
-        admission.heard(&id("a", 1), Properties::default(), now);
+        admission.update_properties(&id("a", 1), Properties::default(), now);
         if names(&admission).is_empty() {
             dropped.get_or_insert(now);
         }
     }
     let dropped = dropped.expect("it is dropped");
     assert!(dropped >= 31 * SECOND && dropped <= 37 * SECOND, "{dropped:?}");
-    admission.ask_all(70 * SECOND);
+    admission.make_all_due(70 * SECOND);
     let due = admission.take_due(70 * SECOND);
     admission.introduced(&due[0], Ok(Properties::default()), 70 * SECOND, 0.5);
     assert_eq!(names(&admission), ["a"], "and taken back");
 }
 
 #[test]
-fn who_is_refused_is_out_at_once_and_asked_again_later() {
-    let mut admission = asked(Ok(Properties::default()));
-    admission.ask_all(2 * SECOND);
+fn refused_node_is_dropped_at_once_and_retried_later() {
+    let mut admission = after_introduction(Ok(Properties::default()));
+    admission.make_all_due(2 * SECOND);
     assert_eq!(admission.take_due(2 * SECOND).len(), 1);
     admission.introduced(&id("a", 1), refused(), 2 * SECOND, 0.5);
     assert!(names(&admission).is_empty());
@@ -93,27 +96,27 @@ fn who_is_refused_is_out_at_once_and_asked_again_later() {
 }
 
 #[test]
-fn what_a_member_says_unasked_counts_and_what_a_stranger_says_has_it_asked() {
+fn incoming_properties_update_a_member_and_make_a_non_member_due() {
     let leaving = Properties { is_leaving: true, ..Properties::default() };
-    let mut admission = asked(Ok(Properties::default()));
-    admission.heard(&id("a", 1), leaving.clone(), 2 * SECOND);
+    let mut admission = after_introduction(Ok(Properties::default()));
+    admission.update_properties(&id("a", 1), leaving.clone(), 2 * SECOND);
     assert!(admission.members().next().unwrap().properties.is_leaving);
 
-    let mut admission = asked(refused());
-    admission.heard(&id("a", 1), leaving.clone(), 2 * SECOND);
+    let mut admission = after_introduction(refused());
+    admission.update_properties(&id("a", 1), leaving.clone(), 2 * SECOND);
     assert!(names(&admission).is_empty(), "its word alone makes it no member");
     assert_eq!(admission.take_due(2 * SECOND), [id("a", 1)]);
-    admission.heard(&id("nobody", 1), leaving, 2 * SECOND);
+    admission.update_properties(&id("nobody", 1), leaving, 2 * SECOND);
     assert_eq!(admission.next_due(), None);
 }
 
 #[test]
-fn what_comes_up_while_a_node_is_asked_is_told_right_after() {
-    let mut admission = asked(Ok(Properties::default()));
-    admission.ask_all(2 * SECOND);
+fn change_during_an_introduction_is_sent_right_after_it() {
+    let mut admission = after_introduction(Ok(Properties::default()));
+    admission.make_all_due(2 * SECOND);
     assert_eq!(admission.take_due(2 * SECOND), [id("a", 1)]);
     // The running introduction predates this change.
-    admission.ask_all(3 * SECOND);
+    admission.make_all_due(3 * SECOND);
     assert!(admission.take_due(3 * SECOND).is_empty());
     for (now, due) in [(3 * SECOND, 3 * SECOND), (4 * SECOND, 9 * SECOND)] {
         admission.introduced(&id("a", 1), Ok(Properties::default()), now, 0.5);

@@ -1,4 +1,5 @@
-//! Names of member list entries, and the choice of which listed entries to read or delete.
+//! The object names in the bucket's member list, where each node has one entry, and the choice of
+//! which listed entries [`BucketList`](super::BucketList) reads or deletes.
 
 use std::{
     collections::HashMap,
@@ -61,9 +62,9 @@ impl EntryName {
         let generation = number()?;
         let hash = number()?;
         let stem = numbers.next()?;
-        let is_ours =
+        let is_valid =
             !stem.is_empty() && stem.len() <= MAX_STEM_CHARS && stem.chars().all(is_plain);
-        is_ours.then(|| Self { stem: stem.to_owned(), hash, generation })
+        is_valid.then(|| Self { stem: stem.to_owned(), hash, generation })
     }
 
     /// The entry's object key.
@@ -82,7 +83,7 @@ const fn is_plain(c: char) -> bool {
 
 /// The result of classifying a listing.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Triage {
+pub(super) struct Classified {
     /// Fresh entries of nodes that are not members, to be read.
     pub(super) unknown: Vec<Path>,
     /// Entries to be deleted.
@@ -93,7 +94,7 @@ pub(super) struct Triage {
 ///
 /// Ages use only the bucket's clock. "Now" is the modification time of this node's own entry, which
 /// is rewritten regularly, or of the newest entry if the own one is not listed.
-pub(super) fn triage(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView) -> Triage {
+pub(super) fn classify(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView) -> Classified {
     let entries = listed.iter().filter(|meta| meta.size <= MAX_ENTRY_BYTES);
     let entries: Vec<(EntryName, &ObjectMeta)> = entries
         .filter_map(|meta| Some((EntryName::parse(prefix, &meta.location)?, meta)))
@@ -103,7 +104,7 @@ pub(super) fn triage(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView) -
     let Some((_, reference)) =
         own.or_else(|| entries.iter().max_by_key(|(_, meta)| meta.last_modified))
     else {
-        return Triage::default();
+        return Classified::default();
     };
     let now = SystemTime::from(reference.last_modified);
     let age = |meta: &ObjectMeta| now.duration_since(meta.last_modified.into()).unwrap_or_default();
@@ -111,19 +112,19 @@ pub(super) fn triage(prefix: &Path, listed: &[ObjectMeta], view: &ClusterView) -
     let fresh = latest(
         entries.iter().filter(|(_, meta)| age(meta) <= STALE_AFTER).map(|(name, _)| name.clone()),
     );
-    let mut triage = Triage::default();
+    let mut classified = Classified::default();
     for (name, meta) in entries.iter().filter(|(name, _)| *name != me) {
         let is_newer = known.get(&name.hash).is_none_or(|known| name.generation > *known);
         if age(meta) > EXPIRED_AFTER {
-            triage.expired.push(meta.location.clone());
+            classified.expired.push(meta.location.clone());
         } else if age(meta) <= STALE_AFTER
             && is_newer
             && fresh.get(&name.hash) == Some(&name.generation)
         {
-            triage.unknown.push(meta.location.clone());
+            classified.unknown.push(meta.location.clone());
         }
     }
-    triage
+    classified
 }
 
 /// Maps each name hash to its highest generation. Lower ones are from before a restart.
@@ -186,9 +187,9 @@ mod tests {
     }
 
     /// Classifies `listed` for a node that knows `others`. Returns (unknown, expired).
-    fn of(others: &[(&str, u64)], listed: &[ObjectMeta]) -> (Vec<Path>, Vec<Path>) {
+    fn classify_for(others: &[(&str, u64)], listed: &[ObjectMeta]) -> (Vec<Path>, Vec<Path>) {
         let view = view(&[&[("me", 5)], others].concat());
-        let Triage { unknown, expired } = triage(&prefix(), listed, &view);
+        let Classified { unknown, expired } = classify(&prefix(), listed, &view);
         (unknown, expired)
     }
 
@@ -198,7 +199,10 @@ mod tests {
             [("me", 0), ("known", 9), ("new", 120), ("old", 121), ("gone", 601)]
                 .map(|(n, age)| entry(n, 5, age));
         let listed = [me, known, new.clone(), old, gone.clone()];
-        assert_eq!(of(&[("known", 5)], &listed), (vec![new.location], vec![gone.location]));
+        assert_eq!(
+            classify_for(&[("known", 5)], &listed),
+            (vec![new.location], vec![gone.location])
+        );
     }
 
     #[test]
@@ -208,11 +212,15 @@ mod tests {
         let me = entry("me", 5, 10_000);
         let other = vec![entry("other", 5, 10_100)];
         let other_keys: Vec<Path> = keys(&other);
-        assert_eq!(of(&[], &other).0, other_keys, "as the youngest says");
-        assert_eq!(of(&[], &[other, vec![me]].concat()).0, other_keys, "as its own entry says");
+        assert_eq!(classify_for(&[], &other).0, other_keys, "as the youngest says");
+        assert_eq!(
+            classify_for(&[], &[other, vec![me]].concat()).0,
+            other_keys,
+            "as its own entry says"
+        );
         let own_is_old = [entry("me", 5, 5_000), entry("ahead", 5, 0)];
         assert_eq!(
-            of(&[], &own_is_old),
+            classify_for(&[], &own_is_old),
             (keys(&own_is_old[1..]), vec![]),
             "it could not be written lately"
         );
@@ -224,9 +232,9 @@ mod tests {
             [(6, 30), (7, 10), (8, 300)].map(|(start, age)| entry("a", start, age));
         let expected = vec![second.location.clone()];
         let listed = [entry("me", 5, 0), first, second, third];
-        assert_eq!(of(&[], &listed).0, expected);
-        assert_eq!(of(&[("a", 6)], &listed).0, expected);
-        assert_eq!(of(&[("a", 7)], &listed).0, []);
+        assert_eq!(classify_for(&[], &listed).0, expected);
+        assert_eq!(classify_for(&[("a", 6)], &listed).0, expected);
+        assert_eq!(classify_for(&[("a", 7)], &listed).0, []);
     }
 
     #[test]
@@ -235,16 +243,17 @@ mod tests {
         let deep = prefix().join("deep").join(name.as_str());
         let beside = Path::from("members").join(name.as_str());
         let uppercase = name.to_uppercase();
-        let cut = &name[1..];
-        let kept = format!("{name}.bak");
-        let mut foreign: Vec<ObjectMeta> = ["readme.txt", "", "a.b.c", &uppercase, cut, &kept]
-            .map(|name| object(prefix().join(name), 100_000))
-            .to_vec();
+        let truncated = &name[1..];
+        let suffixed = format!("{name}.bak");
+        let mut foreign: Vec<ObjectMeta> =
+            ["readme.txt", "", "a.b.c", &uppercase, truncated, &suffixed]
+                .map(|name| object(prefix().join(name), 100_000))
+                .to_vec();
         foreign.extend([object(deep, 100_000), object(beside, 100_000), object(prefix(), 100_000)]);
         foreign.push(ObjectMeta { size: MAX_ENTRY_BYTES + 1, ..entry("b", 5, 100_000) });
         foreign.push(entry("me", 5, 0));
-        assert_eq!(of(&[], &foreign), (vec![], vec![]));
-        assert_eq!(of(&[], &[]), (vec![], vec![]));
+        assert_eq!(classify_for(&[], &foreign), (vec![], vec![]));
+        assert_eq!(classify_for(&[], &[]), (vec![], vec![]));
     }
 
     proptest! {
@@ -266,7 +275,7 @@ mod tests {
         #[test]
         fn arbitrary_listings_do_not_panic(names in prop::collection::vec(("\\PC{0,60}", 0u64..2_000), 0..20)) {
             let listed: Vec<_> = names.iter().map(|(name, age)| object(Path::from(name.as_str()), *age)).collect();
-            let _ = of(&[], &listed);
+            let _ = classify_for(&[], &listed);
         }
     }
 }

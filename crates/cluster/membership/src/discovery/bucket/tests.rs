@@ -1,4 +1,5 @@
-//! Tests against an in-memory bucket with fault injection, on tokio's paused clock.
+//! Tests of discovery through the bucket's member list, against an in-memory bucket with fault
+//! injection, on tokio's paused clock.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -16,13 +17,13 @@ use object_store::{
 };
 
 use super::{
-    super::tests::{Fixture, meeting, node},
+    super::tests::{Fixture, lone_context, node},
     *,
 };
 use crate::MemberId;
 
 #[derive(Debug)]
-struct Bucket {
+struct FaultyBucket {
     objects: InMemory,
     started: Instant,
     /// The bucket's Unix time at `started`, far from the nodes' clocks.
@@ -35,7 +36,7 @@ struct Bucket {
     lists: AtomicU64,
 }
 
-impl Bucket {
+impl FaultyBucket {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             objects: InMemory::new(),
@@ -50,7 +51,7 @@ impl Bucket {
         })
     }
 
-    async fn pass(&self, count: &AtomicU64) -> Result<()> {
+    async fn count_and_inject(&self, count: &AtomicU64) -> Result<()> {
         count.fetch_add(1, Relaxed);
         if self.hangs.load(Relaxed) {
             future::pending::<()>().await;
@@ -74,21 +75,21 @@ impl Bucket {
     }
 }
 
-impl fmt::Display for Bucket {
+impl fmt::Display for FaultyBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a bucket in memory")
     }
 }
 
 #[async_trait]
-impl ObjectStore for Bucket {
+impl ObjectStore for FaultyBucket {
     async fn put_opts(
         &self,
         key: &Path,
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        self.pass(&self.puts).await?;
+        self.count_and_inject(&self.puts).await?;
         self.written.lock().unwrap().insert(key.clone(), Instant::now());
         self.objects.put_opts(key, payload, options).await
     }
@@ -102,7 +103,7 @@ impl ObjectStore for Bucket {
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.pass(&self.gets).await?;
+        self.count_and_inject(&self.gets).await?;
         self.objects.get_opts(key, options).await
     }
 
@@ -149,7 +150,7 @@ impl ObjectStore for Bucket {
     }
 }
 
-fn list(bucket: &Arc<Bucket>, ring: &KeyRing) -> BucketList {
+fn list(bucket: &Arc<FaultyBucket>, ring: &KeyRing) -> BucketList {
     BucketList::new(Arc::clone(bucket) as Arc<dyn ObjectStore>, "some/members", ring)
 }
 
@@ -157,7 +158,7 @@ fn ring() -> KeyRing {
     KeyRing::open("meet")
 }
 
-fn fixture(name: &str, gossip: &str, bucket: &Arc<Bucket>) -> Fixture {
+fn fixture(name: &str, gossip: &str, bucket: &Arc<FaultyBucket>) -> Fixture {
     Fixture::new(node(name, gossip), list(bucket, &ring()))
 }
 
@@ -167,7 +168,7 @@ fn address(text: &str) -> SocketAddr {
 
 #[tokio::test(start_paused = true)]
 async fn ten_nodes_starting_together_find_each_other_quickly() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let mut fixtures: Vec<Fixture> =
         (0..10).map(|i| fixture(&format!("node/{i}"), &format!("10.0.0.{i}:1"), &bucket)).collect();
     let started = Instant::now();
@@ -191,7 +192,7 @@ async fn ten_nodes_starting_together_find_each_other_quickly() {
 
 #[tokio::test(start_paused = true)]
 async fn node_with_peers_keeps_listing_at_a_low_request_rate() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let mut a = fixture("a", "10.0.0.1:1", &bucket);
     let b = fixture("b", "10.0.0.2:1", &bucket);
     a.next().await;
@@ -218,11 +219,11 @@ async fn node_with_peers_keeps_listing_at_a_low_request_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_of_dead_nodes_are_ignored_then_deleted() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let dead = list(&bucket, &ring());
-    let (_view, _found, meeting) =
-        meeting(node("dead", "10.0.0.9:1"), bbb_lifecycle::Stop::default());
-    dead.write(&meeting, &mut None).await.unwrap();
+    let (_view, _found, context) =
+        lone_context(node("dead", "10.0.0.9:1"), bbb_lifecycle::Stop::default());
+    dead.write(&context, &mut None).await.unwrap();
     bucket.put_raw("some/members/readme.txt", b"foreign").await;
     let foreign = format!("some/members/{}/notes", ring().tag());
     bucket.put_raw(&foreign, b"foreign").await;
@@ -242,7 +243,7 @@ async fn entries_of_dead_nodes_are_ignored_then_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn ignores_entries_with_another_cluster_name_or_key() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let keys =
         crate::SecretKey::parse_list("Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=").unwrap();
     let rings = [KeyRing::open("other"), KeyRing::new("meet", &keys).unwrap()];
@@ -259,7 +260,7 @@ async fn ignores_entries_with_another_cluster_name_or_key() {
 
 #[tokio::test(start_paused = true)]
 async fn ignores_misplaced_or_damaged_entries() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let list = list(&bucket, &ring());
     let of = |name: &str, gossip: &str| {
         let contact = Contact::of(&node(name, gossip), false).encode().unwrap();
@@ -278,19 +279,24 @@ async fn ignores_misplaced_or_damaged_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn recovers_after_bucket_failures() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let other = fixture("b", "10.0.0.2:1", &bucket);
     for fault in [&bucket.fails, &bucket.hangs] {
         fault.store(true, Relaxed);
         let mut a = fixture("a", "10.0.0.1:1", &bucket);
         let before = bucket.counts();
         a.assert_quiet(Duration::from_secs(300)).await;
-        let asked: u64 = bucket.counts().iter().zip(before).map(|(now, before)| now - before).sum();
-        assert!(asked < 400, "{asked} requests of two nodes in 5 minutes of faults");
+        let requests: u64 =
+            bucket.counts().iter().zip(before).map(|(now, before)| now - before).sum();
+        assert!(requests < 400, "{requests} requests of two nodes in 5 minutes of faults");
         fault.store(false, Relaxed);
-        let well = Instant::now();
+        let recovered = Instant::now();
         assert_eq!(a.next().await, address("10.0.0.2:1"));
-        assert!(well.elapsed() < WRITE_INTERVAL + REQUEST_TIMEOUT * 2, "{:?}", well.elapsed());
+        assert!(
+            recovered.elapsed() < WRITE_INTERVAL + REQUEST_TIMEOUT * 2,
+            "{:?}",
+            recovered.elapsed()
+        );
         a.stop().await;
     }
     other.stop().await;
@@ -298,19 +304,19 @@ async fn recovers_after_bucket_failures() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bucket_that_hangs_does_not_keep_a_node_from_leaving() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let a = fixture("a", "10.0.0.1:1", &bucket);
     tokio::time::sleep(Duration::from_secs(1)).await;
     bucket.hangs.store(true, Relaxed);
     tokio::time::sleep(WRITE_INTERVAL * 2).await;
-    let asked = Instant::now();
+    let stopping = Instant::now();
     a.stop().await;
-    assert!(asked.elapsed() <= DEREGISTER_TIMEOUT + Duration::from_millis(10));
+    assert!(stopping.elapsed() <= DEREGISTER_TIMEOUT + Duration::from_millis(10));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_generation_has_a_new_entry() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let a = fixture("a", "10.0.0.1:1", &bucket);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let first = bucket.keys().await;
@@ -325,7 +331,7 @@ async fn a_new_generation_has_a_new_entry() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_an_address_leaves_no_entry_and_still_finds_others() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let mut a = fixture("a", "0.0.0.0:1", &bucket);
     let b = fixture("b", "10.0.0.2:1", &bucket);
     assert_eq!(a.next().await, address("10.0.0.2:1"));
@@ -351,7 +357,7 @@ async fn works_on_a_shared_directory() {
 
 #[tokio::test(start_paused = true)]
 async fn long_listings_resume_in_the_next_round() {
-    let bucket = Bucket::new();
+    let bucket = FaultyBucket::new();
     let prefix = format!("some/members/{}", ring().tag());
     for i in 0..MAX_LISTED + 10 {
         bucket.put_raw(&format!("{prefix}/a-{i:05}"), b"").await;

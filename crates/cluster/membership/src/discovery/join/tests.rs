@@ -1,3 +1,5 @@
+//! Tests of discovery by `--join`, with a fake resolver, on tokio's paused clock.
+
 use std::{collections::HashMap, io, sync::Mutex};
 
 use super::{
@@ -7,9 +9,9 @@ use super::{
 
 /// A resolver whose answers change.
 #[derive(Clone, Default)]
-struct Zone(Arc<Mutex<HashMap<String, Vec<SocketAddr>>>>);
+struct FakeResolver(Arc<Mutex<HashMap<String, Vec<SocketAddr>>>>);
 
-impl Zone {
+impl FakeResolver {
     fn set(&self, host: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
         self.0.lock().unwrap().insert(host.to_owned(), addresses);
@@ -17,17 +19,23 @@ impl Zone {
 }
 
 #[async_trait]
-impl Resolve for Zone {
+impl Resolve for FakeResolver {
     async fn resolve(&self, target: &HostPort) -> io::Result<Vec<SocketAddr>> {
         let known = self.0.lock().unwrap().get(&target.to_string()).cloned();
         known.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such name"))
     }
 }
 
+/// The list of the comma-separated `host:port` entries in `list`.
+fn parse_list(list: &str, bound: SocketAddr) -> Result<JoinList, JoinError> {
+    let entries = list.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    JoinList::new(entries.map(str::parse).collect::<Result<_, _>>()?, bound)
+}
+
 /// A node at 10.0.0.1 (and bound to 192.168.0.1) that goes through `list`.
-fn fixture(list: &str, zone: &Zone) -> Fixture {
-    let list = JoinList::parse(list, "192.168.0.1:7946".parse().unwrap()).unwrap();
-    Fixture::new(node("me", "10.0.0.1:7946"), list.with_resolver(Arc::new(zone.clone())))
+fn fixture(list: &str, resolver: &FakeResolver) -> Fixture {
+    let list = parse_list(list, "192.168.0.1:7946".parse().unwrap()).unwrap();
+    Fixture::new(node("me", "10.0.0.1:7946"), list.with_resolver(Arc::new(resolver.clone())))
 }
 
 fn address(text: &str) -> SocketAddr {
@@ -36,10 +44,11 @@ fn address(text: &str) -> SocketAddr {
 
 #[tokio::test(start_paused = true)]
 async fn immediately_offers_all_addresses_except_its_own() {
-    let zone = Zone::default();
+    let resolver = FakeResolver::default();
     let own = ["10.0.0.1:7946", "192.168.0.1:7946", "[::ffff:10.0.0.1]:7946"];
-    zone.set("a:7946", &[&own[..], &["10.0.0.2:7946", "[fd00::2]:7946", "10.0.0.2:7946"]].concat());
-    let mut fixture = fixture("a:7946", &zone);
+    resolver
+        .set("a:7946", &[&own[..], &["10.0.0.2:7946", "[fd00::2]:7946", "10.0.0.2:7946"]].concat());
+    let mut fixture = fixture("a:7946", &resolver);
     let from = Instant::now();
     let found = BTreeSet::from([fixture.next().await, fixture.next().await]);
     assert_eq!(found, BTreeSet::from([address("10.0.0.2:7946"), address("[fd00::2]:7946")]));
@@ -50,27 +59,27 @@ async fn immediately_offers_all_addresses_except_its_own() {
 
 #[tokio::test(start_paused = true)]
 async fn resolves_again_in_each_round_while_alone() {
-    let zone = Zone::default();
-    zone.set("a:1", &["10.0.0.2:1"]);
-    let mut fixture = fixture("nobody:1,a:1", &zone);
+    let resolver = FakeResolver::default();
+    resolver.set("a:1", &["10.0.0.2:1"]);
+    let mut fixture = fixture("nobody:1,a:1", &resolver);
     for _ in 0..3 {
         assert_eq!(fixture.next().await, address("10.0.0.2:1"));
     }
-    zone.set("a:1", &["10.0.0.3:1"]);
+    resolver.set("a:1", &["10.0.0.3:1"]);
     let from = Instant::now();
     assert_eq!(fixture.next().await, address("10.0.0.3:1"));
     assert!(from.elapsed() < 2 * INTERVAL_ALONE);
-    zone.set("nobody:1", &["10.0.0.4:1"]);
-    zone.set("a:1", &[]);
+    resolver.set("nobody:1", &["10.0.0.4:1"]);
+    resolver.set("a:1", &[]);
     assert_eq!(fixture.next().await, address("10.0.0.4:1"));
     fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_with_peers_keeps_offering_non_members() {
-    let zone = Zone::default();
-    zone.set("a:1", &["10.0.0.2:1", "10.0.0.3:1"]);
-    let mut fixture = fixture("a:1", &zone);
+    let resolver = FakeResolver::default();
+    resolver.set("a:1", &["10.0.0.2:1", "10.0.0.3:1"]);
+    let mut fixture = fixture("a:1", &resolver);
     fixture.next().await;
     fixture.next().await;
     fixture.set_peers([node("other", "10.0.0.2:1")]);
@@ -78,7 +87,7 @@ async fn node_with_peers_keeps_offering_non_members() {
     for _ in 0..3 {
         assert_eq!(fixture.next().await, address("10.0.0.3:1"));
     }
-    assert!(from.elapsed() > 3 * INTERVAL_WITH_PEERS.mul_f64(0.7), "slower in company");
+    assert!(from.elapsed() > 3 * INTERVAL_WITH_PEERS.mul_f64(0.7), "slower with peers");
     fixture.set_peers([node("other", "10.0.0.2:1"), node("third", "10.0.0.3:1")]);
     fixture.assert_quiet(INTERVAL_WITH_PEERS * 4).await;
     fixture.set_peers([]);
@@ -90,10 +99,10 @@ async fn node_with_peers_keeps_offering_non_members() {
 
 #[tokio::test(start_paused = true)]
 async fn samples_names_with_many_addresses() {
-    let zone = Zone::default();
+    let resolver = FakeResolver::default();
     let many: Vec<String> = (1..=250).map(|i| format!("10.0.1.{i}:1")).collect();
-    zone.set("a:1", &many.iter().map(String::as_str).collect::<Vec<_>>());
-    let mut fixture = fixture("a:1", &zone);
+    resolver.set("a:1", &many.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut fixture = fixture("a:1", &resolver);
     let mut found = BTreeSet::new();
     while found.len() < many.len() {
         let in_one_round = BTreeSet::from_iter([fixture.next().await]);
@@ -104,10 +113,10 @@ async fn samples_names_with_many_addresses() {
 
 #[tokio::test(start_paused = true)]
 async fn stops_while_the_offer_channel_is_full() {
-    let zone = Zone::default();
+    let resolver = FakeResolver::default();
     let many: Vec<String> = (1..=60).map(|i| format!("10.0.1.{i}:1")).collect();
-    zone.set("a:1", &many.iter().map(String::as_str).collect::<Vec<_>>());
-    let fixture = fixture("a:1", &zone);
+    resolver.set("a:1", &many.iter().map(String::as_str).collect::<Vec<_>>());
+    let fixture = fixture("a:1", &resolver);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(fixture.found.len(), fixture.found.max_capacity());
     fixture.stop().await;
@@ -116,15 +125,12 @@ async fn stops_while_the_offer_channel_is_full() {
 #[test]
 fn reads_lists() {
     let bound = address("127.0.0.1:7946");
-    let list = JoinList::parse(" a:1, ,[fd00::1]:2,", bound).unwrap();
+    let list = parse_list(" a:1, ,[fd00::1]:2,", bound).unwrap();
     assert_eq!(list.to_string(), "join list a:1,[fd00::1]:2");
-    assert!(JoinList::parse("", bound).unwrap().is_empty());
-    assert_eq!(
-        JoinList::parse("a:1,b", bound).unwrap_err(),
-        JoinError::NotHostPort("b".to_owned())
-    );
+    assert!(parse_list("", bound).unwrap().is_empty());
+    assert_eq!(parse_list("a:1,b", bound).unwrap_err(), JoinError::NotHostPort("b".to_owned()));
     let many = "a:1,".repeat(MAX_HOSTS + 1);
-    assert_eq!(JoinList::parse(&many, bound).unwrap_err(), JoinError::TooMany(MAX_HOSTS + 1));
+    assert_eq!(parse_list(&many, bound).unwrap_err(), JoinError::TooMany(MAX_HOSTS + 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! Rate limits for incoming announcements. They bound the cost of a flood and keep one source from
-//! crowding out the others.
+//! Rate limits for incoming UDP announcements. They bound the cost of a flood and keep one source
+//! from crowding out the others. To "open" a packet is to authenticate and decrypt it.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -18,19 +18,19 @@ const OPENED_PER_SOURCE: u32 = 100;
 /// Number of source slots. Addresses map to slots by a hash with a random key.
 const SOURCES: usize = 256;
 /// Replies per second. A new node gets one reply from each member.
-const ANSWERED_PER_SECOND: u32 = 20;
+const REPLIES_PER_SECOND: u32 = 20;
 
 /// A token bucket that holds two seconds' worth of tokens.
 #[derive(Clone, Debug)]
 pub(super) struct TokenBucket {
     per_second: u32,
-    left: f64,
+    tokens: f64,
     at: Instant,
 }
 
 impl TokenBucket {
     fn new(per_second: u32, now: Instant) -> Self {
-        Self { per_second, left: f64::from(per_second) * 2.0, at: now }
+        Self { per_second, tokens: f64::from(per_second) * 2.0, at: now }
     }
 
     /// Takes a token if one is available.
@@ -38,10 +38,10 @@ impl TokenBucket {
         let per_second = f64::from(self.per_second);
         let since = now.saturating_duration_since(self.at).as_secs_f64();
         self.at = self.at.max(now);
-        self.left = (self.left + since * per_second).min(per_second * 2.0);
-        let has_token = self.left >= 1.0;
+        self.tokens = (self.tokens + since * per_second).min(per_second * 2.0);
+        let has_token = self.tokens >= 1.0;
         if has_token {
-            self.left -= 1.0;
+            self.tokens -= 1.0;
         }
         has_token
     }
@@ -52,7 +52,7 @@ pub(super) struct RateLimits {
     read: TokenBucket,
     opened: TokenBucket,
     by_source: Vec<TokenBucket>,
-    answered: TokenBucket,
+    replies: TokenBucket,
     hasher: RandomState,
 }
 
@@ -65,7 +65,7 @@ impl RateLimits {
             read: TokenBucket::new(READ_PER_SECOND, now),
             opened: TokenBucket::new(OPENED_PER_SECOND, now),
             by_source: vec![TokenBucket::new(OPENED_PER_SOURCE, now); SOURCES],
-            answered: TokenBucket::new(ANSWERED_PER_SECOND, now),
+            replies: TokenBucket::new(REPLIES_PER_SECOND, now),
             hasher: RandomState::new(),
         }
     }
@@ -86,7 +86,7 @@ impl RateLimits {
     }
 
     pub(super) fn allow_reply(&mut self, now: Instant) -> bool {
-        self.answered.take(now)
+        self.replies.take(now)
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
         }
         let after = start + Duration::from_secs(10);
         let others = (2..100).filter(|other| limits.allow_open(after, address(*other))).count();
-        assert!(others >= 95, "{others} of 98: others are in another place, but for bad luck");
+        assert!(others >= 95, "{others} of 98: others are in another slot, but for bad luck");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The host's network interfaces, with their broadcast and multicast capabilities.
+//! The host's network interfaces, with their broadcast and multicast capabilities. UDP discovery
+//! uses them to decide where to announce and listen.
 
 use std::{
     collections::BTreeMap,
@@ -9,13 +10,13 @@ use std::{
 use getifs::Flags;
 
 /// How many interfaces are announced on and listened to for each group: Linux lets a socket join 20 groups.
-pub(super) const MAX_LINKS: usize = 16;
+pub(super) const MAX_INTERFACES: usize = 16;
 /// Networks with longer prefixes have no broadcast address (RFC 3021).
 const MAX_BROADCAST_PREFIX: u8 = 30;
 
 /// An interface that is up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Link {
+pub(super) struct NetworkInterface {
     pub(super) index: u32,
     pub(super) is_loopback: bool,
     pub(super) is_multicast: bool,
@@ -25,7 +26,7 @@ pub(super) struct Link {
 
 /// The interfaces that are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Networks(Vec<Link>);
+pub(super) struct Networks(Vec<NetworkInterface>);
 
 /// Which hosts a packet to an IPv4 address reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,15 +47,15 @@ impl Networks {
     /// # Errors
     /// If the operating system cannot list them.
     pub(super) fn of_host() -> io::Result<Self> {
-        let mut links: BTreeMap<u32, Link> = BTreeMap::new();
+        let mut links: BTreeMap<u32, NetworkInterface> = BTreeMap::new();
         for interface in getifs::interfaces()? {
             let flags = interface.flags();
             if flags.contains(Flags::UP) {
-                let link = Link {
+                let link = NetworkInterface {
                     index: interface.index(),
                     is_loopback: flags.contains(Flags::LOOPBACK),
                     is_multicast: flags.contains(Flags::MULTICAST),
-                    ..Link::default()
+                    ..NetworkInterface::default()
                 };
                 links.insert(link.index, link);
             }
@@ -69,24 +70,30 @@ impl Networks {
         Ok(Self(links.into_values().collect()))
     }
 
-    /// The broadcast addresses of all networks but loopback, at most [`MAX_LINKS`].
+    /// The broadcast addresses of all networks but loopback, at most [`MAX_INTERFACES`].
     pub(super) fn broadcasts(&self) -> impl Iterator<Item = Ipv4Addr> {
-        let outer = self.0.iter().filter(|link| !link.is_loopback);
-        outer.flat_map(|link| &link.v4).filter_map(|network| broadcast(*network)).take(MAX_LINKS)
+        let external = self.0.iter().filter(|link| !link.is_loopback);
+        external
+            .flat_map(|link| &link.v4)
+            .filter_map(|network| broadcast(*network))
+            .take(MAX_INTERFACES)
     }
 
-    /// Interfaces with IPv4 where groups can be joined, with an address of each, at most [`MAX_LINKS`].
-    pub(super) fn group_links_v4(&self) -> impl Iterator<Item = (u32, Ipv4Addr)> {
-        let able = self.0.iter().filter(|link| link.is_multicast);
-        able.filter_map(|link| Some((link.index, link.v4.first()?.0))).take(MAX_LINKS)
+    /// Interfaces with IPv4 where groups can be joined, with an address of each, at most
+    /// [`MAX_INTERFACES`].
+    pub(super) fn multicast_interfaces_v4(&self) -> impl Iterator<Item = (u32, Ipv4Addr)> {
+        let multicast = self.0.iter().filter(|link| link.is_multicast);
+        multicast.filter_map(|link| Some((link.index, link.v4.first()?.0))).take(MAX_INTERFACES)
     }
 
-    /// Interfaces with IPv6 where groups can be joined, at most [`MAX_LINKS`]; only that of `scope` if it is not 0.
-    pub(super) fn group_links_v6(&self, scope: u32) -> impl Iterator<Item = u32> {
-        let able = self.0.iter().filter(|link| link.is_multicast && link.has_v6);
-        able.map(|link| link.index)
+    /// Interfaces with IPv6 where groups can be joined, at most [`MAX_INTERFACES`]; only that of
+    /// `scope` if it is not 0.
+    pub(super) fn multicast_interfaces_v6(&self, scope: u32) -> impl Iterator<Item = u32> {
+        let multicast = self.0.iter().filter(|link| link.is_multicast && link.has_v6);
+        multicast
+            .map(|link| link.index)
             .filter(move |index| scope == 0 || *index == scope)
-            .take(MAX_LINKS)
+            .take(MAX_INTERFACES)
     }
 
     pub(super) fn reach(&self, address: Ipv4Addr) -> Reach {
@@ -116,17 +123,22 @@ mod tests {
     use super::*;
 
     fn host() -> Networks {
-        let link = |index, address: &str, prefix| Link {
+        let link = |index, address: &str, prefix| NetworkInterface {
             index,
             is_multicast: true,
             v4: vec![(address.parse().unwrap(), prefix)],
-            ..Link::default()
+            ..NetworkInterface::default()
         };
         Networks(vec![
-            Link { is_loopback: true, is_multicast: false, ..link(1, "127.0.0.1", 8) },
-            Link { has_v6: true, ..link(2, "10.1.2.3", 16) },
-            Link { is_multicast: false, ..link(3, "192.168.7.9", 32) },
-            Link { index: 4, is_multicast: true, has_v6: true, ..Link::default() },
+            NetworkInterface { is_loopback: true, is_multicast: false, ..link(1, "127.0.0.1", 8) },
+            NetworkInterface { has_v6: true, ..link(2, "10.1.2.3", 16) },
+            NetworkInterface { is_multicast: false, ..link(3, "192.168.7.9", 32) },
+            NetworkInterface {
+                index: 4,
+                is_multicast: true,
+                has_v6: true,
+                ..NetworkInterface::default()
+            },
             link(5, "192.168.1.5", 31),
         ])
     }
@@ -149,10 +161,10 @@ mod tests {
 
     #[test]
     fn knows_where_groups_can_be_joined() {
-        assert!(host().group_links_v4().map(|(index, _)| index).eq([2, 5]));
-        assert!(host().group_links_v6(0).eq([2, 4]));
-        assert!(host().group_links_v6(4).eq([4]));
-        assert!(host().group_links_v6(3).next().is_none());
+        assert!(host().multicast_interfaces_v4().map(|(index, _)| index).eq([2, 5]));
+        assert!(host().multicast_interfaces_v6(0).eq([2, 4]));
+        assert!(host().multicast_interfaces_v6(4).eq([4]));
+        assert!(host().multicast_interfaces_v6(3).next().is_none());
     }
 
     #[test]

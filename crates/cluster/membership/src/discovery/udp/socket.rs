@@ -123,15 +123,15 @@ impl Sender {
     }
 
     /// Sets the outgoing interface and hop limit for the next multicast packet.
-    fn set_interface(&self, interface: &Interface, target: &UdpTarget) -> io::Result<()> {
+    fn set_interface(&self, interface: &OutgoingInterface, target: &UdpTarget) -> io::Result<()> {
         let socket = SockRef::from(&self.socket);
         match interface {
-            Interface::Routed => Ok(()),
-            Interface::V4(address) => {
+            OutgoingInterface::Routed => Ok(()),
+            OutgoingInterface::V4(address) => {
                 socket.set_multicast_if_v4(address)?;
                 socket.set_multicast_ttl_v4(hops(target.address().ip()))
             }
-            Interface::V6(index) => {
+            OutgoingInterface::V6(index) => {
                 socket.set_multicast_if_v6(*index)?;
                 socket.set_multicast_hops_v6(hops(target.address().ip()))
             }
@@ -140,7 +140,7 @@ impl Sender {
 }
 
 /// The outgoing interface of a packet.
-enum Interface {
+enum OutgoingInterface {
     /// Chosen by the routing table.
     Routed,
     /// Chosen by address.
@@ -150,23 +150,24 @@ enum Interface {
 }
 
 /// Expands `target` into the interface and destination of each packet to send.
-fn destinations(target: &UdpTarget, networks: &Networks) -> Vec<(Interface, SocketAddr)> {
+fn destinations(target: &UdpTarget, networks: &Networks) -> Vec<(OutgoingInterface, SocketAddr)> {
     let address = target.address();
     match address {
-        SocketAddr::V4(v4) if target.is_group() => {
-            networks.group_links_v4().map(|(_, own)| (Interface::V4(own), v4.into())).collect()
-        }
+        SocketAddr::V4(v4) if target.is_group() => networks
+            .multicast_interfaces_v4()
+            .map(|(_, own)| (OutgoingInterface::V4(own), v4.into()))
+            .collect(),
         SocketAddr::V6(v6) => {
             // A link-local group is distinct on each interface; the scope id selects one.
             let on = |index| SocketAddrV6::new(*v6.ip(), v6.port(), 0, index);
-            let links = networks.group_links_v6(v6.scope_id());
-            links.map(|index| (Interface::V6(index), on(index).into())).collect()
+            let links = networks.multicast_interfaces_v6(v6.scope_id());
+            links.map(|index| (OutgoingInterface::V6(index), on(index).into())).collect()
         }
         SocketAddr::V4(v4) if target.is_limited_broadcast() => {
             let own = networks.broadcasts();
-            own.map(|ip| (Interface::Routed, (ip, v4.port()).into())).collect()
+            own.map(|ip| (OutgoingInterface::Routed, (ip, v4.port()).into())).collect()
         }
-        SocketAddr::V4(_) => vec![(Interface::Routed, address)],
+        SocketAddr::V4(_) => vec![(OutgoingInterface::Routed, address)],
     }
 }
 
@@ -175,9 +176,11 @@ pub(super) fn groups(target: &UdpTarget, networks: &Networks) -> Vec<(IpAddr, u3
     let ip = target.address().ip();
     match target.address() {
         _ if !target.is_group() => Vec::new(),
-        SocketAddr::V4(_) => networks.group_links_v4().map(|(index, _)| (ip, index)).collect(),
+        SocketAddr::V4(_) => {
+            networks.multicast_interfaces_v4().map(|(index, _)| (ip, index)).collect()
+        }
         SocketAddr::V6(v6) => {
-            networks.group_links_v6(v6.scope_id()).map(|index| (ip, index)).collect()
+            networks.multicast_interfaces_v6(v6.scope_id()).map(|index| (ip, index)).collect()
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Where announcements go: broadcast addresses and multicast groups.
+//! The targets of `--autojoin_udp`: the broadcast addresses and multicast groups to which a node
+//! announces itself.
 
 use std::{
     fmt,
@@ -77,10 +78,10 @@ impl FromStr for UdpTarget {
     type Err = UdpTargetError;
 
     fn from_str(text: &str) -> Result<Self, UdpTargetError> {
-        let wrong = || UdpTargetError::NotAddressPort(text.to_owned());
-        let address: SocketAddr = text.parse().map_err(|_| wrong())?;
+        let invalid = || UdpTargetError::NotAddressPort(text.to_owned());
+        let address: SocketAddr = text.parse().map_err(|_| invalid())?;
         match address.ip() {
-            ip if address.port() == 0 || ip.is_unspecified() => Err(wrong()),
+            ip if address.port() == 0 || ip.is_unspecified() => Err(invalid()),
             // IPv4 cannot be checked here: broadcast addresses depend on the host's networks, which
             // can change.
             ip @ IpAddr::V6(v6) if !v6.is_multicast() => Err(UdpTargetError::OneHost(ip)),

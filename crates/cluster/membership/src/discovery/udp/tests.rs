@@ -1,4 +1,5 @@
-//! Tests with real sockets: broadcast on loopback, and multicast in a private network namespace.
+//! Tests of UDP discovery with real sockets: broadcast on loopback, and multicast in a private
+//! network namespace.
 
 use std::{net::Ipv4Addr, process::Command};
 
@@ -41,7 +42,7 @@ async fn outsider() -> UdpSocket {
 }
 
 /// Asserts that nodes at these addresses discover each other through `target`.
-async fn all_meet(target: &str, gossip: &[&str]) {
+async fn assert_all_discover(target: &str, gossip: &[&str]) {
     let names: Vec<String> = (0..gossip.len()).map(|i| format!("node-{i}")).collect();
     let nodes =
         names.iter().zip(gossip).map(|(name, gossip)| fixture(node(name, gossip), target, &ring()));
@@ -58,8 +59,8 @@ async fn all_meet(target: &str, gossip: &[&str]) {
 }
 
 #[tokio::test]
-async fn several_nodes_of_one_host_meet() {
-    all_meet(&loopback().await, &["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).await;
+async fn nodes_on_one_host_discover_each_other() {
+    assert_all_discover(&loopback().await, &["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).await;
 }
 
 #[tokio::test]
@@ -178,11 +179,11 @@ async fn a_replayed_announcement_changes_nothing() {
 async fn retries_binding_an_occupied_port() {
     let port = free_port().await;
     // Binds the port without SO_REUSEADDR.
-    let squatter = UdpSocket::bind(("0.0.0.0", port)).await.unwrap();
+    let occupier = UdpSocket::bind(("0.0.0.0", port)).await.unwrap();
     let target = format!("127.255.255.255:{port}");
     let mut a = fixture(node("a", "127.0.0.1:1"), &target, &ring());
     a.assert_quiet(Duration::from_millis(300)).await;
-    drop(squatter);
+    drop(occupier);
     let b = fixture(node("b", "127.0.0.1:2"), &target, &ring());
     assert_eq!(a.next().await, "127.0.0.1:2".parse().unwrap());
     b.stop().await;
@@ -204,16 +205,16 @@ const NETWORK: &str = "ip link set lo up &&
 
 /// Needs `unshare` and `ip`, and root or user namespaces.
 #[test]
-fn nodes_meet_by_broadcast_and_multicast_of_both_families() {
+fn discovers_by_broadcast_and_multicast_of_both_families() {
     let run = format!("{NETWORK} && exec \"$0\" --exact {INSIDE} --ignored --nocapture");
     let mut unshare = Command::new("unshare");
     unshare
         .args(["--net", "--map-root-user", "sh", "-c", &run])
         .arg(std::env::current_exe().unwrap());
     let ran = unshare.output().expect("this test needs unshare(1)");
-    let said =
+    let text =
         format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
-    assert!(ran.status.success() && said.contains("1 passed"), "in a network namespace:\n{said}");
+    assert!(ran.status.success() && text.contains("1 passed"), "in a network namespace:\n{text}");
 }
 
 #[tokio::test]
@@ -232,17 +233,17 @@ async fn inside_a_namespace() {
         "[ff02::b3b]:9876",
         "[ff05::b3b]:9878",
     ] {
-        let meet = all_meet(target, &["10.77.0.1:1", "10.77.0.1:2", "[fd77::1]:3"]);
-        tokio::time::timeout(Duration::from_secs(20), meet)
+        let discovery = assert_all_discover(target, &["10.77.0.1:1", "10.77.0.1:2", "[fd77::1]:3"]);
+        tokio::time::timeout(Duration::from_secs(20), discovery)
             .await
             .unwrap_or_else(|_| panic!("nobody met by {target}"));
     }
-    other_groups_are_not_heard().await;
+    other_groups_are_not_received().await;
     interfaces_may_come_later().await;
 }
 
 /// Groups that share a port stay separate.
-async fn other_groups_are_not_heard() {
+async fn other_groups_are_not_received() {
     let mut a = fixture(node("a", "10.77.0.1:1"), "239.7.7.7:9880,[ff05::7]:9880", &ring());
     let outsiders = fixture(node("s", "10.77.0.1:9"), "239.7.7.8:9880,[ff05::8]:9880", &ring());
     let b = fixture(node("b", "10.77.0.1:2"), "[ff05::7]:9880", &ring());
@@ -256,9 +257,9 @@ async fn other_groups_are_not_heard() {
 /// An interface that comes up after the nodes started is announced on as well.
 async fn interfaces_may_come_later() {
     let target = "10.78.0.255:9881,239.8.8.8:9881";
-    let ip = |words: &str| {
-        let ran = Command::new("ip").args(words.split(' ')).status();
-        assert!(ran.unwrap().success(), "ip {words}");
+    let ip = |arguments: &str| {
+        let ran = Command::new("ip").args(arguments.split(' ')).status();
+        assert!(ran.unwrap().success(), "ip {arguments}");
     };
     ip("link set near down");
     let mut a = fixture(node("a", "10.78.0.1:1"), target, &ring());

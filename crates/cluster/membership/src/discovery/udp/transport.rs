@@ -1,4 +1,5 @@
-//! Maintains the sockets for all announcement targets as the host's interfaces change.
+//! Maintains the sockets of UDP discovery for all targets (broadcast addresses and multicast
+//! groups) as the host's interfaces change.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -35,15 +36,16 @@ struct TargetState {
 pub(super) struct Transport {
     targets: Vec<TargetState>,
     networks: Networks,
-    listeners: BTreeMap<Socket, Listener>,
-    senders: BTreeMap<Family, Sender>,
+    listeners: BTreeMap<ListenerKey, Listener>,
+    senders: BTreeMap<IsIpv6, Sender>,
     /// Rotates the socket that is polled first, so that none starves.
     poll_offset: usize,
 }
 
-/// True for IPv6.
-type Family = bool;
-type Socket = (Family, u16);
+/// The address family of a socket.
+type IsIpv6 = bool;
+/// The address family and port. Targets that agree in both share a listener.
+type ListenerKey = (IsIpv6, u16);
 
 impl Transport {
     /// Binds nothing until the first [`refresh`](Self::refresh).
@@ -72,7 +74,7 @@ impl Transport {
             // The runtime is shutting down.
             Ok(Err(_)) => return,
         }
-        let mut wanted: BTreeMap<Socket, BTreeSet<(IpAddr, u32)>> = BTreeMap::new();
+        let mut wanted: BTreeMap<ListenerKey, BTreeSet<(IpAddr, u32)>> = BTreeMap::new();
         for state in &mut self.targets {
             let target = state.target;
             let listeners = &mut self.listeners;
@@ -89,10 +91,10 @@ impl Transport {
             let Some(listener) = self.listeners.get_mut(&socket) else { continue };
             let (joined, last_error) = listener.set_groups(&groups);
             for state in self.targets.iter_mut().filter(|state| state.target.is_group()) {
-                let is_here =
+                let uses_socket =
                     (state.target.address().is_ipv6(), state.target.address().port()) == socket;
                 match &last_error {
-                    _ if !is_here => {}
+                    _ if !uses_socket => {}
                     None if joined > 0 => _ = state.listen_warning.clear(),
                     None => {
                         state.warn_cannot_listen(&io::Error::other("no multicast interface is up"));
@@ -120,8 +122,8 @@ impl Transport {
         }
     }
 
-    /// Sends an answer to one node.
-    pub(super) async fn answer(&self, to: SocketAddr, packet: &[u8]) {
+    /// Replies to one node's announcement.
+    pub(super) async fn reply(&self, to: SocketAddr, packet: &[u8]) {
         if let Some(sender) = self.senders.get(&to.is_ipv6())
             && let Err(error) = sender.socket.send_to(packet, to).await
         {

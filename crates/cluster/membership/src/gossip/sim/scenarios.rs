@@ -1,4 +1,5 @@
-//! What gossip promises, tested on the simulated network.
+//! What gossip promises, tested on the simulated network. A *flap* is a running node being declared
+//! down; a *bad network* loses a fifth of the packets and delays each by 100 ms.
 //!
 //! `BBB_SIM_SEEDS` sets the number of seeds per scenario.
 
@@ -55,8 +56,8 @@ fn nobody_flaps_in_a_bad_network() {
     let mut flaps = 0;
     for seed in seeds() {
         let mut net = Net::formed(seed, 10);
-        net.worsen();
-        net.watches_for_flaps = true;
+        net.degrade();
+        net.counts_flaps = true;
         // A new generation is a cost too: the node must be introduced to every member again.
         let generations = |net: &Net| -> Vec<u64> {
             (0..10).map(|host| net.node(host).me().generation).collect()
@@ -77,7 +78,7 @@ fn a_killed_node_is_noticed_in_a_bad_network_too() {
     let mut times = Vec::new();
     for seed in seeds() {
         let mut net = Net::formed(seed, 10);
-        net.worsen();
+        net.degrade();
         net.run(20 * SECOND + Duration::from_millis(seed * 37));
         net.kill(4);
         times.push(net.run_until(30 * SECOND, |net| net.is_unseen(4)).expect("it is noticed"));
@@ -177,7 +178,7 @@ fn newer_generation_wins_a_name_conflict() {
             assert_eq!(net.node(host).live().len(), 2);
         }
         // The conflict is visible, but neither node takes a new generation.
-        assert_eq!(net.node(2).rivals().collect::<Vec<_>>(), [&newer]);
+        assert_eq!(net.node(2).same_name_nodes().collect::<Vec<_>>(), [&newer]);
         assert_eq!(net.node(2).me().generation, 4_000);
         assert_eq!(net.node(3).me().generation, 5_000);
     }
@@ -185,21 +186,21 @@ fn newer_generation_wins_a_name_conflict() {
 
 #[test]
 fn partitions_heal() {
-    for (hosts, cut) in [(2, 1), (3, 1), (10, 5), (10, 1), (50, 25)] {
+    for (hosts, partition_at) in [(2, 1), (3, 1), (10, 5), (10, 1), (50, 25)] {
         for lasts in [5 * SECOND, 60 * SECOND] {
             let mut times = Vec::new();
             for seed in seeds().take(if hosts == 50 { 3 } else { usize::MAX }) {
                 let mut net = Net::formed(seed, hosts);
-                net.cut = Some(cut);
+                net.partition_at = Some(partition_at);
                 net.run(lasts);
-                net.cut = None;
+                net.partition_at = None;
                 times.push(net.run_until(60 * SECOND, Net::has_converged).expect("it heals"));
-                net.watches_for_flaps = true;
+                net.counts_flaps = true;
                 net.run(20 * SECOND);
                 assert_eq!(net.flaps, 0, "seed {seed}: what is healed stays so");
             }
             assert!(
-                summarize(&format!("{cut} of {hosts} are cut off for {lasts:?}"), times)
+                summarize(&format!("{partition_at} of {hosts} are cut off for {lasts:?}"), times)
                     < 10 * SECOND
             );
         }
@@ -209,9 +210,9 @@ fn partitions_heal() {
 #[test]
 fn a_long_partition_heals_within_minutes() {
     let mut net = Net::formed(1, 4);
-    net.cut = Some(2);
+    net.partition_at = Some(2);
     net.run(3_600 * SECOND);
-    net.cut = None;
+    net.partition_at = None;
     let took = net.run_until(120 * SECOND, Net::has_converged).expect("it heals");
     println!("a partition of an hour heals after {took:?}");
 }
@@ -262,7 +263,7 @@ fn a_cluster_forms_in_a_bad_network() {
     let mut times = Vec::new();
     for seed in seeds() {
         let mut net = Net::new(seed, 10);
-        net.worsen();
+        net.degrade();
         (0..10).for_each(|host| net.start(host));
         times.push(net.run_until(60 * SECOND, Net::has_converged).expect("a whole cluster"));
     }

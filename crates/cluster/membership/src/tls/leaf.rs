@@ -1,4 +1,5 @@
-//! This node's leaf certificate, issued in memory and renewed after half its lifetime.
+//! This node's leaf certificate for TLS between nodes, issued in memory by the cluster's authority
+//! and renewed after half its lifetime.
 
 use std::{
     fmt,

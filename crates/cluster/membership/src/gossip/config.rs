@@ -1,4 +1,4 @@
-//! Gossip timing parameters.
+//! The timing and fan-out of gossip, and the configuration of foca, the SWIM library.
 //!
 //! They suit a data centre or region. A killed node is removed everywhere within 5 s, and no member
 //! flaps at 20% packet loss and 100 ms latency. `sim.rs` tests both.
@@ -23,7 +23,7 @@ const FAN_OUT: NonZero<usize> = NonZero::new(4).unwrap();
 
 /// How long a suspect has to refute. It is queried every [`ROUND`], so a live node fails only if
 /// fifteen queries or replies and the gossip are all lost.
-const SUSPICION: Duration = Duration::from_millis(3_000);
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(3_000);
 
 /// How often pending updates are forwarded, and to how many members.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,20 +36,20 @@ const MAX_TRANSMISSIONS: NonZero<u8> = NonZero::new(12).unwrap();
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a down member is remembered, so that stale updates cannot revive it.
-const FORGET_GONE_AFTER: Duration = Duration::from_secs(600);
+const FORGET_DOWN_AFTER: Duration = Duration::from_secs(600);
 
 /// How often suspects are queried and unconfirmed peers are probed.
 pub(super) const ROUND: Duration = Duration::from_millis(200);
 
-/// The library's settings.
-pub(super) fn config() -> Config {
+/// foca's configuration.
+pub(super) fn foca_config() -> Config {
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_ROUND_TRIP,
         num_indirect_probes: FAN_OUT,
         max_transmissions: MAX_TRANSMISSIONS,
-        suspect_to_down_after: SUSPICION,
-        remove_down_after: Some(FORGET_GONE_AFTER),
+        suspect_to_down_after: SUSPICION_TIMEOUT,
+        remove_down_after: Some(FORGET_DOWN_AFTER),
         // A byte for the packet's kind.
         max_packet_size: const { NonZero::new(MAX_PACKET_BYTES - 1).unwrap() },
         notify_down_members: true,

@@ -1,4 +1,6 @@
-//! The gossip task: connects the pure core to a socket, a clock and an envelope.
+//! The task that runs gossip for a [`Cluster`](super::Cluster). It connects the pure [`Gossip`]
+//! core to a socket, a clock and an [`Envelope`] (the encryption of packets), and publishes the
+//! live nodes.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -9,7 +11,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Envelope, Live, MAX_DATAGRAM_BYTES, name_conflicts::Rivals};
+use super::{Envelope, LiveNodes, MAX_DATAGRAM_BYTES, name_conflicts::NameConflicts};
 use crate::gossip::Gossip;
 
 /// The most datagrams read before timers are checked. Reading first keeps a busy node from
@@ -17,29 +19,29 @@ use crate::gossip::Gossip;
 const MAX_BURST: usize = 256;
 
 /// The rounds of leave announcements, each to different members, and the pause between them.
-const FAREWELLS: u32 = 5;
-const FAREWELL_PAUSE: Duration = Duration::from_millis(40);
+const LEAVE_ANNOUNCEMENTS: u32 = 5;
+const LEAVE_ANNOUNCEMENT_PAUSE: Duration = Duration::from_millis(40);
 
 /// Avoids a busy loop after a receive error.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state of the gossip task.
-pub(super) struct Driver<E> {
+pub(super) struct GossipTask<E> {
     pub(super) gossip: Gossip,
     pub(super) socket: UdpSocket,
     pub(super) envelope: E,
-    /// Addresses that were found.
+    /// Gossip addresses from discovery.
     pub(super) candidates: mpsc::Receiver<SocketAddr>,
     /// Asks to leave; answered when it is done.
     pub(super) leave: mpsc::Receiver<oneshot::Sender<()>>,
-    pub(super) live: watch::Sender<Arc<Live>>,
+    pub(super) live: watch::Sender<Arc<LiveNodes>>,
     pub(super) start: Instant,
 }
 
-impl<E: Envelope> Driver<E> {
+impl<E: Envelope> GossipTask<E> {
     /// Gossips until the node leaves or is stopped.
     pub(super) async fn run(mut self, stop: Stop) {
-        let mut rivals = Rivals::default();
+        let mut conflicts = NameConflicts::default();
         loop {
             let wake = self.start + self.gossip.next_tick();
             tokio::select! {
@@ -50,7 +52,7 @@ impl<E: Envelope> Driver<E> {
                     return;
                 }
                 Some(done) = self.leave.recv() => {
-                    self.say_farewell().await;
+                    self.announce_leave().await;
                     // The caller may have timed out.
                     let _ = done.send(());
                     return;
@@ -69,7 +71,7 @@ impl<E: Envelope> Driver<E> {
             let now = self.start.elapsed();
             if self.gossip.next_tick() <= now {
                 self.gossip.tick(now);
-                rivals.report_conflicts(self.gossip.me(), self.gossip.rivals(), now);
+                conflicts.report(self.gossip.me(), self.gossip.same_name_nodes(), now);
             }
             self.flush();
             self.publish();
@@ -113,13 +115,13 @@ impl<E: Envelope> Driver<E> {
         if !self.gossip.take_changed() {
             return;
         }
-        let is_superseded = self.gossip.rivals().any(|rival| rival > self.gossip.me());
+        let is_superseded = self.gossip.same_name_nodes().any(|other| other > self.gossip.me());
         let others = if is_superseded {
             Vec::new()
         } else {
             self.gossip.live().into_values().cloned().collect()
         };
-        let live = Live { me: self.gossip.me().clone(), others };
+        let live = LiveNodes { me: self.gossip.me().clone(), others };
         self.live.send_if_modified(|known| {
             let is_new = **known != live;
             if is_new {
@@ -129,11 +131,11 @@ impl<E: Envelope> Driver<E> {
         });
     }
 
-    async fn say_farewell(&mut self) {
-        for _ in 0..FAREWELLS {
+    async fn announce_leave(&mut self) {
+        for _ in 0..LEAVE_ANNOUNCEMENTS {
             self.gossip.leave(self.start.elapsed());
             self.flush();
-            time::sleep(FAREWELL_PAUSE).await;
+            time::sleep(LEAVE_ANNOUNCEMENT_PAUSE).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Key ownership by rendezvous hashing (Thaler and Ravishankar, 1998).
+//! Which members own a key, such as a digest: rendezvous hashing (Thaler and Ravishankar, 1998).
 //!
 //! Each member has a score for each key, and the highest scores own the key. When a member joins or
 //! leaves, only its own share of the keys moves.
@@ -16,18 +16,18 @@ impl ClusterView {
     /// `key` must be uniformly distributed, like a digest's hash. Only its first eight bytes are
     /// used.
     pub fn owners(&self, key: &[u8]) -> [Option<&MemberId>; OWNERS] {
-        let mut word = [0; 8];
-        for (to, from) in word.iter_mut().zip(key) {
+        let mut prefix = [0; 8];
+        for (to, from) in prefix.iter_mut().zip(key) {
             *to = *from;
         }
-        let key = u64::from_le_bytes(word);
+        let key = u64::from_le_bytes(prefix);
         let mut best: [Option<(u64, &MemberId)>; OWNERS] = [None; OWNERS];
-        let stay = |(member, _): &(&Member, &u64)| !member.properties.is_leaving;
-        for (member, seed) in self.members().iter().zip(&*self.seeds).filter(stay) {
+        let is_staying = |(member, _): &(&Member, &u64)| !member.properties.is_leaving;
+        for (member, seed) in self.members().iter().zip(&*self.seeds).filter(is_staying) {
             let mut scored = Some((score(*seed, key), &member.id));
-            for place in &mut best {
-                if scored > *place {
-                    std::mem::swap(place, &mut scored);
+            for ranked in &mut best {
+                if scored > *ranked {
+                    std::mem::swap(ranked, &mut scored);
                 }
             }
         }
@@ -85,10 +85,10 @@ mod tests {
         for count in [2, 3, 10, 50] {
             let names: Vec<String> = (0..count).map(|number| format!("node-{number}")).collect();
             let view = view(names.iter().map(String::as_str));
-            for place in 0..OWNERS {
+            for rank in 0..OWNERS {
                 let mut shares: BTreeMap<&str, u64> = BTreeMap::new();
                 for key in keys() {
-                    *shares.entry(owners(&view, &key)[place]).or_default() += 1;
+                    *shares.entry(owners(&view, &key)[rank]).or_default() += 1;
                 }
                 let fair = KEYS / count;
                 assert_eq!(shares.len() as u64, count);
@@ -106,17 +106,17 @@ mod tests {
     fn the_second_owners_of_a_member_are_spread_too() {
         // A departing member's load must spread over all others.
         let view = view(["a", "b", "c", "d", "e"]);
-        let mut heirs: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut second_owners: BTreeMap<&str, u64> = BTreeMap::new();
         for key in keys() {
             if let [first, second] = owners(&view, &key)[..]
                 && first == "a"
             {
-                *heirs.entry(second).or_default() += 1;
+                *second_owners.entry(second).or_default() += 1;
             }
         }
         let fair = KEYS / 5 / 4;
-        assert_eq!(heirs.len(), 4);
-        assert!(heirs.values().all(|share| *share > fair * 8 / 10), "{heirs:?}");
+        assert_eq!(second_owners.len(), 4);
+        assert!(second_owners.values().all(|share| *share > fair * 8 / 10), "{second_owners:?}");
     }
 
     #[test]

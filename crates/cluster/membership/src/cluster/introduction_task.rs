@@ -1,4 +1,5 @@
-//! The task that runs introductions with live nodes and publishes the view.
+//! The task that runs introductions (the handshake between nodes) with the nodes that gossip
+//! considers alive, and publishes the [`ClusterView`]. [`Admission`] makes its decisions.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -9,38 +10,38 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{INTRODUCTION_TIMEOUT, Live, OwnProperties, admission::Admission};
+use super::{INTRODUCTION_TIMEOUT, LiveNodes, OwnProperties, admission::Admission};
 use crate::{ClusterView, Introduce, IntroduceError, Load, Member, MemberId, Properties};
 
 /// The minimum interval between view updates that only change load.
-const LOAD_EVERY: Duration = Duration::from_secs(1);
+const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An introduction in flight.
 type Introduction =
     Pin<Box<dyn Future<Output = (MemberId, Result<Properties, IntroduceError>)> + Send>>;
 
-/// The state of the membership task.
-pub(super) struct Members {
-    pub(super) live: watch::Receiver<Arc<Live>>,
+/// The inputs and the output of the task.
+pub(super) struct IntroductionTask {
+    pub(super) live: watch::Receiver<Arc<LiveNodes>>,
     /// Properties from incoming introductions.
-    pub(super) heard: mpsc::Receiver<(MemberId, Properties)>,
+    pub(super) property_updates: mpsc::Receiver<(MemberId, Properties)>,
     pub(super) is_leaving: watch::Receiver<bool>,
     pub(super) introduce: Arc<dyn Introduce>,
-    pub(super) own: OwnProperties,
+    pub(super) own_properties: OwnProperties,
     pub(super) view: watch::Sender<Arc<ClusterView>>,
     pub(super) start: Instant,
 }
 
-impl Members {
+impl IntroductionTask {
     /// Introduces until gossip ends or the node is stopped.
     pub(super) async fn run(mut self, stop: Stop) {
         let mut admission = Admission::default();
         let mut running: FuturesUnordered<Introduction> = FuturesUnordered::new();
-        let mut load = time::interval(LOAD_EVERY);
+        let mut load = time::interval(LOAD_INTERVAL);
         load.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let due = admission.next_due().map(|due| self.start + due);
-            let mut may_be_load_alone = false;
+            let mut is_load_due = false;
             tokio::select! {
                 () = stop.requested() => return,
                 changed = self.live.changed() => {
@@ -53,22 +54,22 @@ impl Members {
                 Some((id, outcome)) = running.next() => {
                     admission.introduced(&id, outcome, self.start.elapsed(), rand::random());
                 }
-                Some((id, properties)) = self.heard.recv() => admission.heard(&id, properties, self.start.elapsed()),
-                Ok(()) = self.is_leaving.changed() => admission.ask_all(self.start.elapsed()),
-                _ = load.tick() => may_be_load_alone = true,
+                Some((id, properties)) = self.property_updates.recv() => admission.update_properties(&id, properties, self.start.elapsed()),
+                Ok(()) = self.is_leaving.changed() => admission.make_all_due(self.start.elapsed()),
+                _ = load.tick() => is_load_due = true,
                 () = until(due) => {}
             }
             let me = self.me();
             for id in admission.take_due(self.start.elapsed()) {
                 running.push(self.introduction(me.clone(), id));
             }
-            self.publish(ClusterView::new(me, admission.members()), may_be_load_alone);
+            self.publish(ClusterView::new(me, admission.members()), is_load_due);
         }
     }
 
     /// This node as advertised to others.
     fn me(&self) -> Member {
-        let mut properties = (self.own)();
+        let mut properties = (self.own_properties)();
         properties.is_leaving |= *self.is_leaving.borrow();
         Member { id: self.live.borrow().me.clone(), properties }
     }
@@ -83,16 +84,13 @@ impl Members {
         })
     }
 
-    /// Publishes the view if it changed. Load changes count only with `may_be_load_alone`.
-    fn publish(&self, view: ClusterView, may_be_load_alone: bool) {
+    /// Publishes the view if it changed. Load changes count only with `is_load_due`.
+    fn publish(&self, view: ClusterView, is_load_due: bool) {
         self.view.send_if_modified(|known| {
             // A departure always makes the view due, so none is logged twice.
             let view = view.after(known);
-            let is_due = if may_be_load_alone {
-                **known != view
-            } else {
-                differs_in_more_than_load(known, &view)
-            };
+            let is_due =
+                if is_load_due { **known != view } else { differs_in_more_than_load(known, &view) };
             if is_due {
                 *known = Arc::new(view);
             }
