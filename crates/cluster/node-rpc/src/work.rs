@@ -6,18 +6,19 @@
 //!
 //! [`ClusterDispatch`] combines three parts:
 //! - the operations that this node accepted (`table`, driven by `accepting`);
-//! - the scheduler while it runs here (`terms`, with one `serving` task per submitting node);
+//! - the scheduler while it runs here (`terms`, with one `operations_stream` task per submitting
+//!   node);
 //! - the local worker's stream (`relay`).
 //!
-//! `remote` is the gRPC client and `service` the server.
+//! `client` is the gRPC client and `server` the server.
 //!
 //! An accepted operation is resubmitted to each new scheduler until it ends, and its watches stay
 //! open. A silent peer is disconnected within seconds. Every table, channel and retry is bounded.
 //!
 //! # Why a change of scheduler loses no operation
 //! The accepting node keeps the submission, and the worker keeps the task or its outcome. A new
-//! stream resets what each entry has sent (`Table::connected`), so submissions and cancellations are
-//! repeated. The new scheduler hears from the two in either order:
+//! stream resets what each entry has sent (`OperationTable::connected`), so submissions and
+//! cancellations are repeated. The new scheduler hears from the two in either order:
 //! - Worker first: it creates the operation from the task, and the submission joins it by id.
 //! - Node first: the submission names the worker, and the operation waits for it. If no worker is
 //!   named, or it comes late or without the task, the operation is queued.
@@ -30,24 +31,24 @@
 mod accepting;
 mod batches;
 mod dispatch;
-mod entry;
+
+mod client;
+mod operations_stream;
 mod relay;
-mod remote;
-mod service;
-mod serving;
+mod server;
 mod table;
 mod tag;
 mod terms;
 mod transport;
 mod wire;
 
+pub use client::PeerTransport;
 pub use dispatch::{ClusterDispatch, WorkSettings};
-pub use remote::PeerTransport;
-pub use service::{WorkServer, WorkService};
-pub use table::{Counts, TableLimits};
+pub use server::{WorkServer, WorkService};
+pub use table::{OperationCounts, TableLimits};
 pub use terms::MakeScheduler;
 pub use transport::{
-    Answer, Ends, Found, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
+    Answer, Ends, FoundOperation, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
 };
 
 #[cfg(test)]

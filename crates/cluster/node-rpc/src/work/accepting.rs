@@ -1,4 +1,4 @@
-//! Drives the [`Table`] of the operations that this node accepted from its clients.
+//! Drives the [`OperationTable`] of the operations that this node accepted from its clients.
 //!
 //! One task owns the table and the stream to the scheduler, and receives
 //! requests from `dispatch.rs`.
@@ -26,28 +26,23 @@ use tokio::{
 };
 
 use super::{
-    Answer, Counts, Ends, Found, FromScheduler, Question, ToScheduler, Transport, WorkError,
-    serving::SILENT_AFTER,
-    table::{Effect, Full, Table, TableLimits},
-    tag::Tag,
-    terms::Terms,
+    Answer, Ends, FoundOperation, FromScheduler, OperationCounts, Question, ToScheduler, Transport,
+    WorkError,
+    table::{LimitReached, OperationTable, TableEffect, TableLimits},
+    tag::NodeTag,
+    terms::SchedulerTerms,
+    transport::{OPEN_TIMEOUT, REQUEST_TIMEOUT, SILENCE_TIMEOUT},
 };
 
 /// Capacity of the request channel. Senders wait while it is full.
-pub(super) const INBOX: usize = 1024;
+pub(super) const MAX_QUEUED_REQUESTS: usize = 1024;
 
 /// How many requests or stream messages are handled in a row, so that neither kind starves the
 /// other.
 const BURST: usize = 64;
 
-/// How long the scheduler may take to open a stream.
-pub(super) const OPEN_WITHIN: Duration = Duration::from_secs(3);
-
 /// Delay before the stream is reopened. Up to the same amount of jitter is added.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
-
-/// Timeout for a [`Question`] to another node.
-pub(super) const ASK_WITHIN: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent lookups at other nodes. Further ones are queued.
 const MAX_LOOKUPS: usize = 32;
@@ -63,8 +58,8 @@ pub(super) enum Request {
     Cancel(OperationId, Reply<bool>),
     Forget(OperationId, Reply<bool>),
     /// A lookup on behalf of another node, answered from the table alone.
-    FindForPeer(OperationId, Reply<Option<Found>>),
-    Count(Reply<Counts>),
+    FindForPeer(OperationId, Reply<Option<FoundOperation>>),
+    Count(Reply<OperationCounts>),
 }
 
 pub(super) type Reply<T> = oneshot::Sender<T>;
@@ -73,42 +68,42 @@ pub(super) type Reply<T> = oneshot::Sender<T>;
 type Waiter = Reply<Result<Option<Watch>, DispatchError>>;
 
 /// The task's ends of the stream.
-type Stream = Ends<ToScheduler, FromScheduler>;
+type SchedulerStream = Ends<ToScheduler, FromScheduler>;
 
 /// The state of the stream to the scheduler.
 enum Connection {
-    /// Closed, and to be reopened at `again_at`.
+    /// Closed, and to be reopened at `reconnect_at`.
     Down {
-        again_at: Instant,
+        reconnect_at: Instant,
     },
-    Opening(Pin<Box<dyn Future<Output = Result<Stream, WorkError>> + Send>>),
+    Opening(Pin<Box<dyn Future<Output = Result<SchedulerStream, WorkError>> + Send>>),
     Up {
-        stream: Stream,
-        heard: Instant,
+        stream: SchedulerStream,
+        last_received: Instant,
     },
 }
 
 /// An event of the stream to the scheduler.
-enum Event {
+enum StreamEvent {
     Due,
-    Opened(Result<Stream, WorkError>),
+    Opened(Result<SchedulerStream, WorkError>),
     Writable,
     Received(Option<FromScheduler>),
 }
 
 /// A lookup at the peer that accepted an operation.
 /// Yields its response, and whether that node may still submit the operation.
-type Lookup = Pin<Box<dyn Future<Output = (OperationId, Option<Found>, bool)> + Send>>;
+type Lookup = Pin<Box<dyn Future<Output = (OperationId, Option<FoundOperation>, bool)> + Send>>;
 
-/// The state of the task.
-pub(super) struct Accepting {
-    table: Table,
-    began: Instant,
+/// Owns the table, the clients' watches and the stream to the scheduler.
+pub(super) struct AcceptingTask {
+    table: OperationTable,
+    started: Instant,
     states: HashMap<OperationId, watch::Sender<Arc<OperationState>>>,
     watched: Arc<Watched>,
     /// Callers that wait for operations whose state is not known yet.
     waiters: HashMap<OperationId, Vec<Waiter>>,
-    to_ask: VecDeque<OperationId>,
+    queued_lookups: VecDeque<OperationId>,
     lookups: FuturesUnordered<Lookup>,
     connection: Connection,
     /// Whether the last attempt to open the stream failed. Suppresses repeated log lines.
@@ -116,42 +111,42 @@ pub(super) struct Accepting {
     /// The node that the stream connects to.
     scheduler: MemberId,
     /// The names of all current members.
-    names: BTreeSet<Arc<str>>,
-    beat: Instant,
-    tag: Tag,
+    member_names: BTreeSet<Arc<str>>,
+    next_heartbeat: Instant,
+    tag: NodeTag,
     view: watch::Receiver<Arc<ClusterView>>,
-    terms: Arc<Terms>,
-    reach: Arc<dyn Transport>,
+    terms: Arc<SchedulerTerms>,
+    transport: Arc<dyn Transport>,
     ids: Arc<dyn Ids>,
 }
 
-impl Accepting {
+impl AcceptingTask {
     pub(super) fn new(
         limits: TableLimits,
         view: watch::Receiver<Arc<ClusterView>>,
-        terms: Arc<Terms>,
-        reach: Arc<dyn Transport>,
+        terms: Arc<SchedulerTerms>,
+        transport: Arc<dyn Transport>,
         ids: Arc<dyn Ids>,
     ) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let seen = Arc::clone(&view.borrow());
         Self {
-            table: Table::new(limits),
-            began,
+            table: OperationTable::new(limits),
+            started,
             states: HashMap::new(),
             watched: Arc::default(),
             waiters: HashMap::new(),
-            to_ask: VecDeque::new(),
+            queued_lookups: VecDeque::new(),
             lookups: FuturesUnordered::new(),
-            connection: Connection::Down { again_at: began },
+            connection: Connection::Down { reconnect_at: started },
             last_open_failed: false,
             scheduler: seen.scheduler().id.clone(),
-            names: names(&seen),
-            beat: began,
-            tag: Tag::of_node(&seen.me().name),
+            member_names: member_names(&seen),
+            next_heartbeat: started,
+            tag: NodeTag::of_node(&seen.me().name),
             view,
             terms,
-            reach,
+            transport,
             ids,
         }
     }
@@ -179,7 +174,7 @@ impl Accepting {
                 }
                 Some((id, found, may_resubmit)) = self.lookups.next(), if !self.lookups.is_empty() => {
                     let now = self.now();
-                    self.table.answered(now, id, found, may_resubmit);
+                    self.table.on_peer_lookup(now, id, found, may_resubmit);
                 }
                 request = requests.recv() => match request {
                     Some(request) => self.serve(request),
@@ -195,21 +190,21 @@ impl Accepting {
     }
 
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
     /// The time of the next heartbeat or table timer.
     fn deadline(&self) -> Instant {
         match self.table.next_deadline() {
-            Some(at) => self.beat.min(self.began + at),
-            None => self.beat,
+            Some(at) => self.next_heartbeat.min(self.started + at),
+            None => self.next_heartbeat,
         }
     }
 
     /// Updates the member names, and reconnects if the scheduler has moved.
     fn view_changed(&mut self) {
         let view = Arc::clone(&self.view.borrow_and_update());
-        self.names = names(&view);
+        self.member_names = member_names(&view);
         let scheduler = &view.scheduler().id;
         if self.scheduler != *scheduler {
             tracing::debug!(node = %scheduler.name, "Scheduler changed; resubmitting operations");
@@ -219,49 +214,49 @@ impl Accepting {
     }
 
     /// Drops the stream and schedules the next attempt.
-    fn disconnect(&mut self, again_at: Instant) {
-        self.connection = Connection::Down { again_at };
+    fn disconnect(&mut self, reconnect_at: Instant) {
+        self.connection = Connection::Down { reconnect_at };
         self.table.disconnected();
     }
 
-    fn reconnect_at(&self) -> Instant {
-        let spread = AGAIN_AFTER.as_millis().max(1);
+    fn next_reconnect(&self) -> Instant {
+        let spread = RECONNECT_DELAY.as_millis().max(1);
         let jitter = Duration::from_millis((self.ids.operation().0 % spread) as u64);
-        Instant::now() + AGAIN_AFTER + jitter
+        Instant::now() + RECONNECT_DELAY + jitter
     }
 
-    fn handle_event(&mut self, event: Event) {
+    fn handle_event(&mut self, event: StreamEvent) {
         match event {
-            Event::Due => self.open(),
-            Event::Opened(Ok(stream)) => {
-                self.connection = Connection::Up { stream, heard: Instant::now() };
+            StreamEvent::Due => self.open(),
+            StreamEvent::Opened(Ok(stream)) => {
+                self.connection = Connection::Up { stream, last_received: Instant::now() };
                 self.last_open_failed = false;
                 let now = self.now();
                 self.table.connected(now);
             }
-            Event::Opened(Err(error)) => {
+            StreamEvent::Opened(Err(error)) => {
                 if !std::mem::replace(&mut self.last_open_failed, true) {
                     let node = &self.scheduler.name;
                     let error = &error as &dyn std::error::Error;
                     tracing::debug!(%node, error, "Could not connect to the scheduler; retrying");
                 }
-                self.disconnect(self.reconnect_at());
+                self.disconnect(self.next_reconnect());
             }
-            Event::Writable => self.send_pending(),
-            Event::Received(Some(message)) => self.receive(message),
-            Event::Received(None) => self.disconnect(self.reconnect_at()),
+            StreamEvent::Writable => self.send_pending(),
+            StreamEvent::Received(Some(message)) => self.receive(message),
+            StreamEvent::Received(None) => self.disconnect(self.next_reconnect()),
         }
     }
 
     fn open(&mut self) {
-        let is_here = *self.view.borrow().me() == self.scheduler;
-        let opening: Pin<Box<dyn Future<Output = _> + Send>> = if is_here {
+        let is_local = *self.view.borrow().me() == self.scheduler;
+        let opening: Pin<Box<dyn Future<Output = _> + Send>> = if is_local {
             let terms = Arc::clone(&self.terms);
             Box::pin(async move { terms.operations() })
         } else {
-            let node = self.reach.to(&self.scheduler);
+            let node = self.transport.to(&self.scheduler);
             Box::pin(async move {
-                let opened = time::timeout(OPEN_WITHIN, node.operations()).await;
+                let opened = time::timeout(OPEN_TIMEOUT, node.operations()).await;
                 opened.unwrap_or_else(|late| Err(WorkError::Unreachable(late.into())))
             })
         };
@@ -273,8 +268,8 @@ impl Accepting {
         let Connection::Up { stream, .. } = &self.connection else { return };
         for _ in 0..BURST {
             let Ok(permit) = stream.to.try_reserve() else { return };
-            let names = &self.names;
-            let Some(message) = self.table.next_message(|name| names.contains(name)) else {
+            let member_names = &self.member_names;
+            let Some(message) = self.table.next_message(|name| member_names.contains(name)) else {
                 return;
             };
             permit.send(message);
@@ -285,8 +280,8 @@ impl Accepting {
     fn receive(&mut self, message: FromScheduler) {
         let now = self.now();
         self.table.on_message(now, message);
-        let Connection::Up { stream, heard } = &mut self.connection else { return };
-        *heard = Instant::now();
+        let Connection::Up { stream, last_received } = &mut self.connection else { return };
+        *last_received = Instant::now();
         for _ in 0..BURST {
             let Ok(message) = stream.from.try_recv() else { return };
             self.table.on_message(now, message);
@@ -306,8 +301,8 @@ impl Accepting {
     }
 
     fn submit(&mut self, submission: Submission) -> Result<Watch, DispatchError> {
-        let id = self.tag.name(self.ids.operation());
-        let id = self.table.accept(self.ids.wall(), id, submission).map_err(full)?;
+        let id = self.tag.embed_in(self.ids.operation());
+        let id = self.table.accept(self.ids.wall(), id, submission).map_err(limit_error)?;
         self.apply();
         self.watch(id).ok_or(DispatchError::Stopped)
     }
@@ -315,7 +310,7 @@ impl Accepting {
     fn find(&mut self, id: OperationId, reply: Waiter) {
         let now = self.now();
         match self.table.start_lookup(now, id) {
-            Err(error) => drop(reply.send(Err(full(error)))),
+            Err(error) => drop(reply.send(Err(limit_error(error)))),
             Ok(()) => match self.watch(id) {
                 Some(watch) => drop(reply.send(Ok(Some(watch)))),
                 None => {
@@ -323,7 +318,10 @@ impl Accepting {
                     if waiters.len() < MAX_WAITERS {
                         waiters.push(reply);
                     } else {
-                        drop(reply.send(Err(full(Full(MAX_WAITERS, "lookups of one operation")))));
+                        drop(reply.send(Err(limit_error(LimitReached(
+                            MAX_WAITERS,
+                            "lookups of one operation",
+                        )))));
                     }
                 }
             },
@@ -353,12 +351,12 @@ impl Accepting {
         let (now, at) = (self.now(), Instant::now());
         self.note_dropped_watches();
         self.table.tick(now);
-        if at < self.beat {
+        if at < self.next_heartbeat {
             return;
         }
-        self.beat = at + HEARTBEAT_EVERY;
-        let Connection::Up { stream, heard } = &self.connection else { return };
-        if heard.elapsed() > SILENT_AFTER {
+        self.next_heartbeat = at + HEARTBEAT_EVERY;
+        let Connection::Up { stream, last_received } = &self.connection else { return };
+        if last_received.elapsed() > SILENCE_TIMEOUT {
             tracing::debug!(node = %self.scheduler.name, "Scheduler missed its heartbeats; reconnecting");
             self.disconnect(at);
         } else {
@@ -371,25 +369,25 @@ impl Accepting {
     fn apply(&mut self) {
         for effect in self.table.take_effects() {
             match effect {
-                Effect::Publish(state) => self.publish(state),
-                Effect::Forget(id) => {
+                TableEffect::Publish(state) => self.publish(state),
+                TableEffect::Forget(id) => {
                     self.states.remove(&id);
                     for waiter in self.waiters.remove(&id).unwrap_or_default() {
                         let _ = waiter.send(Ok(None));
                     }
                 }
-                Effect::GiveUp(id) => {
+                TableEffect::LookupTimedOut(id) => {
                     for waiter in self.waiters.remove(&id).unwrap_or_default() {
                         let _ = waiter.send(Err(DispatchError::Stopped));
                     }
                 }
-                Effect::Ask(id) => self.to_ask.push_back(id),
+                TableEffect::LookUpAtPeer(id) => self.queued_lookups.push_back(id),
             }
         }
         while self.lookups.len() < MAX_LOOKUPS
-            && let Some(id) = self.to_ask.pop_front()
+            && let Some(id) = self.queued_lookups.pop_front()
         {
-            self.ask(id);
+            self.look_up_at_peer(id);
         }
     }
 
@@ -405,11 +403,11 @@ impl Accepting {
     }
 
     /// Asks the node that accepted an operation.
-    fn ask(&self, id: OperationId) {
-        let accepting = accepted_by(&self.view.borrow(), id).map(|node| self.reach.to(node));
-        let lookups: Lookup = match accepting {
+    fn look_up_at_peer(&self, id: OperationId) {
+        let accepting = accepted_by(&self.view.borrow(), id).map(|node| self.transport.to(node));
+        let lookup: Lookup = match accepting {
             Some(node) => Box::pin(async move {
-                let answer = time::timeout(ASK_WITHIN, node.ask(Question::Find(id))).await;
+                let answer = time::timeout(REQUEST_TIMEOUT, node.ask(Question::Find(id))).await;
                 match answer {
                     // A node that does not know its own operation has restarted and will not submit
                     // it.
@@ -422,26 +420,26 @@ impl Accepting {
             }),
             None => Box::pin(std::future::ready((id, None, false))),
         };
-        self.lookups.push(lookups);
+        self.lookups.push(lookup);
     }
 }
 
 impl Connection {
     /// Waits for the next event. Cancel-safe.
-    async fn next(&mut self, has_pending_messages: bool) -> Event {
+    async fn next(&mut self, has_pending_messages: bool) -> StreamEvent {
         match self {
-            Self::Down { again_at } => {
-                time::sleep_until(*again_at).await;
-                Event::Due
+            Self::Down { reconnect_at } => {
+                time::sleep_until(*reconnect_at).await;
+                StreamEvent::Due
             }
-            Self::Opening(opening) => Event::Opened(opening.await),
+            Self::Opening(opening) => StreamEvent::Opened(opening.await),
             Self::Up { stream: Ends { to, from }, .. } => tokio::select! {
                 biased;
                 permit = to.reserve(), if has_pending_messages => match permit {
-                    Ok(_) => Event::Writable,
-                    Err(_) => Event::Received(None),
+                    Ok(_) => StreamEvent::Writable,
+                    Err(_) => StreamEvent::Received(None),
                 },
-                message = from.recv() => Event::Received(message),
+                message = from.recv() => StreamEvent::Received(message),
             },
         }
     }
@@ -449,15 +447,15 @@ impl Connection {
 
 /// The other member that accepted an operation, if it is in the view.
 pub(super) fn accepted_by(view: &ClusterView, id: OperationId) -> Option<&MemberId> {
-    let tag = Tag::of_operation(id);
+    let tag = NodeTag::of_operation(id);
     let mut others = view.others().map(|member| &member.id);
-    others.find(|node| Tag::of_node(&node.name) == tag)
+    others.find(|node| NodeTag::of_node(&node.name) == tag)
 }
 
-fn names(view: &ClusterView) -> BTreeSet<Arc<str>> {
+fn member_names(view: &ClusterView) -> BTreeSet<Arc<str>> {
     view.members().iter().map(|member| Arc::clone(&member.id.name)).collect()
 }
 
-fn full(Full(limit, what): Full) -> DispatchError {
+fn limit_error(LimitReached(limit, what): LimitReached) -> DispatchError {
     DispatchError::Full(format!("the limit is {limit} {what} per node"))
 }

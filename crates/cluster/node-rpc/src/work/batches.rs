@@ -1,4 +1,4 @@
-//! Bridges channels and gRPC streams for `remote.rs` and `service.rs`.
+//! Bridges channels and gRPC streams for `client.rs` and `server.rs`.
 //!
 //! Items that are ready at the same time share one message of bounded size. Batching never waits
 //! for more items.
@@ -12,7 +12,7 @@ use tonic::Streaming;
 
 use super::{
     FromScheduler, ToScheduler,
-    wire::{Garbled, Read, Write as _, outcome_bytes, read},
+    wire::{Malformed, Read, Write as _, outcome_bytes, read},
 };
 use crate::proto;
 
@@ -34,38 +34,40 @@ pub(super) trait StreamItem: Sized + Send + 'static {
     type Message: Default + Send + 'static;
 
     /// The heartbeat, which is encoded as an empty message.
-    const ALIVE: Self;
+    const HEARTBEAT: Self;
 
     /// The estimated encoded size.
     fn bytes(&self) -> usize;
 
-    fn put(self, message: &mut Self::Message);
+    fn append_to(self, message: &mut Self::Message);
 
-    fn take(message: Self::Message) -> Result<Vec<Self>, Garbled>;
+    fn from_message(message: Self::Message) -> Result<Vec<Self>, Malformed>;
 }
 
 /// Batches the items of a channel into messages.
-pub(super) fn pack<W: StreamItem>(items: mpsc::Receiver<W>) -> impl Stream<Item = W::Message> {
+pub(super) fn encode_batches<W: StreamItem>(
+    items: mpsc::Receiver<W>,
+) -> impl Stream<Item = W::Message> {
     stream::unfold(items, |mut items| async move {
         let first = items.recv().await?;
         let mut message = W::Message::default();
         let mut count = 1;
         let mut bytes = first.bytes();
-        first.put(&mut message);
+        first.append_to(&mut message);
         while count < MAX_ITEMS
             && bytes < MAX_BYTES
             && let Ok(item) = items.try_recv()
         {
             count += 1;
             bytes += item.bytes();
-            item.put(&mut message);
+            item.append_to(&mut message);
         }
         Some((message, items))
     })
 }
 
 /// Decodes messages into a channel until either side closes or a message is malformed.
-pub(super) async fn unpack<W: StreamItem>(
+pub(super) async fn decode_batches<W: StreamItem>(
     mut messages: Streaming<W::Message>,
     items: mpsc::Sender<W>,
     stop: Stop,
@@ -78,14 +80,14 @@ pub(super) async fn unpack<W: StreamItem>(
             message = messages.message() => message,
         };
         let Ok(Some(message)) = message else { return };
-        let said = match W::take(message) {
-            Ok(said) => said,
-            Err(garbled) => {
-                tracing::warn!(error = %garbled, "Malformed message from a peer; closing the stream. Check that all nodes run the same version");
+        let batch = match W::from_message(message) {
+            Ok(batch) => batch,
+            Err(malformed) => {
+                tracing::warn!(error = %malformed, "Malformed message from a peer; closing the stream. Check that all nodes run the same version");
                 return;
             }
         };
-        for item in if said.is_empty() { vec![W::ALIVE] } else { said } {
+        for item in if batch.is_empty() { vec![W::HEARTBEAT] } else { batch } {
             let sent = tokio::select! {
                 biased;
                 () = stop.requested() => return,
@@ -98,7 +100,7 @@ pub(super) async fn unpack<W: StreamItem>(
     }
 }
 
-fn all<T: Read<M>, M>(messages: Vec<M>) -> Result<Vec<T>, Garbled> {
+fn read_all<T: Read<M>, M>(messages: Vec<M>) -> Result<Vec<T>, Malformed> {
     messages.into_iter().map(read).collect()
 }
 
@@ -131,7 +133,7 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
 
 impl StreamItem for ToScheduler {
     type Message = proto::NodeSays;
-    const ALIVE: Self = Self::Alive;
+    const HEARTBEAT: Self = Self::Alive;
 
     fn bytes(&self) -> usize {
         match self {
@@ -140,18 +142,18 @@ impl StreamItem for ToScheduler {
         }
     }
 
-    fn put(self, message: &mut proto::NodeSays) {
+    fn append_to(self, message: &mut proto::NodeSays) {
         message.sayings.extend(self.write());
     }
 
-    fn take(message: proto::NodeSays) -> Result<Vec<Self>, Garbled> {
-        all(message.sayings)
+    fn from_message(message: proto::NodeSays) -> Result<Vec<Self>, Malformed> {
+        read_all(message.sayings)
     }
 }
 
 impl StreamItem for FromScheduler {
     type Message = proto::SchedulerSays;
-    const ALIVE: Self = Self::Alive;
+    const HEARTBEAT: Self = Self::Alive;
 
     fn bytes(&self) -> usize {
         match self {
@@ -160,18 +162,18 @@ impl StreamItem for FromScheduler {
         }
     }
 
-    fn put(self, message: &mut proto::SchedulerSays) {
+    fn append_to(self, message: &mut proto::SchedulerSays) {
         message.sayings.extend(self.write());
     }
 
-    fn take(message: proto::SchedulerSays) -> Result<Vec<Self>, Garbled> {
-        all(message.sayings)
+    fn from_message(message: proto::SchedulerSays) -> Result<Vec<Self>, Malformed> {
+        read_all(message.sayings)
     }
 }
 
 impl StreamItem for FromWorker {
     type Message = proto::WorkerSays;
-    const ALIVE: Self = Self::Alive;
+    const HEARTBEAT: Self = Self::Alive;
 
     fn bytes(&self) -> usize {
         match self {
@@ -180,18 +182,18 @@ impl StreamItem for FromWorker {
         }
     }
 
-    fn put(self, message: &mut proto::WorkerSays) {
+    fn append_to(self, message: &mut proto::WorkerSays) {
         message.reports.extend(self.write());
     }
 
-    fn take(message: proto::WorkerSays) -> Result<Vec<Self>, Garbled> {
-        all(message.reports)
+    fn from_message(message: proto::WorkerSays) -> Result<Vec<Self>, Malformed> {
+        read_all(message.reports)
     }
 }
 
 impl StreamItem for ToWorker {
     type Message = proto::Orders;
-    const ALIVE: Self = Self::Alive;
+    const HEARTBEAT: Self = Self::Alive;
 
     fn bytes(&self) -> usize {
         match self {
@@ -200,12 +202,12 @@ impl StreamItem for ToWorker {
         }
     }
 
-    fn put(self, message: &mut proto::Orders) {
+    fn append_to(self, message: &mut proto::Orders) {
         message.orders.extend(self.write());
     }
 
-    fn take(message: proto::Orders) -> Result<Vec<Self>, Garbled> {
-        all(message.orders)
+    fn from_message(message: proto::Orders) -> Result<Vec<Self>, Malformed> {
+        read_all(message.orders)
     }
 }
 
@@ -230,9 +232,9 @@ mod tests {
             to.try_send(item()).ok().unwrap();
         }
         drop(to);
-        let messages: Vec<_> = pack(items).collect().await;
+        let messages: Vec<_> = encode_batches(items).collect().await;
         let sizes = messages.iter().map(|message| message.encoded_len()).collect();
-        let taken = messages.into_iter().map(|message| W::take(message).unwrap().len());
+        let taken = messages.into_iter().map(|message| W::from_message(message).unwrap().len());
         assert_eq!(taken.sum::<usize>(), count);
         sizes
     }

@@ -1,5 +1,8 @@
 //! [`ClusterDispatch`]: the entry point to cluster-wide execution for local clients, the local
 //! worker and peers.
+//!
+//! Operations go to the task in `accepting.rs`, which keeps them until they end. The worker is
+//! relayed to the node that schedules. Listings and snapshots come from that node.
 
 use std::{
     fmt,
@@ -22,12 +25,13 @@ use tokio::{
 };
 
 use super::{
-    Answer, Counts, Ends, FromScheduler, MakeScheduler, Question, ToScheduler, Transport, Work,
-    WorkError,
-    accepting::{ASK_WITHIN, Accepting, INBOX, OPEN_WITHIN, Reply, Request, accepted_by},
+    Answer, Ends, FromScheduler, MakeScheduler, OperationCounts, Question, ToScheduler, Transport,
+    Work, WorkError,
+    accepting::{AcceptingTask, MAX_QUEUED_REQUESTS, Reply, Request, accepted_by},
     relay,
     table::TableLimits,
-    terms::Terms,
+    terms::SchedulerTerms,
+    transport::{OPEN_TIMEOUT, REQUEST_TIMEOUT},
 };
 
 /// Settings of a [`ClusterDispatch`].
@@ -56,9 +60,9 @@ impl Default for WorkSettings {
 /// It implements [`Dispatch`] for local clients and the local worker, and [`Work`] for other nodes.
 pub struct ClusterDispatch {
     requests: mpsc::Sender<Request>,
-    terms: Arc<Terms>,
+    terms: Arc<SchedulerTerms>,
     view: watch::Receiver<Arc<ClusterView>>,
-    reach: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     tasks: TaskGroup,
     busy_slots: Arc<AtomicU32>,
 }
@@ -68,25 +72,30 @@ impl ClusterDispatch {
     pub fn start(
         settings: WorkSettings,
         view: watch::Receiver<Arc<ClusterView>>,
-        reach: Arc<dyn Transport>,
+        transport: Arc<dyn Transport>,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let WorkSettings { table, scheduler, ids } = settings;
-        let terms = Terms::follow(view.clone(), scheduler, group);
-        let (requests, inbox) = mpsc::channel(INBOX);
-        let accepting =
-            Accepting::new(table, view.clone(), Arc::clone(&terms), Arc::clone(&reach), ids);
+        let terms = SchedulerTerms::follow(view.clone(), scheduler, group);
+        let (requests, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let accepting = AcceptingTask::new(
+            table,
+            view.clone(),
+            Arc::clone(&terms),
+            Arc::clone(&transport),
+            ids,
+        );
         group.spawn("accepted operations", accepting.run(inbox, group.stop()));
         let tasks = group.clone();
         let busy_slots = Arc::default();
-        Arc::new(Self { requests, terms, view, reach, tasks, busy_slots })
+        Arc::new(Self { requests, terms, view, transport, tasks, busy_slots })
     }
 
     /// How many operations this node has accepted that are still known.
     ///
     /// # Errors
     /// [`DispatchError::Stopped`] if the node stops.
-    pub async fn counts(&self) -> Result<Counts, DispatchError> {
+    pub async fn counts(&self) -> Result<OperationCounts, DispatchError> {
         self.request(Request::Count).await
     }
 
@@ -104,9 +113,9 @@ impl ClusterDispatch {
         &self,
         request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, DispatchError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, replied) = oneshot::channel();
         self.requests.send(request(reply)).await.map_err(|_| DispatchError::Stopped)?;
-        answer.await.map_err(|_| DispatchError::Stopped)
+        replied.await.map_err(|_| DispatchError::Stopped)
     }
 
     fn scheduler(&self) -> MemberId {
@@ -114,19 +123,19 @@ impl ClusterDispatch {
     }
 
     /// The client for `node`, or `None` if that is this node.
-    fn other(&self, node: &MemberId) -> Option<Arc<dyn Work>> {
-        (*self.view.borrow().me() != *node).then(|| self.reach.to(node))
+    fn peer_client(&self, node: &MemberId) -> Option<Arc<dyn Work>> {
+        (*self.view.borrow().me() != *node).then(|| self.transport.to(node))
     }
 
-    async fn ask_scheduler(&self, question: Question) -> Result<Answer, DispatchError> {
+    async fn call_scheduler(&self, work_request: Question) -> Result<Answer, DispatchError> {
         let scheduler = self.scheduler();
-        let asking = async {
-            match self.other(&scheduler) {
-                Some(node) => node.ask(question).await,
-                None => self.terms.ask(question).await,
+        let calling = async {
+            match self.peer_client(&scheduler) {
+                Some(node) => node.ask(work_request).await,
+                None => self.terms.ask(work_request).await,
             }
         };
-        match time::timeout(ASK_WITHIN, asking).await {
+        match time::timeout(REQUEST_TIMEOUT, calling).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(WorkError::Full(what))) => Err(DispatchError::Full(what)),
             Ok(Err(WorkError::NotScheduler | WorkError::Unreachable(_))) | Err(_) => {
@@ -137,15 +146,19 @@ impl ClusterDispatch {
 
     /// Sends a cancel or forget request to the operation's accepting node, falling back to the
     /// scheduler.
-    async fn elsewhere(&self, id: OperationId, question: Question) -> Result<(), DispatchError> {
+    async fn cancel_or_forget_remotely(
+        &self,
+        id: OperationId,
+        work_request: Question,
+    ) -> Result<(), DispatchError> {
         let accepted_by = accepted_by(&self.view.borrow(), id).cloned();
-        if let Some(node) = accepted_by.and_then(|node| self.other(&node)) {
-            let answer = time::timeout(ASK_WITHIN, node.ask(question.clone())).await;
+        if let Some(node) = accepted_by.and_then(|node| self.peer_client(&node)) {
+            let answer = time::timeout(REQUEST_TIMEOUT, node.ask(work_request.clone())).await;
             if matches!(answer, Ok(Ok(Answer::Done(true)))) {
                 return Ok(());
             }
         }
-        self.ask_scheduler(question).await.map(drop)
+        self.call_scheduler(work_request).await.map(drop)
     }
 }
 
@@ -160,7 +173,7 @@ impl Dispatch for ClusterDispatch {
     }
 
     async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
-        match self.ask_scheduler(Question::List(filter, page)).await? {
+        match self.call_scheduler(Question::List(filter, page)).await? {
             Answer::Listing(listing) => Ok(listing),
             _ => Err(DispatchError::Stopped),
         }
@@ -170,7 +183,7 @@ impl Dispatch for ClusterDispatch {
         if self.request(|reply| Request::Cancel(id, reply)).await? {
             Ok(())
         } else {
-            self.elsewhere(id, Question::Cancel(id)).await
+            self.cancel_or_forget_remotely(id, Question::Cancel(id)).await
         }
     }
 
@@ -178,7 +191,7 @@ impl Dispatch for ClusterDispatch {
         if self.request(|reply| Request::Forget(id, reply)).await? {
             Ok(())
         } else {
-            self.elsewhere(id, Question::Forget(id)).await
+            self.cancel_or_forget_remotely(id, Question::Forget(id)).await
         }
     }
 
@@ -189,20 +202,20 @@ impl Dispatch for ClusterDispatch {
     ) -> Result<WorkerLink, DispatchError> {
         let scheduler = self.scheduler();
         let slots = offer.slots;
-        let brought = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
-        let places = slots.saturating_add(offer.prefetch).saturating_add(brought);
+        let existing_tasks = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
+        let max_leases = slots.saturating_add(offer.prefetch).saturating_add(existing_tasks);
         let opening = async {
-            match self.other(&scheduler) {
+            match self.peer_client(&scheduler) {
                 Some(node) => node.worker(offer, holdings).await,
                 None => self.terms.worker(offer, holdings).await,
             }
         };
-        let moved = relay::until_moved(self.view.clone(), scheduler.clone());
+        let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler.clone());
         let opened = tokio::select! {
             biased;
             // Do not wait for a node that is no longer the scheduler.
-            () = moved => return Err(DispatchError::Stopped),
-            opened = time::timeout(OPEN_WITHIN, opening) => opened,
+            () = scheduler_changed => return Err(DispatchError::Stopped),
+            opened = time::timeout(OPEN_TIMEOUT, opening) => opened,
         };
         let remote_end = match opened {
             Ok(Ok(remote_end)) => remote_end,
@@ -211,17 +224,17 @@ impl Dispatch for ClusterDispatch {
                 return Err(DispatchError::Stopped);
             }
         };
-        let (link, local_end) = WorkerLink::pair(places);
-        let moved = relay::until_moved(self.view.clone(), scheduler);
+        let (link, local_end) = WorkerLink::pair(max_leases);
+        let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
-        let busy = relay::Busy::new(slots, Arc::clone(&self.busy_slots));
-        let carry = relay::carry(local_end, remote_end, busy);
-        self.tasks.spawn("worker stream", relay::carry_until(carry, stop, moved));
+        let busy = relay::BusySlots::new(slots, Arc::clone(&self.busy_slots));
+        let forward = relay::forward(local_end, remote_end, busy);
+        self.tasks.spawn("worker stream", relay::forward_until(forward, stop, scheduler_changed));
         Ok(link)
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
-        match self.ask_scheduler(Question::Snapshot).await? {
+        match self.call_scheduler(Question::Snapshot).await? {
             Answer::Snapshot(snapshot) => Ok(snapshot),
             _ => Err(DispatchError::Stopped),
         }
@@ -242,23 +255,23 @@ impl Work for ClusterDispatch {
         self.terms.worker(offer, holdings).await
     }
 
-    async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
+    async fn ask(&self, work_request: Question) -> Result<Answer, WorkError> {
         let stopped = |stopped: DispatchError| WorkError::Unreachable(stopped.into());
-        let is_known = match question {
+        let is_known = match work_request {
             Question::Find(id) => {
                 let found = self.request(|reply| Request::FindForPeer(id, reply)).await;
                 return found.map(Answer::Found).map_err(stopped);
             }
             Question::Cancel(id) => self.request(|reply| Request::Cancel(id, reply)).await,
             Question::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
-            Question::List(..) | Question::Snapshot => return self.terms.ask(question).await,
+            Question::List(..) | Question::Snapshot => return self.terms.ask(work_request).await,
         };
         if is_known.map_err(stopped)? {
             Ok(Answer::Done(true))
         } else if self.terms.scheduler().is_none() {
             Ok(Answer::Done(false))
         } else {
-            self.terms.ask(question).await
+            self.terms.ask(work_request).await
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Relays messages between this node's worker and the scheduler, and counts the busy slots.
-//! `dispatch.rs` starts a relay for each attachment.
+//! `dispatch.rs` starts a relay each time the worker attaches. *Orders* go to the worker and
+//! *reports* come from it; a *lease* is the assignment of one task.
 
 use std::{
     collections::HashSet,
@@ -18,41 +19,41 @@ use super::Ends;
 
 /// Tracks a worker's leases and publishes the number of busy slots. Dropping it resets that number
 /// to zero.
-pub(super) struct Busy {
+pub(super) struct BusySlots {
     slots: u32,
     leases: HashSet<Lease>,
-    shown: Arc<AtomicU32>,
+    published: Arc<AtomicU32>,
 }
 
-impl Busy {
-    pub(super) fn new(slots: u32, shown: Arc<AtomicU32>) -> Self {
-        Self { slots, leases: HashSet::new(), shown }
+impl BusySlots {
+    pub(super) fn new(slots: u32, published: Arc<AtomicU32>) -> Self {
+        Self { slots, leases: HashSet::new(), published }
     }
 
     fn record_order(&mut self, order: &ToWorker) {
         if let ToWorker::Run(lease, _) | ToWorker::Keep(lease, _) = order {
             self.leases.insert(*lease);
-            self.show();
+            self.publish();
         }
     }
 
-    fn reported(&mut self, report: &FromWorker) {
+    fn record_report(&mut self, report: &FromWorker) {
         if let FromWorker::Done(lease, _) | FromWorker::Returned(lease) = report {
             self.leases.remove(lease);
-            self.show();
+            self.publish();
         }
     }
 
     /// Leases beyond the slot count are prefetched and do not count.
-    fn show(&self) {
-        let held = u32::try_from(self.leases.len()).unwrap_or(u32::MAX);
-        self.shown.store(held.min(self.slots), Ordering::Relaxed);
+    fn publish(&self) {
+        let leased = u32::try_from(self.leases.len()).unwrap_or(u32::MAX);
+        self.published.store(leased.min(self.slots), Ordering::Relaxed);
     }
 }
 
-impl Drop for Busy {
+impl Drop for BusySlots {
     fn drop(&mut self) {
-        self.shown.store(0, Ordering::Relaxed);
+        self.published.store(0, Ordering::Relaxed);
     }
 }
 
@@ -61,10 +62,10 @@ impl Drop for Busy {
 ///
 /// When the worker ends its reports, the stream stays open until the scheduler has read them and closed it. Dropping both
 /// ends would reset the stream and discard the reports that are not sent yet.
-pub(super) async fn carry(
+pub(super) async fn forward(
     local_end: SchedulerEnd,
     remote_end: Ends<FromWorker, ToWorker>,
-    mut busy: Busy,
+    mut busy: BusySlots,
 ) {
     let SchedulerEnd { orders, mut reports } = local_end;
     let Ends { to, mut from } = remote_end;
@@ -73,7 +74,7 @@ pub(super) async fn carry(
             biased;
             report = reports.recv() => {
                 let Some(report) = report else { break };
-                busy.reported(&report);
+                busy.record_report(&report);
                 if to.send(report).await.is_err() {
                     return;
                 }
@@ -95,23 +96,26 @@ pub(super) async fn carry(
     }
 }
 
-/// Runs the relay until the node stops or `moved` resolves. Pending messages go first: a leaving
-/// worker's last report completes a task that would otherwise run again.
-pub(super) async fn carry_until(
-    carry: impl Future<Output = ()>,
+/// Runs the relay until the node stops or `scheduler_changed` resolves. Pending messages go first:
+/// a leaving worker's last report completes a task that would otherwise run again.
+pub(super) async fn forward_until(
+    forward: impl Future<Output = ()>,
     stop: Stop,
-    moved: impl Future<Output = ()>,
+    scheduler_changed: impl Future<Output = ()>,
 ) {
     tokio::select! {
         biased;
-        () = carry => {}
+        () = forward => {}
         () = stop.requested() => {}
-        () = moved => {}
+        () = scheduler_changed => {}
     }
 }
 
 /// Resolves when another node becomes the scheduler.
-pub(super) async fn until_moved(mut view: watch::Receiver<Arc<ClusterView>>, scheduler: MemberId) {
+pub(super) async fn scheduler_changed(
+    mut view: watch::Receiver<Arc<ClusterView>>,
+    scheduler: MemberId,
+) {
     // A closed view means that this node is shutting down.
     let _ = view.wait_for(|view| view.scheduler().id != scheduler).await;
 }
@@ -135,8 +139,8 @@ mod tests {
             assert!(link.report(FromWorker::Returned(Lease(lease))));
         }
         drop(link);
-        let carry = carry(local_end, remote_end, Busy::new(1, Arc::default()));
-        carry_until(carry, group.stop(), future::pending()).await;
+        let forward = forward(local_end, remote_end, BusySlots::new(1, Arc::default()));
+        forward_until(forward, group.stop(), future::pending()).await;
         for lease in 1..=2 {
             assert_eq!(scheduler.from.recv().await, Some(FromWorker::Returned(Lease(lease))));
         }

@@ -7,6 +7,7 @@
 //!
 //! The table has no clock, channel or await, and does not know which node is the scheduler.
 
+mod entry;
 mod limits;
 
 use std::{
@@ -19,62 +20,60 @@ use bbb_scheduler::{
     Absence, ActionKey, OperationId, OperationState, QueuePosition, Stage, Submission,
 };
 use bbb_sync::{Backoff, OrBug as _};
+use entry::{EntryState, TableEntry};
 pub use limits::TableLimits;
 
-use super::{
-    Found, FromScheduler, ToScheduler,
-    entry::{Knowledge, TableEntry},
-};
+use super::{FoundOperation, FromScheduler, ToScheduler};
 
 /// How long a finished operation is retained. Equal to the scheduler's retention.
-const ENDED_KEPT_FOR: Duration = Duration::from_secs(300);
+const ENDED_RETENTION: Duration = Duration::from_secs(300);
 
 /// How long an operation without local watchers is retained and resubmitted. Equal to the
 /// scheduler's grace period for unwatched operations.
-const UNWATCHED_KEPT_FOR: Duration = Duration::from_secs(60);
+const UNWATCHED_RETENTION: Duration = Duration::from_secs(60);
 
 /// Backoff after the scheduler refuses an operation.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 
 /// How long a new scheduler may take to learn of all operations. Failed lookups are retried until
 /// then.
-pub(super) const SETTLING: Duration = Duration::from_secs(5);
+pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
-/// Replaces [`SETTLING`] if the accepting node is gone or has lost the operation. Only a worker can
-/// report it then, and workers reattach at once.
-const SETTLING_ALONE: Duration = Duration::from_secs(1);
+/// Replaces [`RECOVERY_TIME`] if the accepting node is gone or has lost the operation. Only a
+/// worker can report it then, and workers reattach at once.
+const WORKER_RECOVERY_TIME: Duration = Duration::from_secs(1);
 
 /// The interval between lookups while a new scheduler settles.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout for the lookup of an operation.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An instruction to the driver. Effects must be applied in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum TableEffect {
     /// Publish an operation's state to its watchers.
     Publish(Arc<OperationState>),
     /// The operation is not known any more, or was not found.
     Forget(OperationId),
     /// The lookup timed out, so it is unknown whether the operation exists.
-    GiveUp(OperationId),
+    LookupTimedOut(OperationId),
     /// Ask the accepting node, because the scheduler does not know the operation and this node
     /// cannot resubmit it.
-    Ask(OperationId),
+    LookUpAtPeer(OperationId),
 }
 
 /// A limit that was reached, and what it counts. The request had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Full(pub(super) usize, pub(super) &'static str);
+pub(super) struct LimitReached(pub(super) usize, pub(super) &'static str);
 
 /// An entry's sequence number, in order of insertion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Seq(u64);
 
-/// How many operations there are.
+/// The number of operations in a node's table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct OperationCounts {
     /// Unfinished operations.
     pub unfinished: usize,
     /// Retained finished operations.
@@ -83,7 +82,7 @@ pub struct Counts {
 
 /// All operations that this node knows.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct OperationTable {
     limits: TableLimits,
     entries: BTreeMap<Seq, TableEntry>,
     by_id: HashMap<OperationId, Seq>,
@@ -97,11 +96,11 @@ pub(super) struct Table {
     outbox: VecDeque<Seq>,
     /// When the current stream to the scheduler was opened.
     connected_at: Option<Duration>,
-    effects: Vec<Effect>,
+    effects: Vec<TableEffect>,
     last_seq: u64,
 }
 
-impl Table {
+impl OperationTable {
     pub(super) fn new(limits: TableLimits) -> Self {
         Self {
             limits,
@@ -126,12 +125,12 @@ impl Table {
         wall: SystemTime,
         id: OperationId,
         submission: Submission,
-    ) -> Result<OperationId, Full> {
+    ) -> Result<OperationId, LimitReached> {
         if submission.mergeable
             && let Some(&seq) = self.mergeable.get(&submission.key)
             && let Some(entry) = self.entries.get_mut(&seq)
         {
-            entry.join(&submission);
+            entry.merge(&submission);
             let id = entry.id;
             self.touch(seq);
             return Ok(id);
@@ -151,18 +150,22 @@ impl Table {
         let state = Arc::new(state);
         let is_mergeable = submission.mergeable;
         let blobs = submission.blobs.kept_behind(self.unfinished());
-        let work = Some(Box::new(Submission { blobs, ..submission }));
-        let seq = self.insert(id, Knowledge::Open { state: Arc::clone(&state), work });
+        let stored = Some(Box::new(Submission { blobs, ..submission }));
+        let seq = self.insert(id, EntryState::Open { state: Arc::clone(&state), stored });
         if is_mergeable {
             self.mergeable.insert(key, seq);
         }
-        self.effects.push(Effect::Publish(state));
+        self.effects.push(TableEffect::Publish(state));
         Ok(id)
     }
 
     /// Marks an operation as watched. An unknown one is looked up, and later published or
     /// forgotten.
-    pub(super) fn start_lookup(&mut self, now: Duration, id: OperationId) -> Result<(), Full> {
+    pub(super) fn start_lookup(
+        &mut self,
+        now: Duration,
+        id: OperationId,
+    ) -> Result<(), LimitReached> {
         if let Some(&seq) = self.by_id.get(&id)
             && let Some(entry) = self.entries.get_mut(&seq)
         {
@@ -171,23 +174,23 @@ impl Table {
             return Ok(());
         }
         if self.lookups >= self.limits.lookups {
-            return Err(Full(self.limits.lookups, "concurrent operation lookups"));
+            return Err(LimitReached(self.limits.lookups, "concurrent operation lookups"));
         }
         self.check_unfinished()?;
         self.lookups += 1;
-        self.insert(id, Knowledge::LookingUp { since: now });
+        self.insert(id, EntryState::LookingUp { since: now });
         Ok(())
     }
 
     /// Answers another node's lookup, if the operation has ended or its submission is stored here.
-    pub(super) fn found(&self, id: OperationId) -> Option<Found> {
+    pub(super) fn found(&self, id: OperationId) -> Option<FoundOperation> {
         let entry = self.entry(id)?;
-        match &entry.knowledge {
-            Knowledge::Open { state, work: Some(work) } => {
-                Some(Found { state: Arc::clone(state), submission: Some(work.clone()) })
+        match &entry.entry_state {
+            EntryState::Open { state, stored: Some(stored) } => {
+                Some(FoundOperation { state: Arc::clone(state), submission: Some(stored.clone()) })
             }
-            Knowledge::Ended { state, .. } => {
-                Some(Found { state: Arc::clone(state), submission: None })
+            EntryState::Ended { state, .. } => {
+                Some(FoundOperation { state: Arc::clone(state), submission: None })
             }
             _ => None,
         }
@@ -257,7 +260,7 @@ impl Table {
             self.outbox.pop_front();
             if let Some(entry) = self.entries.get_mut(&seq) {
                 entry.is_in_outbox = false;
-                if entry.is_done_with() {
+                if entry.is_removable() {
                     self.remove(seq);
                 }
             }
@@ -266,8 +269,8 @@ impl Table {
     }
 
     /// Handles a message from the scheduler.
-    pub(super) fn on_message(&mut self, now: Duration, what: FromScheduler) {
-        match what {
+    pub(super) fn on_message(&mut self, now: Duration, message: FromScheduler) {
+        match message {
             FromScheduler::Alive => {}
             FromScheduler::State(id, state) => self.update_state(now, id, &state),
             FromScheduler::Unknown(id) => self.unknown(now, id),
@@ -281,14 +284,14 @@ impl Table {
     /// Handles the accepting node's response to a lookup. `found` is `None` if that node does not
     /// know the operation or is unreachable. `may_resubmit` says whether it may still submit the
     /// operation itself.
-    pub(super) fn answered(
+    pub(super) fn on_peer_lookup(
         &mut self,
         now: Duration,
         id: OperationId,
-        found: Option<Found>,
+        found: Option<FoundOperation>,
         may_resubmit: bool,
     ) {
-        let settling = if may_resubmit { SETTLING } else { SETTLING_ALONE };
+        let recovery_time = if may_resubmit { RECOVERY_TIME } else { WORKER_RECOVERY_TIME };
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
         if entry.is_ended() {
@@ -297,7 +300,7 @@ impl Table {
         let found =
             found.filter(|found| found.state.stage.is_completed() || found.submission.is_some());
         match found {
-            Some(Found { state, submission }) => {
+            Some(FoundOperation { state, submission }) => {
                 self.update_state(now, id, &state);
                 let others = self.unfinished().saturating_sub(1);
                 if let Some(entry) = self.entries.get_mut(&seq) {
@@ -306,9 +309,9 @@ impl Table {
                 }
             }
             // A new scheduler may still learn of the operation from another node or a worker.
-            None if self.connected_at.is_none_or(|at| now < at + settling) => {
+            None if self.connected_at.is_none_or(|at| now < at + recovery_time) => {
                 entry.reset_sent();
-                entry.retry_at = Some(now + ASK_AGAIN);
+                entry.retry_at = Some(now + LOOKUP_RETRY_INTERVAL);
                 self.set_due(seq);
             }
             None => self.remove(seq),
@@ -328,8 +331,8 @@ impl Table {
                 entry.retry_at = None;
                 self.touch(seq);
             } else {
-                if matches!(entry.knowledge, Knowledge::LookingUp { .. }) {
-                    self.effects.push(Effect::GiveUp(entry.id));
+                if matches!(entry.entry_state, EntryState::LookingUp { .. }) {
+                    self.effects.push(TableEffect::LookupTimedOut(entry.id));
                 }
                 self.remove(seq);
             }
@@ -342,17 +345,21 @@ impl Table {
     }
 
     /// Takes the effects produced since the last call.
-    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+    pub(super) fn take_effects(&mut self) -> Vec<TableEffect> {
         std::mem::take(&mut self.effects)
     }
 
-    pub(super) fn counts(&self) -> Counts {
-        Counts { unfinished: self.unfinished(), ended: self.ended.len() }
+    pub(super) fn counts(&self) -> OperationCounts {
+        OperationCounts { unfinished: self.unfinished(), ended: self.ended.len() }
     }
 
-    fn check_unfinished(&self) -> Result<(), Full> {
+    fn check_unfinished(&self) -> Result<(), LimitReached> {
         let limit = self.limits.unfinished;
-        if self.unfinished() < limit { Ok(()) } else { Err(Full(limit, "unfinished operations")) }
+        if self.unfinished() < limit {
+            Ok(())
+        } else {
+            Err(LimitReached(limit, "unfinished operations"))
+        }
     }
 
     fn unfinished(&self) -> usize {
@@ -363,10 +370,10 @@ impl Table {
         self.entries.get(self.by_id.get(&id)?)
     }
 
-    fn insert(&mut self, id: OperationId, knowledge: Knowledge) -> Seq {
+    fn insert(&mut self, id: OperationId, entry_state: EntryState) -> Seq {
         self.last_seq += 1;
         let seq = Seq(self.last_seq);
-        self.entries.insert(seq, TableEntry::new(id, knowledge));
+        self.entries.insert(seq, TableEntry::new(id, entry_state));
         self.by_id.insert(id, seq);
         self.touch(seq);
         seq
@@ -393,14 +400,14 @@ impl Table {
 
     fn set_due(&mut self, seq: Seq) {
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };
-        let due = match entry.knowledge {
-            Knowledge::Ended { at, .. } => Some(at + ENDED_KEPT_FOR),
-            Knowledge::LookingUp { since } => {
-                let given_up = since + LOOKUP_TIMEOUT;
-                Some(entry.retry_at.map_or(given_up, |at| at.min(given_up)))
+        let due = match entry.entry_state {
+            EntryState::Ended { at, .. } => Some(at + ENDED_RETENTION),
+            EntryState::LookingUp { since } => {
+                let timeout_at = since + LOOKUP_TIMEOUT;
+                Some(entry.retry_at.map_or(timeout_at, |at| at.min(timeout_at)))
             }
-            Knowledge::Open { .. } => {
-                let expires = entry.unwatched_at.map(|at| at + UNWATCHED_KEPT_FOR);
+            EntryState::Open { .. } => {
+                let expires = entry.unwatched_at.map(|at| at + UNWATCHED_RETENTION);
                 entry.retry_at.into_iter().chain(expires).min()
             }
         };
@@ -420,17 +427,17 @@ impl Table {
         }
         let renamed = || Arc::new(OperationState { id, ..OperationState::clone(state) });
         let state = if state.id == id { Arc::clone(state) } else { renamed() };
-        if matches!(entry.knowledge, Knowledge::LookingUp { .. }) {
+        if matches!(entry.entry_state, EntryState::LookingUp { .. }) {
             self.lookups -= 1;
         }
-        if let Some(bytes) = entry.learn(now, Arc::clone(&state)) {
+        if let Some(bytes) = entry.record_state(now, Arc::clone(&state)) {
             self.ended.insert((now, seq));
             self.ended_bytes += bytes;
             self.unmerge(&state.key, seq);
         }
-        self.effects.push(Effect::Publish(state));
+        self.effects.push(TableEffect::Publish(state));
         self.set_due(seq);
-        if self.entries.get(&seq).is_some_and(TableEntry::is_done_with) {
+        if self.entries.get(&seq).is_some_and(TableEntry::is_removable) {
             self.remove(seq);
         }
         self.evict_ended();
@@ -441,7 +448,7 @@ impl Table {
         match self.entry(id) {
             Some(entry) if entry.is_ended() => {}
             Some(entry) if entry.can_resubmit() => self.retry_later(now, id),
-            Some(_) => self.effects.push(Effect::Ask(id)),
+            Some(_) => self.effects.push(TableEffect::LookUpAtPeer(id)),
             None => {}
         }
     }
@@ -471,15 +478,15 @@ impl Table {
         if let Some(due) = entry.due {
             self.timers.remove(&(due, seq));
         }
-        match &entry.knowledge {
-            Knowledge::LookingUp { .. } => self.lookups -= 1,
-            Knowledge::Open { state, .. } => self.unmerge(&Arc::clone(&state.key), seq),
-            Knowledge::Ended { at, bytes, .. } => {
+        match &entry.entry_state {
+            EntryState::LookingUp { .. } => self.lookups -= 1,
+            EntryState::Open { state, .. } => self.unmerge(&Arc::clone(&state.key), seq),
+            EntryState::Ended { at, bytes, .. } => {
                 self.ended.remove(&(*at, seq));
                 self.ended_bytes -= bytes;
             }
         }
-        self.effects.push(Effect::Forget(entry.id));
+        self.effects.push(TableEffect::Forget(entry.id));
     }
 
     fn unmerge(&mut self, key: &Arc<ActionKey>, seq: Seq) {

@@ -9,9 +9,9 @@ const RANDOM_BITS: u32 = 96;
 
 /// A 32-bit hash of a node's name. Collisions are rare and only send a lookup to the wrong node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Tag(u32);
+pub(super) struct NodeTag(u32);
 
-impl Tag {
+impl NodeTag {
     pub(super) fn of_node(name: &str) -> Self {
         let digest = Digest::of(Function::Sha256, name.as_bytes());
         Self(digest.hash().iter().take(4).fold(0, |tag, byte| tag << 8 | u32::from(*byte)))
@@ -23,7 +23,7 @@ impl Tag {
     }
 
     /// Replaces the top bits of a random id with this tag.
-    pub(super) const fn name(self, OperationId(random): OperationId) -> OperationId {
+    pub(super) const fn embed_in(self, OperationId(random): OperationId) -> OperationId {
         let random = random & ((1 << RANDOM_BITS) - 1);
         OperationId((self.0 as u128) << RANDOM_BITS | random)
     }
@@ -35,11 +35,11 @@ mod tests {
 
     #[test]
     fn operation_id_identifies_its_node() {
-        let a = Tag::of_node("a");
-        let b = Tag::of_node("b");
+        let a = NodeTag::of_node("a");
+        let b = NodeTag::of_node("b");
         assert_ne!(a, b);
-        let id = a.name(OperationId(u128::MAX - 4));
-        assert_eq!(Tag::of_operation(id), a);
-        assert_ne!(id, a.name(OperationId(u128::MAX - 5)));
+        let id = a.embed_in(OperationId(u128::MAX - 4));
+        assert_eq!(NodeTag::of_operation(id), a);
+        assert_ne!(id, a.embed_in(OperationId(u128::MAX - 5)));
     }
 }

@@ -13,19 +13,22 @@ use bbb_scheduler::{
 };
 use tokio::{sync::watch, time};
 
-use super::{Answer, Ends, FromScheduler, Question, ToScheduler, WorkError, serving};
+use super::{
+    Answer, Ends, FromScheduler, Question, ToScheduler, WorkError, operations_stream,
+    transport::STREAM_CAPACITY,
+};
 
 /// How long the tasks of a term may take to end.
-const END_WITHIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a failed scheduler is restarted.
-const BEGIN_AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Makes schedulers, whose tasks are to run in the given group.
 pub type MakeScheduler = Arc<dyn Fn(&TaskGroup) -> Arc<Scheduler> + Send + Sync>;
 
 /// Holds this node's current term, if any.
-pub(super) struct Terms {
+pub(super) struct SchedulerTerms {
     current: watch::Sender<Option<Term>>,
 }
 
@@ -35,7 +38,7 @@ struct Term {
     tasks: TaskGroup,
 }
 
-impl Terms {
+impl SchedulerTerms {
     /// Spawns a task in `group` that starts and ends terms as the view changes.
     pub(super) fn follow(
         view: watch::Receiver<Arc<ClusterView>>,
@@ -43,7 +46,7 @@ impl Terms {
         group: &TaskGroup,
     ) -> Arc<Self> {
         let terms = Arc::new(Self { current: watch::Sender::new(None) });
-        if is_ours(&view.borrow()) {
+        if is_scheduler(&view.borrow()) {
             terms.begin(&make);
         }
         let following = Arc::clone(&terms);
@@ -57,9 +60,9 @@ impl Terms {
 
     async fn run(&self, mut view: watch::Receiver<Arc<ClusterView>>, make: MakeScheduler) {
         loop {
-            let is_ours = is_ours(&view.borrow_and_update());
+            let is_scheduler = is_scheduler(&view.borrow_and_update());
             let term = self.current.borrow().clone();
-            match (is_ours, &term) {
+            match (is_scheduler, &term) {
                 (true, None) => self.begin(&make),
                 (false, Some(_)) => self.end().await,
                 _ => {}
@@ -71,10 +74,10 @@ impl Terms {
                 changed = view.changed() => if changed.is_err() {
                     return;
                 },
-                story = failure(term.as_ref()) => {
-                    tracing::error!(story, "The scheduler failed; starting a new one");
+                cause = failure(term.as_ref()) => {
+                    tracing::error!(story = cause, "The scheduler failed; starting a new one");
                     self.end().await;
-                    time::sleep(BEGIN_AGAIN).await;
+                    time::sleep(RESTART_DELAY).await;
                 }
             }
         }
@@ -90,7 +93,7 @@ impl Terms {
     async fn end(&self) {
         let Some(term) = self.current.send_replace(None) else { return };
         tracing::info!("This node is no longer the cluster's scheduler");
-        term.tasks.shut_down(END_WITHIN).await;
+        term.tasks.shut_down(SHUTDOWN_TIMEOUT).await;
     }
 
     fn term(&self) -> Result<Term, WorkError> {
@@ -105,10 +108,11 @@ impl Terms {
     /// See [`Work::operations`](super::Work::operations).
     pub(super) fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
         let Term { scheduler, tasks } = self.term()?;
-        let (theirs, ours) = Ends::pair(serving::STREAM_CAPACITY, serving::STREAM_CAPACITY);
+        let (node_ends, scheduler_ends) = Ends::pair(STREAM_CAPACITY, STREAM_CAPACITY);
         let stop = tasks.stop();
-        tasks.spawn("operations of a node", serving::run(scheduler, ours, stop));
-        Ok(theirs)
+        tasks
+            .spawn("operations of a node", operations_stream::run(scheduler, scheduler_ends, stop));
+        Ok(node_ends)
     }
 
     /// See [`Work::worker`](super::Work::worker).
@@ -118,15 +122,15 @@ impl Terms {
         holdings: Vec<Holding>,
     ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
         let scheduler = self.term()?.scheduler;
-        let link = scheduler.attach(offer, holdings).await.map_err(refused)?;
+        let link = scheduler.attach(offer, holdings).await.map_err(work_error)?;
         let (to, from) = link.into_channels();
         Ok(Ends { to, from })
     }
 
     /// Answers a request from the local scheduler's state.
-    pub(super) async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
+    pub(super) async fn ask(&self, request: Question) -> Result<Answer, WorkError> {
         let scheduler = self.term()?.scheduler;
-        match question {
+        match request {
             Question::List(filter, page) => scheduler.list(filter, page).await.map(Answer::Listing),
             Question::Snapshot => scheduler.snapshot().await.map(Answer::Snapshot),
             Question::Cancel(id) => match scheduler.find(id).await {
@@ -141,12 +145,12 @@ impl Terms {
             },
             Question::Find(_) => Ok(Answer::Found(None)),
         }
-        .map_err(refused)
+        .map_err(work_error)
     }
 }
 
 /// Whether the view selects this node as the scheduler.
-fn is_ours(view: &ClusterView) -> bool {
+fn is_scheduler(view: &ClusterView) -> bool {
     view.scheduler().id == *view.me()
 }
 
@@ -158,16 +162,18 @@ async fn failure(term: Option<&Term>) -> String {
     }
 }
 
-fn refused(error: DispatchError) -> WorkError {
+fn work_error(error: DispatchError) -> WorkError {
     match error {
         DispatchError::Full(what) => WorkError::Full(what),
         DispatchError::Stopped => WorkError::NotScheduler,
     }
 }
 
-impl fmt::Debug for Terms {
+impl fmt::Debug for SchedulerTerms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_ours = self.current.borrow().is_some();
-        f.debug_struct("Terms").field("is_ours", &is_ours).finish_non_exhaustive()
+        let is_scheduler = self.current.borrow().is_some();
+        f.debug_struct("SchedulerTerms")
+            .field("is_scheduler", &is_scheduler)
+            .finish_non_exhaustive()
     }
 }

@@ -4,15 +4,27 @@
 //! worker, and a few unary requests. A transport must preserve order and close a broken stream on
 //! both sides within seconds. Messages in flight are then lost.
 
-use std::{error::Error, fmt, sync::Arc};
+use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_membership::MemberId;
 use bbb_scheduler::{
-    Absence, Filter, FromWorker, Holding, Listing, OperationId, OperationState, Page, Snapshot,
-    Submission, ToWorker, WorkerOffer,
+    Absence, Filter, FromWorker, HEARTBEAT_EVERY, Holding, Listing, OperationId, OperationState,
+    Page, Snapshot, Submission, ToWorker, WorkerOffer,
 };
 use tokio::sync::mpsc;
+
+/// How long the scheduler may take to open a stream.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for a [`Question`] to another node.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Capacity of a stream's channel in each direction.
+pub(super) const STREAM_CAPACITY: usize = 64;
+
+/// A stream that is silent for this long is closed.
+pub(super) const SILENCE_TIMEOUT: Duration = HEARTBEAT_EVERY.saturating_mul(3);
 
 /// Provides [`Work`] clients for other nodes.
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
@@ -23,7 +35,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 /// The execution interface that a node offers to its peers.
 ///
 /// Methods return the caller's ends of a stream. A stream closes when either side drops both its
-/// ends. Both sides send a heartbeat every [`HEARTBEAT_EVERY`](bbb_scheduler::HEARTBEAT_EVERY) and
+/// ends. Both sides send a heartbeat every [`HEARTBEAT_EVERY`] and
 /// may disconnect a silent peer.
 #[async_trait]
 pub trait Work: Send + Sync + fmt::Debug + 'static {
@@ -51,7 +63,7 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// As [`Self::operations`].
-    async fn ask(&self, question: Question) -> Result<Answer, WorkError>;
+    async fn ask(&self, request: Question) -> Result<Answer, WorkError>;
 }
 
 /// One side's ends of a stream between two nodes.
@@ -66,9 +78,9 @@ pub struct Ends<Out, In> {
 impl<Out, In> Ends<Out, In> {
     /// Creates both sides of a stream, with the given capacity in each direction.
     pub fn pair(out: usize, back: usize) -> (Self, Ends<In, Out>) {
-        let (to, far_from) = mpsc::channel(out);
-        let (far_to, from) = mpsc::channel(back);
-        (Self { to, from }, Ends { to: far_to, from: far_from })
+        let (to, peer_from) = mpsc::channel(out);
+        let (peer_to, from) = mpsc::channel(back);
+        (Self { to, from }, Ends { to: peer_to, from: peer_from })
     }
 }
 
@@ -122,10 +134,10 @@ pub enum Question {
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// The operation, if it is known.
-    Found(Option<Found>),
+    Found(Option<FoundOperation>),
     /// Whether the node knew the operation. If so, the operation will be cancelled or forgotten.
     Done(bool),
-    /// The operations.
+    /// One page of the scheduler's operations.
     Listing(Listing),
     /// The scheduler's summary.
     Snapshot(Snapshot),
@@ -133,7 +145,7 @@ pub enum Answer {
 
 /// The accepting node's record of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundOperation {
     /// The last state that the node knows.
     pub state: Arc<OperationState>,
     /// The data needed to resubmit the operation; `None` if it has ended.

@@ -6,7 +6,7 @@
 mod read;
 mod write;
 
-pub(super) use read::{Garbled, Read, read};
+pub(super) use read::{Malformed, Read, read};
 pub(super) use write::{Write, id, outcome_bytes};
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The bounds of the table of operations.
+//! The bounds of the table in which a node keeps the operations that it accepted from its clients.
 
 /// Size limits of a node's table of operations.
 #[derive(Clone, Copy, Debug)]

@@ -1,3 +1,6 @@
+//! Tests of the table of accepted operations: scripts of client requests and scheduler messages,
+//! checked against what the table sends and publishes.
+
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_scheduler::{End, InlineBlobs, Progress};
 
@@ -15,27 +18,27 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn table() -> Table {
-    Table::new(TableLimits::default())
+fn table() -> OperationTable {
+    OperationTable::new(TableLimits::default())
 }
 
 /// A connected table that has accepted and submitted `a`.
-fn accepted() -> Table {
+fn accepted() -> OperationTable {
     let mut table = table();
     table.connected(at(0));
     assert_eq!(table.accept(SystemTime::UNIX_EPOCH, A, submission("a")), Ok(A));
-    assert_eq!(said(&mut table), ["submit a"]);
+    assert_eq!(sent(&mut table), ["submit a"]);
     table.take_effects();
     table
 }
 
 /// Drains the pending messages, as text.
-fn said(table: &mut Table) -> Vec<String> {
+fn sent(table: &mut OperationTable) -> Vec<String> {
     let next = || table.next_message(|name| name != "gone");
-    std::iter::from_fn(next).map(|message| words(&message)).collect()
+    std::iter::from_fn(next).map(|message| describe(&message)).collect()
 }
 
-fn words(message: &ToScheduler) -> String {
+fn describe(message: &ToScheduler) -> String {
     match message {
         ToScheduler::Alive => "alive".into(),
         ToScheduler::Submit(submission) => {
@@ -82,7 +85,12 @@ fn ended(id: OperationId, outcome: &'static str) -> Arc<OperationState> {
     state(id, Stage::Completed { at: SystemTime::UNIX_EPOCH, end })
 }
 
-fn tell(table: &mut Table, seconds: u64, id: OperationId, state: &Arc<OperationState>) {
+fn report_state(
+    table: &mut OperationTable,
+    seconds: u64,
+    id: OperationId,
+    state: &Arc<OperationState>,
+) {
     table.on_message(at(seconds), FromScheduler::State(id, Arc::clone(state)));
 }
 
@@ -90,20 +98,20 @@ fn tell(table: &mut Table, seconds: u64, id: OperationId, state: &Arc<OperationS
 fn unfinished_operations_are_resubmitted_to_each_new_scheduler() {
     let mut table = accepted();
     table.accept(SystemTime::UNIX_EPOCH, B, submission("b")).unwrap();
-    tell(&mut table, 1, A, &executing(A, "w", 1));
+    report_state(&mut table, 1, A, &executing(A, "w", 1));
     table.disconnected();
     assert!(!table.has_pending_messages());
     // B was never sent; A names the worker that had it.
     table.connected(at(2));
-    assert_eq!(said(&mut table), ["submit a held by w", "submit b"]);
-    tell(&mut table, 3, A, &executing(A, "gone", 2));
-    tell(&mut table, 3, B, &ended(B, "done"));
+    assert_eq!(sent(&mut table), ["submit a held by w", "submit b"]);
+    report_state(&mut table, 3, A, &executing(A, "gone", 2));
+    report_state(&mut table, 3, B, &ended(B, "done"));
     table.connected(at(4));
-    assert_eq!(said(&mut table), ["submit a, worker w did not finish it"]);
-    tell(&mut table, 5, A, &ended(A, "done"));
+    assert_eq!(sent(&mut table), ["submit a, worker w did not finish it"]);
+    report_state(&mut table, 5, A, &ended(A, "done"));
     table.connected(at(6));
-    assert!(said(&mut table).is_empty());
-    assert_eq!(table.counts(), Counts { unfinished: 0, ended: 2 });
+    assert!(sent(&mut table).is_empty());
+    assert_eq!(table.counts(), OperationCounts { unfinished: 0, ended: 2 });
 }
 
 #[test]
@@ -111,7 +119,7 @@ fn identical_action_merges_and_raises_the_priority() {
     let mut table = accepted();
     let again = submission("a");
     assert_eq!(table.accept(SystemTime::UNIX_EPOCH, B, again.clone()), Ok(A));
-    assert!(said(&mut table).is_empty());
+    assert!(sent(&mut table).is_empty());
     let urgent = Submission { priority: -5, ..again.clone() };
     assert_eq!(table.accept(SystemTime::UNIX_EPOCH, B, urgent), Ok(A));
     match table.next_message(|_| true) {
@@ -121,7 +129,7 @@ fn identical_action_merges_and_raises_the_priority() {
     let c = OperationId(0xc);
     let alone = Submission { mergeable: false, ..again.clone() };
     assert_eq!(table.accept(SystemTime::UNIX_EPOCH, B, alone), Ok(B));
-    tell(&mut table, 1, A, &ended(A, "done"));
+    report_state(&mut table, 1, A, &ended(A, "done"));
     assert_eq!(table.accept(SystemTime::UNIX_EPOCH, c, again.clone()), Ok(c));
     // New submissions do not merge with a cancelled operation.
     table.cancel(c);
@@ -132,28 +140,28 @@ fn identical_action_merges_and_raises_the_priority() {
 #[test]
 fn state_is_published_under_the_id_of_the_client() {
     let mut table = accepted();
-    tell(&mut table, 1, A, &executing(B, "w", 1));
-    assert_eq!(table.take_effects(), [Effect::Publish(executing(A, "w", 1))]);
+    report_state(&mut table, 1, A, &executing(B, "w", 1));
+    assert_eq!(table.take_effects(), [TableEffect::Publish(executing(A, "w", 1))]);
 }
 
 #[test]
 fn unwatched_operation_is_reported_and_then_dropped() {
     let mut table = accepted();
     table.unwatched(at(1), A, Absence::MayReturn);
-    assert_eq!(said(&mut table), ["unwatch a"]);
+    assert_eq!(sent(&mut table), ["unwatch a"]);
     table.start_lookup(at(2), A).unwrap();
-    assert_eq!(said(&mut table), ["watch a"]);
+    assert_eq!(sent(&mut table), ["watch a"]);
     table.unwatched(at(3), A, Absence::MayReturn);
     table.start_lookup(at(3), A).unwrap();
-    assert!(said(&mut table).is_empty(), "nothing has changed");
+    assert!(sent(&mut table).is_empty(), "nothing has changed");
     table.unwatched(at(3), A, Absence::MayReturn);
     table.connected(at(4));
-    assert_eq!(said(&mut table), ["submit a", "unwatch a"]);
+    assert_eq!(sent(&mut table), ["submit a", "unwatch a"]);
     table.tick(at(62));
     assert_eq!(table.counts().unfinished, 1);
     table.tick(at(63));
     assert_eq!(table.counts().unfinished, 0);
-    assert_eq!(table.take_effects(), [Effect::Forget(A)]);
+    assert_eq!(table.take_effects(), [TableEffect::Forget(A)]);
     assert_eq!(table.next_deadline(), None);
 }
 
@@ -161,12 +169,12 @@ fn unwatched_operation_is_reported_and_then_dropped() {
 fn cancel_and_forget_are_resent_to_the_next_scheduler() {
     let mut table = accepted();
     assert!(table.cancel(A) && table.forget(A));
-    assert_eq!(said(&mut table), ["cancel a", "forget a"]);
+    assert_eq!(sent(&mut table), ["cancel a", "forget a"]);
     table.connected(at(1));
-    assert_eq!(said(&mut table), ["submit a", "cancel a", "forget a"]);
-    tell(&mut table, 2, A, &ended(A, ""));
+    assert_eq!(sent(&mut table), ["submit a", "cancel a", "forget a"]);
+    report_state(&mut table, 2, A, &ended(A, ""));
     let effects = table.take_effects();
-    assert_eq!(effects, [Effect::Publish(ended(A, "")), Effect::Forget(A)]);
+    assert_eq!(effects, [TableEffect::Publish(ended(A, "")), TableEffect::Forget(A)]);
     assert!(!table.cancel(A) && !table.forget(A));
 }
 
@@ -174,20 +182,20 @@ fn cancel_and_forget_are_resent_to_the_next_scheduler() {
 fn refused_operation_is_retried_with_exponential_backoff() {
     let mut table = accepted();
     let mut now = at(1);
-    for rest_ms in [500, 1000, 2000, 4000, 8000, 10_000, 10_000] {
+    for backoff_ms in [500, 1000, 2000, 4000, 8000, 10_000, 10_000] {
         table.on_message(now, FromScheduler::Refused(A, "full".into()));
-        assert!(said(&mut table).is_empty());
+        assert!(sent(&mut table).is_empty());
         let due = table.next_deadline().unwrap();
-        assert_eq!((due - now).as_millis(), rest_ms);
+        assert_eq!((due - now).as_millis(), backoff_ms);
         now = due;
         table.tick(now);
-        assert_eq!(said(&mut table), ["submit a"]);
+        assert_eq!(sent(&mut table), ["submit a"]);
     }
     // An operation that the scheduler has lost is retried too.
-    tell(&mut table, 50, A, &executing(A, "w", 1));
+    report_state(&mut table, 50, A, &executing(A, "w", 1));
     table.on_message(at(51), FromScheduler::Unknown(A));
     table.tick(at(52));
-    assert_eq!(said(&mut table), ["submit a held by w"]);
+    assert_eq!(sent(&mut table), ["submit a held by w"]);
 }
 
 #[test]
@@ -195,16 +203,16 @@ fn unknown_operation_is_looked_up() {
     let mut table = table();
     table.connected(at(0));
     table.start_lookup(at(1), A).unwrap();
-    assert_eq!(said(&mut table), ["watch a"]);
-    tell(&mut table, 2, A, &executing(A, "w", 1));
-    assert_eq!(table.take_effects(), [Effect::Publish(executing(A, "w", 1))]);
+    assert_eq!(sent(&mut table), ["watch a"]);
+    report_state(&mut table, 2, A, &executing(A, "w", 1));
+    assert_eq!(table.take_effects(), [TableEffect::Publish(executing(A, "w", 1))]);
     // If the scheduler loses another node's operation, the table asks that node.
     table.on_message(at(10), FromScheduler::Unknown(A));
-    assert_eq!(table.take_effects(), [Effect::Ask(A)]);
+    assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A)]);
     let submission = Some(Box::new(submission("a")));
-    let found = Found { state: executing(A, "w", 1), submission };
-    table.answered(at(11), A, Some(found), true);
-    assert_eq!(said(&mut table), ["submit a held by w"]);
+    let found = FoundOperation { state: executing(A, "w", 1), submission };
+    table.on_peer_lookup(at(11), A, Some(found), true);
+    assert_eq!(sent(&mut table), ["submit a held by w"]);
     assert!(table.found(A).is_some());
 }
 
@@ -213,15 +221,15 @@ fn lookup_ends_early_if_the_accepting_node_is_gone() {
     let mut table = table();
     table.connected(at(0));
     table.start_lookup(at(0), A).unwrap();
-    said(&mut table);
+    sent(&mut table);
     table.on_message(at(0), FromScheduler::Unknown(A));
-    table.answered(at(0), A, None, false);
-    assert_eq!(table.take_effects(), [Effect::Ask(A)], "a worker may bring it");
+    table.on_peer_lookup(at(0), A, None, false);
+    assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A)], "a worker may bring it");
     table.tick(at(1));
-    assert_eq!(said(&mut table), ["watch a"]);
+    assert_eq!(sent(&mut table), ["watch a"]);
     table.on_message(at(1), FromScheduler::Unknown(A));
-    table.answered(at(1), A, None, false);
-    assert_eq!(table.take_effects(), [Effect::Ask(A), Effect::Forget(A)]);
+    table.on_peer_lookup(at(1), A, None, false);
+    assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A), TableEffect::Forget(A)]);
 }
 
 #[test]
@@ -229,28 +237,28 @@ fn lookup_ends_once_the_scheduler_has_settled() {
     let mut table = table();
     table.connected(at(0));
     table.start_lookup(at(1), A).unwrap();
-    said(&mut table);
+    sent(&mut table);
     table.on_message(at(1), FromScheduler::Unknown(A));
-    table.answered(at(1), A, None, true);
-    assert_eq!(table.take_effects(), [Effect::Ask(A)], "the scheduler is new");
+    table.on_peer_lookup(at(1), A, None, true);
+    assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A)], "the scheduler is new");
     table.tick(at(2));
-    assert_eq!(said(&mut table), ["watch a"]);
+    assert_eq!(sent(&mut table), ["watch a"]);
     table.on_message(at(6), FromScheduler::Unknown(A));
-    table.answered(at(6), A, None, true);
-    assert_eq!(table.take_effects(), [Effect::Ask(A), Effect::Forget(A)]);
+    table.on_peer_lookup(at(6), A, None, true);
+    assert_eq!(table.take_effects(), [TableEffect::LookUpAtPeer(A), TableEffect::Forget(A)]);
     assert!(table.by_id.is_empty() && table.lookups == 0);
     // Without a scheduler the lookup times out instead of reporting "not found".
     table.disconnected();
     table.start_lookup(at(10), B).unwrap();
     table.tick(at(20));
-    assert_eq!(table.take_effects(), [Effect::GiveUp(B), Effect::Forget(B)]);
+    assert_eq!(table.take_effects(), [TableEffect::LookupTimedOut(B), TableEffect::Forget(B)]);
 }
 
 #[test]
 fn enforces_limits() {
     let limits = TableLimits { unfinished: 2, lookups: 1, ended: 2, ended_bytes: 8 };
-    let mut table = Table::new(limits);
-    let accept = |table: &mut Table, id: u128| {
+    let mut table = OperationTable::new(limits);
+    let accept = |table: &mut OperationTable, id: u128| {
         let id = OperationId(id);
         table.accept(SystemTime::UNIX_EPOCH, id, submission(&id.to_string()))
     };
@@ -260,14 +268,14 @@ fn enforces_limits() {
     accept(&mut table, 2).unwrap();
     assert!(accept(&mut table, 3).is_err());
     table.on_message(at(0), FromScheduler::Unknown(A));
-    table.answered(at(9), A, None, true);
+    table.on_peer_lookup(at(9), A, None, true);
     table.tick(at(10));
     assert!(table.start_lookup(at(10), B).is_err(), "it would be one more");
     for (id, bytes) in [(1, "four"), (2, "four"), (3, "four"), (4, "ninebytes")] {
         if id > 2 {
             accept(&mut table, id).unwrap();
         }
-        tell(&mut table, 10, OperationId(id), &ended(OperationId(id), bytes));
+        report_state(&mut table, 10, OperationId(id), &ended(OperationId(id), bytes));
         let left: Vec<u128> =
             table.entries.values().filter(|entry| entry.is_ended()).map(|e| e.id.0).collect();
         match id {
@@ -277,27 +285,27 @@ fn enforces_limits() {
             _ => assert!(left.is_empty(), "it is larger than all"),
         }
     }
-    assert_eq!((table.ended_bytes, table.counts()), (0, Counts::default()));
+    assert_eq!((table.ended_bytes, table.counts()), (0, OperationCounts::default()));
     accept(&mut table, 5).unwrap();
-    tell(&mut table, 11, OperationId(5), &ended(OperationId(5), "x"));
+    report_state(&mut table, 11, OperationId(5), &ended(OperationId(5), "x"));
     table.tick(at(311));
-    assert_eq!(table.counts(), Counts::default());
+    assert_eq!(table.counts(), OperationCounts::default());
 }
 
 #[test]
 fn a_poll_after_the_client_has_left_reaches_the_scheduler() {
     let mut table = accepted();
     table.unwatched(at(1), A, Absence::Left);
-    assert_eq!(said(&mut table), ["left a"]);
+    assert_eq!(sent(&mut table), ["left a"]);
     table.start_lookup(at(2), A).unwrap();
     table.unwatched(at(2), A, Absence::MayReturn);
-    assert_eq!(said(&mut table), ["watch a", "unwatch a"]);
+    assert_eq!(sent(&mut table), ["watch a", "unwatch a"]);
 }
 
 #[test]
 fn an_operation_whose_worker_is_gone_is_resubmitted_as_a_retry() {
     let mut table = accepted();
-    tell(&mut table, 1, A, &executing(A, "gone", 1));
+    report_state(&mut table, 1, A, &executing(A, "gone", 1));
     table.connected(at(2));
     let message = table.next_message(|_| false);
     assert!(matches!(&message, Some(ToScheduler::Submit(work)) if work.is_retry), "{message:?}");
@@ -307,13 +315,18 @@ fn an_operation_whose_worker_is_gone_is_resubmitted_as_a_retry() {
 fn adopted_operations_keep_at_most_32_mib_of_blobs() {
     let mut table = table();
     let blobs = InlineBlobs::new(&[vec![0; 16 << 10].into()]);
-    let mut kept_bytes = 0;
+    let mut retained_bytes = 0;
     for id in (0..3000).map(OperationId) {
         table.start_lookup(at(0), id).unwrap();
         let submission = Some(Box::new(Submission { blobs: blobs.clone(), ..submission("a") }));
-        table.answered(at(0), id, Some(Found { state: executing(id, "w", 1), submission }), true);
-        let kept = table.found(id).unwrap().submission.unwrap().blobs;
-        kept_bytes += kept.all().iter().map(|blob| blob.len()).sum::<usize>();
+        table.on_peer_lookup(
+            at(0),
+            id,
+            Some(FoundOperation { state: executing(id, "w", 1), submission }),
+            true,
+        );
+        let retained = table.found(id).unwrap().submission.unwrap().blobs;
+        retained_bytes += retained.all().iter().map(|blob| blob.len()).sum::<usize>();
     }
-    assert_eq!(kept_bytes, 32 << 20);
+    assert_eq!(retained_bytes, 32 << 20);
 }

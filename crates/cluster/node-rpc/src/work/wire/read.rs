@@ -1,4 +1,5 @@
-//! Decodes and validates protobuf messages into domain types.
+//! Decodes and validates the messages of `work.proto` into the scheduler's domain types, for the
+//! gRPC client and server of [`Work`](crate::work::Work).
 
 use std::{
     sync::Arc,
@@ -16,34 +17,34 @@ use bbb_scheduler::{
 use crate::{
     proto,
     wire::read_digest,
-    work::{Found, FromScheduler, ToScheduler},
+    work::{FoundOperation, FromScheduler, ToScheduler},
 };
 
 /// A malformed message. Names the missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the message has a missing or invalid {0}")]
-pub(in crate::work) struct Garbled(pub(in crate::work) &'static str);
+pub(in crate::work) struct Malformed(pub(in crate::work) &'static str);
 
 /// A domain type that is decoded from the message `M`.
 pub(in crate::work) trait Read<M>: Sized {
-    fn read(message: M) -> Result<Self, Garbled>;
+    fn read(message: M) -> Result<Self, Malformed>;
 }
 
-pub(in crate::work) fn read<T: Read<M>, M>(message: M) -> Result<T, Garbled> {
+pub(in crate::work) fn read<T: Read<M>, M>(message: M) -> Result<T, Malformed> {
     T::read(message)
 }
 
-fn all<T: Read<M>, M>(messages: Vec<M>) -> Result<Vec<T>, Garbled> {
+fn read_all<T: Read<M>, M>(messages: Vec<M>) -> Result<Vec<T>, Malformed> {
     messages.into_iter().map(read).collect()
 }
 
 /// Decodes a required field.
-fn required<T: Read<M>, M>(name: &'static str, message: Option<M>) -> Result<T, Garbled> {
-    read(message.ok_or(Garbled(name))?)
+fn required<T: Read<M>, M>(name: &'static str, message: Option<M>) -> Result<T, Malformed> {
+    read(message.ok_or(Malformed(name))?)
 }
 
-fn time(us: u64) -> Result<SystemTime, Garbled> {
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(us)).ok_or(Garbled("time"))
+fn time(us: u64) -> Result<SystemTime, Malformed> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(us)).ok_or(Malformed("time"))
 }
 
 fn count(number: u64) -> usize {
@@ -54,42 +55,42 @@ fn platform(properties: Vec<proto::Property>) -> Platform {
     properties.into_iter().map(|property| (property.name, property.value)).collect()
 }
 
-fn key(instance_name: &str, action: Option<&proto::Digest>) -> Result<ActionKey, Garbled> {
-    let instance = instance_name.parse().map_err(|_| Garbled("instance"))?;
+fn key(instance_name: &str, action: Option<&proto::Digest>) -> Result<ActionKey, Malformed> {
+    let instance = instance_name.parse().map_err(|_| Malformed("instance"))?;
     let action: Option<Digest> = action.and_then(read_digest);
-    Ok(ActionKey { instance, action: action.ok_or(Garbled("digest"))? })
+    Ok(ActionKey { instance, action: action.ok_or(Malformed("digest"))? })
 }
 
 impl Read<bytes::Bytes> for OperationId {
-    fn read(message: bytes::Bytes) -> Result<Self, Garbled> {
-        let bytes = <[u8; 16]>::try_from(&*message).map_err(|_| Garbled("operation's name"))?;
+    fn read(message: bytes::Bytes) -> Result<Self, Malformed> {
+        let bytes = <[u8; 16]>::try_from(&*message).map_err(|_| Malformed("operation's name"))?;
         Ok(Self(u128::from_be_bytes(bytes)))
     }
 }
 
 impl Read<bytes::Bytes> for AttemptId {
-    fn read(message: bytes::Bytes) -> Result<Self, Garbled> {
-        let bytes = <[u8; 16]>::try_from(&*message).map_err(|_| Garbled("attempt's name"))?;
+    fn read(message: bytes::Bytes) -> Result<Self, Malformed> {
+        let bytes = <[u8; 16]>::try_from(&*message).map_err(|_| Malformed("attempt's name"))?;
         Ok(Self(u128::from_be_bytes(bytes)))
     }
 }
 
 impl Read<proto::Description> for Description {
-    fn read(message: proto::Description) -> Result<Self, Garbled> {
+    fn read(message: proto::Description) -> Result<Self, Malformed> {
         let proto::Description { target, mnemonic, output, pool, source } = message;
         Ok(Self { target, mnemonic, output, pool, source })
     }
 }
 
 impl Read<proto::Demand> for Demand {
-    fn read(message: proto::Demand) -> Result<Self, Garbled> {
+    fn read(message: proto::Demand) -> Result<Self, Malformed> {
         let proto::Demand { millicpus, memory_bytes } = message;
         Ok(Self { millicpus, memory_bytes })
     }
 }
 
 impl Read<proto::Submission> for Submission {
-    fn read(message: proto::Submission) -> Result<Self, Garbled> {
+    fn read(message: proto::Submission) -> Result<Self, Malformed> {
         let part = |part: proto::InputPart| InputPart { key: part.key, bytes: part.bytes };
         Ok(Self {
             key: key(&message.instance_name, message.action.as_ref())?,
@@ -111,7 +112,7 @@ impl Read<proto::Submission> for Submission {
 }
 
 impl Read<proto::Known> for Known {
-    fn read(message: proto::Known) -> Result<Self, Garbled> {
+    fn read(message: proto::Known) -> Result<Self, Malformed> {
         Ok(Self {
             id: read(message.id)?,
             queued_at: time(message.queued_at_us)?,
@@ -122,20 +123,20 @@ impl Read<proto::Known> for Known {
 }
 
 impl Read<i32> for Progress {
-    fn read(message: i32) -> Result<Self, Garbled> {
+    fn read(message: i32) -> Result<Self, Malformed> {
         match proto::Progress::try_from(message) {
             Ok(proto::Progress::Fetching) => Ok(Self::Fetching),
             Ok(proto::Progress::Running) => Ok(Self::Running),
             Ok(proto::Progress::Uploading) => Ok(Self::Uploading),
-            Err(_) => Err(Garbled("progress")),
+            Err(_) => Err(Malformed("progress")),
         }
     }
 }
 
 impl Read<proto::OperationState> for Arc<OperationState> {
-    fn read(message: proto::OperationState) -> Result<Self, Garbled> {
+    fn read(message: proto::OperationState) -> Result<Self, Malformed> {
         use proto::operation_state::Stage as Wire;
-        let stage = match message.stage.ok_or(Garbled("stage"))? {
+        let stage = match message.stage.ok_or(Malformed("stage"))? {
             Wire::Queued(proto::Queued { ahead, waiting, slots }) => {
                 Stage::Queued(QueuePosition { ahead, waiting, slots })
             }
@@ -168,7 +169,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
 }
 
 impl Read<proto::completed::End> for End {
-    fn read(message: proto::completed::End) -> Result<Self, Garbled> {
+    fn read(message: proto::completed::End) -> Result<Self, Malformed> {
         use proto::completed::End as Wire;
         let failure = match message {
             Wire::Decided(response) => return Ok(Self::Decided(response)),
@@ -182,9 +183,9 @@ impl Read<proto::completed::End> for End {
 }
 
 impl Read<proto::NodeSaying> for ToScheduler {
-    fn read(message: proto::NodeSaying) -> Result<Self, Garbled> {
+    fn read(message: proto::NodeSaying) -> Result<Self, Malformed> {
         use proto::node_saying::Saying;
-        Ok(match message.saying.ok_or(Garbled("saying"))? {
+        Ok(match message.saying.ok_or(Malformed("saying"))? {
             Saying::Submit(submission) => Self::Submit(Box::new(read(submission)?)),
             Saying::Watch(id) => Self::Watch(read(id)?),
             Saying::Unwatch(id) if message.has_left => Self::Unwatch(read(id)?, Absence::Left),
@@ -196,10 +197,10 @@ impl Read<proto::NodeSaying> for ToScheduler {
 }
 
 impl Read<proto::SchedulerSaying> for FromScheduler {
-    fn read(message: proto::SchedulerSaying) -> Result<Self, Garbled> {
+    fn read(message: proto::SchedulerSaying) -> Result<Self, Malformed> {
         use proto::scheduler_saying::Saying;
         let id = read(message.id)?;
-        Ok(match message.saying.ok_or(Garbled("saying"))? {
+        Ok(match message.saying.ok_or(Malformed("saying"))? {
             Saying::State(state) => Self::State(id, read(state)?),
             Saying::Unknown(proto::Unknown {}) => Self::Unknown(id),
             Saying::Refused(why) => Self::Refused(id, why),
@@ -208,7 +209,7 @@ impl Read<proto::SchedulerSaying> for FromScheduler {
 }
 
 impl Read<proto::Task> for Task {
-    fn read(message: proto::Task) -> Result<Self, Garbled> {
+    fn read(message: proto::Task) -> Result<Self, Malformed> {
         Ok(Self {
             operation: read(message.operation)?,
             submission: required("submission", message.submission)?,
@@ -220,7 +221,7 @@ impl Read<proto::Task> for Task {
 }
 
 impl Read<proto::Offer> for WorkerOffer {
-    fn read(message: proto::Offer) -> Result<Self, Garbled> {
+    fn read(message: proto::Offer) -> Result<Self, Malformed> {
         Ok(Self {
             name: message.name,
             slots: message.slots,
@@ -234,9 +235,9 @@ impl Read<proto::Offer> for WorkerOffer {
 }
 
 impl Read<proto::HeldTask> for Holding {
-    fn read(message: proto::HeldTask) -> Result<Self, Garbled> {
+    fn read(message: proto::HeldTask) -> Result<Self, Malformed> {
         use proto::held_task::State;
-        let state = match message.state.ok_or(Garbled("state"))? {
+        let state = match message.state.ok_or(Malformed("state"))? {
             State::Held(progress) => HoldingState::Held(read(progress)?),
             State::Ended(outcome) => HoldingState::Ended(read(outcome)?),
         };
@@ -245,8 +246,8 @@ impl Read<proto::HeldTask> for Holding {
 }
 
 impl Read<proto::Outcome> for Outcome {
-    fn read(message: proto::Outcome) -> Result<Self, Garbled> {
-        match message.outcome.ok_or(Garbled("outcome"))? {
+    fn read(message: proto::Outcome) -> Result<Self, Malformed> {
+        match message.outcome.ok_or(Malformed("outcome"))? {
             proto::outcome::Outcome::Decided(response) => Ok(Self::Decided(response)),
             proto::outcome::Outcome::Failed(why) => Ok(Self::Failed(why)),
         }
@@ -254,10 +255,10 @@ impl Read<proto::Outcome> for Outcome {
 }
 
 impl Read<proto::Report> for FromWorker {
-    fn read(message: proto::Report) -> Result<Self, Garbled> {
+    fn read(message: proto::Report) -> Result<Self, Malformed> {
         use proto::report::Report;
         let lease = Lease(message.lease);
-        Ok(match message.report.ok_or(Garbled("report"))? {
+        Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),
             Report::Staged(proto::Staged { needed_bytes, fetched_bytes }) => {
                 Self::Staged(lease, Staged { needed_bytes, fetched_bytes })
@@ -270,10 +271,10 @@ impl Read<proto::Report> for FromWorker {
 }
 
 impl Read<proto::Order> for ToWorker {
-    fn read(message: proto::Order) -> Result<Self, Garbled> {
+    fn read(message: proto::Order) -> Result<Self, Malformed> {
         use proto::order::Order;
         let lease = Lease(message.lease);
-        Ok(match message.order.ok_or(Garbled("order"))? {
+        Ok(match message.order.ok_or(Malformed("order"))? {
             Order::Run(task) => Self::Run(lease, Box::new(read(task)?)),
             Order::Keep(id) => Self::Keep(lease, read(id)?),
             Order::Abandon(id) => Self::Abandon(read(id)?),
@@ -283,47 +284,47 @@ impl Read<proto::Order> for ToWorker {
     }
 }
 
-impl Read<proto::FindResponse> for Option<Found> {
-    fn read(message: proto::FindResponse) -> Result<Self, Garbled> {
+impl Read<proto::FindResponse> for Option<FoundOperation> {
+    fn read(message: proto::FindResponse) -> Result<Self, Malformed> {
         let Some(state) = message.state else { return Ok(None) };
         let submission = message.submission.map(read).transpose()?.map(Box::new);
-        Ok(Some(Found { state: read(state)?, submission }))
+        Ok(Some(FoundOperation { state: read(state)?, submission }))
     }
 }
 
 impl Read<i32> for Option<StageKind> {
-    fn read(message: i32) -> Result<Self, Garbled> {
+    fn read(message: i32) -> Result<Self, Malformed> {
         match proto::StageKind::try_from(message) {
             Ok(proto::StageKind::Any) => Ok(None),
             Ok(proto::StageKind::Queued) => Ok(Some(StageKind::Queued)),
             Ok(proto::StageKind::Executing) => Ok(Some(StageKind::Executing)),
             Ok(proto::StageKind::Completed) => Ok(Some(StageKind::Completed)),
-            Err(_) => Err(Garbled("stage")),
+            Err(_) => Err(Malformed("stage")),
         }
     }
 }
 
 /// Empty bytes decode to `None`.
 impl Read<bytes::Bytes> for Option<OperationId> {
-    fn read(message: bytes::Bytes) -> Result<Self, Garbled> {
+    fn read(message: bytes::Bytes) -> Result<Self, Malformed> {
         (!message.is_empty()).then(|| read(message)).transpose()
     }
 }
 
 impl Read<proto::ListResponse> for Listing {
-    fn read(message: proto::ListResponse) -> Result<Self, Garbled> {
-        Ok(Self { operations: all(message.operations)?, next: read(message.next)? })
+    fn read(message: proto::ListResponse) -> Result<Self, Malformed> {
+        Ok(Self { operations: read_all(message.operations)?, next: read(message.next)? })
     }
 }
 
 impl Read<proto::SnapshotResponse> for Snapshot {
-    fn read(message: proto::SnapshotResponse) -> Result<Self, Garbled> {
+    fn read(message: proto::SnapshotResponse) -> Result<Self, Malformed> {
         Ok(Self {
             queued: count(message.queued),
             executing: count(message.executing),
             completed: count(message.completed),
-            workers: all(message.workers)?,
-            pools: all(message.pools)?,
+            workers: read_all(message.workers)?,
+            pools: read_all(message.pools)?,
             granted: message.granted,
             waited: Duration::from_micros(message.waited_us),
             ..Self::default()
@@ -332,14 +333,14 @@ impl Read<proto::SnapshotResponse> for Snapshot {
 }
 
 impl Read<proto::WorkerState> for WorkerState {
-    fn read(message: proto::WorkerState) -> Result<Self, Garbled> {
+    fn read(message: proto::WorkerState) -> Result<Self, Malformed> {
         let proto::WorkerState { offer, busy, is_draining } = message;
         Ok(Self { offer: required("offer", offer)?, busy, draining: is_draining })
     }
 }
 
 impl Read<proto::PoolState> for PoolState {
-    fn read(message: proto::PoolState) -> Result<Self, Garbled> {
+    fn read(message: proto::PoolState) -> Result<Self, Malformed> {
         Ok(Self {
             requirement: platform(message.requirement),
             demand: read(message.demand.unwrap_or_default())?,

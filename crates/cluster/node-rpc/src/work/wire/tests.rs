@@ -1,3 +1,5 @@
+//! Tests that the messages of `work.proto` round-trip, and that malformed ones are rejected.
+
 use std::{
     sync::Arc,
     time::{Duration, SystemTime},
@@ -14,7 +16,7 @@ use bbb_scheduler::{
 use super::*;
 use crate::{
     proto,
-    work::{Found, FromScheduler, ToScheduler},
+    work::{FoundOperation, FromScheduler, ToScheduler},
 };
 
 const ID: OperationId = OperationId(1 << 127 | 7);
@@ -105,7 +107,7 @@ where
 
 #[test]
 fn operation_messages_round_trip() {
-    for said in [
+    for message in [
         ToScheduler::Submit(Box::new(submission())),
         ToScheduler::Watch(ID),
         ToScheduler::Unwatch(ID, bbb_scheduler::Absence::Left),
@@ -113,19 +115,19 @@ fn operation_messages_round_trip() {
         ToScheduler::Cancel(ID),
         ToScheduler::Forget(ID),
     ] {
-        assert_round_trip::<_, proto::NodeSaying>(said);
+        assert_round_trip::<_, proto::NodeSaying>(message);
     }
     let states = states().into_iter().map(|state| FromScheduler::State(ID, state));
     let others = [FromScheduler::Unknown(ID), FromScheduler::Refused(ID, "full".into())];
-    for said in states.chain(others) {
-        assert_round_trip::<_, proto::SchedulerSaying>(said);
+    for message in states.chain(others) {
+        assert_round_trip::<_, proto::SchedulerSaying>(message);
     }
 }
 
 #[test]
 fn worker_messages_round_trip() {
     let lease = Lease(7);
-    for said in [
+    for message in [
         FromWorker::Progress(lease, Progress::Uploading),
         FromWorker::Staged(lease, Staged { needed_bytes: 1, fetched_bytes: 2 }),
         FromWorker::Done(lease, Outcome::Decided("response".into())),
@@ -133,16 +135,16 @@ fn worker_messages_round_trip() {
         FromWorker::Returned(lease),
         FromWorker::Draining,
     ] {
-        assert_round_trip::<_, proto::Report>(said);
+        assert_round_trip::<_, proto::Report>(message);
     }
-    for said in [
+    for message in [
         ToWorker::Run(lease, Box::new(task())),
         ToWorker::Keep(lease, ID),
         ToWorker::Abandon(ID),
         ToWorker::Recall(lease),
         ToWorker::Revoke(lease),
     ] {
-        assert_round_trip::<_, proto::Order>(said);
+        assert_round_trip::<_, proto::Order>(message);
     }
     let states =
         [HoldingState::Held(Progress::Running), HoldingState::Ended(Outcome::Failed("why".into()))];
@@ -161,9 +163,10 @@ fn answers_round_trip() {
     assert_eq!((listing.operations, listing.next), (operations, next));
     let end: Listing = read(proto::ListResponse::from(Listing::default())).unwrap();
     assert!(end.operations.is_empty() && end.next.is_none());
-    let found = Some(Found { state: states().remove(0), submission: Some(submission().into()) });
+    let found =
+        Some(FoundOperation { state: states().remove(0), submission: Some(submission().into()) });
     assert_eq!(read(proto::FindResponse::from(found.clone())), Ok(found));
-    assert_eq!(read::<Option<Found>, _>(proto::FindResponse::from(None)), Ok(None));
+    assert_eq!(read::<Option<FoundOperation>, _>(proto::FindResponse::from(None)), Ok(None));
     let offer = WorkerOffer {
         platform: submission().requirement,
         prefetch: 2,
@@ -194,20 +197,20 @@ fn answers_round_trip() {
 
 #[test]
 fn rejects_malformed_messages() {
-    let garbled = |message: proto::NodeSaying| read::<ToScheduler, _>(message).unwrap_err();
-    assert_eq!(garbled(proto::NodeSaying::default()), Garbled("saying"));
+    let malformed = |message: proto::NodeSaying| read::<ToScheduler, _>(message).unwrap_err();
+    assert_eq!(malformed(proto::NodeSaying::default()), Malformed("saying"));
     let short = proto::node_saying::Saying::Watch("short".into());
     assert_eq!(
-        garbled(proto::NodeSaying { saying: Some(short), has_left: false }),
-        Garbled("operation's name")
+        malformed(proto::NodeSaying { saying: Some(short), has_left: false }),
+        Malformed("operation's name")
     );
     let mut message = proto::Submission::from(&submission());
     message.instance_name = "a//b".into();
-    assert_eq!(read::<Submission, _>(message), Err(Garbled("instance")));
+    assert_eq!(read::<Submission, _>(message), Err(Malformed("instance")));
     let mut message = proto::Submission::from(&submission());
     message.action = None;
-    assert_eq!(read::<Submission, _>(message), Err(Garbled("digest")));
+    assert_eq!(read::<Submission, _>(message), Err(Malformed("digest")));
     let mut message = proto::OperationState::from(&*states()[0]);
     message.stage = None;
-    assert_eq!(read::<Arc<OperationState>, _>(message), Err(Garbled("stage")));
+    assert_eq!(read::<Arc<OperationState>, _>(message), Err(Malformed("stage")));
 }

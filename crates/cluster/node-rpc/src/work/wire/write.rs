@@ -1,4 +1,5 @@
-//! Encodes domain types as protobuf messages.
+//! Encodes the scheduler's domain types as the messages of `work.proto`, for the gRPC client and
+//! server of [`Work`](crate::work::Work).
 
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use crate::{
     proto,
     wire::digest,
-    work::{Found, FromScheduler, ToScheduler},
+    work::{FoundOperation, FromScheduler, ToScheduler},
 };
 
 /// Encodes an operation id as 16 big-endian bytes.
@@ -173,10 +174,10 @@ impl Write<proto::NodeSaying> for ToScheduler {
         let saying = match self {
             Self::Alive => return None,
             Self::Submit(submission) => Saying::Submit((&*submission).into()),
-            Self::Watch(name) => Saying::Watch(id(name)),
-            Self::Unwatch(name, _) => Saying::Unwatch(id(name)),
-            Self::Cancel(name) => Saying::Cancel(id(name)),
-            Self::Forget(name) => Saying::Forget(id(name)),
+            Self::Watch(operation) => Saying::Watch(id(operation)),
+            Self::Unwatch(operation, _) => Saying::Unwatch(id(operation)),
+            Self::Cancel(operation) => Saying::Cancel(id(operation)),
+            Self::Forget(operation) => Saying::Forget(id(operation)),
         };
         Some(proto::NodeSaying { saying: Some(saying), has_left })
     }
@@ -185,13 +186,13 @@ impl Write<proto::NodeSaying> for ToScheduler {
 impl Write<proto::SchedulerSaying> for FromScheduler {
     fn write(self) -> Option<proto::SchedulerSaying> {
         use proto::scheduler_saying::Saying;
-        let (name, saying) = match self {
+        let (operation, saying) = match self {
             Self::Alive => return None,
-            Self::State(name, state) => (name, Saying::State((&*state).into())),
-            Self::Unknown(name) => (name, Saying::Unknown(proto::Unknown {})),
-            Self::Refused(name, why) => (name, Saying::Refused(why)),
+            Self::State(operation, state) => (operation, Saying::State((&*state).into())),
+            Self::Unknown(operation) => (operation, Saying::Unknown(proto::Unknown {})),
+            Self::Refused(operation, why) => (operation, Saying::Refused(why)),
         };
-        Some(proto::SchedulerSaying { id: id(name), saying: Some(saying) })
+        Some(proto::SchedulerSaying { id: id(operation), saying: Some(saying) })
     }
 }
 
@@ -269,8 +270,8 @@ impl Write<proto::Order> for ToWorker {
         let (lease, order) = match self {
             Self::Alive => return None,
             Self::Run(lease, task) => (lease.0, Order::Run((*task).into())),
-            Self::Keep(lease, name) => (lease.0, Order::Keep(id(name))),
-            Self::Abandon(name) => (0, Order::Abandon(id(name))),
+            Self::Keep(lease, operation) => (lease.0, Order::Keep(id(operation))),
+            Self::Abandon(operation) => (0, Order::Abandon(id(operation))),
             Self::Recall(lease) => (lease.0, Order::Recall(proto::Recall {})),
             Self::Revoke(lease) => (lease.0, Order::Revoke(proto::Revoke {})),
         };
@@ -278,9 +279,9 @@ impl Write<proto::Order> for ToWorker {
     }
 }
 
-impl From<Option<Found>> for proto::FindResponse {
-    fn from(found: Option<Found>) -> Self {
-        let Some(Found { state, submission }) = found else { return Self::default() };
+impl From<Option<FoundOperation>> for proto::FindResponse {
+    fn from(found: Option<FoundOperation>) -> Self {
+        let Some(FoundOperation { state, submission }) = found else { return Self::default() };
         Self { state: Some((&*state).into()), submission: submission.as_deref().map(Into::into) }
     }
 }

@@ -7,7 +7,6 @@ use std::{
     collections::{HashMap, VecDeque},
     pin::Pin,
     sync::Arc,
-    time::Duration,
 };
 
 use bbb_lifecycle::Stop;
@@ -24,30 +23,24 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{Ends, FromScheduler, ToScheduler};
-
-/// Capacity of a stream's channel in each direction.
-pub(super) const STREAM_CAPACITY: usize = 64;
+use super::{Ends, FromScheduler, ToScheduler, transport::SILENCE_TIMEOUT};
 
 /// With this many unsent replies, no further events are processed.
 const MAX_REPLIES: usize = 64;
 
-/// A stream that is silent for this long is closed.
-pub(super) const SILENT_AFTER: Duration = HEARTBEAT_EVERY.saturating_mul(3);
-
 /// The state of one node's stream.
-struct Serving {
+struct OperationsStream {
     scheduler: Arc<Scheduler>,
     /// Active watches, by the node's operation id.
-    watches: HashMap<OperationId, Watching>,
+    watches: HashMap<OperationId, ActiveWatch>,
     replies: VecDeque<FromScheduler>,
 }
 
 /// One active watch.
-struct Watching {
+struct ActiveWatch {
     /// The scheduler's id for the operation. It differs from the node's if a merged operation has
     /// too many ids.
-    name: OperationId,
+    scheduler_id: OperationId,
     /// Ends the watch. Dropping it does too, as when the node is gone and its clients may return elsewhere.
     end: oneshot::Sender<Absence>,
 }
@@ -58,9 +51,9 @@ type Change = Pin<Box<dyn Future<Output = Changed> + Send>>;
 /// The id, the watch and the new state; `None` if the watch was ended.
 type Changed = Option<(OperationId, Watch, Option<Arc<OperationState>>)>;
 
-enum Event {
+enum StreamEvent {
     Received(ToScheduler),
-    Gone,
+    Disconnected,
     Changed(Changed),
 }
 
@@ -71,40 +64,41 @@ pub(super) async fn run(
     stop: Stop,
 ) {
     let Ends { to, from } = ends;
-    let mut serving = Serving { scheduler, watches: HashMap::new(), replies: VecDeque::new() };
+    let mut operations =
+        OperationsStream { scheduler, watches: HashMap::new(), replies: VecDeque::new() };
     // A future that never resolves keeps the stream of changes from ending.
     let never: Change = Box::pin(std::future::pending());
     let changes: FuturesUnordered<Change> = [never].into_iter().collect();
     // Polls requests and changes in turn.
-    let mut events = stream::select(incoming(from), changes.map(Event::Changed));
-    let mut beat = time::interval(HEARTBEAT_EVERY);
-    beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut events = stream::select(incoming(from), changes.map(StreamEvent::Changed));
+    let mut heartbeat = time::interval(HEARTBEAT_EVERY);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_received = Instant::now();
     loop {
         tokio::select! {
             biased;
             () = stop.requested() => return,
-            _ = beat.tick() => {
-                if last_received.elapsed() > SILENT_AFTER {
+            _ = heartbeat.tick() => {
+                if last_received.elapsed() > SILENCE_TIMEOUT {
                     tracing::debug!("Submitting node missed its heartbeats; closing its stream");
                     return;
                 }
                 // If the channel is full, its messages serve as heartbeats.
                 let _ = to.try_send(FromScheduler::Alive);
             }
-            permit = to.reserve(), if !serving.replies.is_empty() => {
+            permit = to.reserve(), if !operations.replies.is_empty() => {
                 let Ok(permit) = permit else { return };
-                if let Some(reply) = serving.replies.pop_front() {
+                if let Some(reply) = operations.replies.pop_front() {
                     permit.send(reply);
                 }
             }
-            Some(event) = events.next(), if serving.replies.len() < MAX_REPLIES => {
+            Some(event) = events.next(), if operations.replies.len() < MAX_REPLIES => {
                 let change = match event {
-                    Event::Gone => return,
-                    Event::Changed(changed) => serving.changed(changed),
-                    Event::Received(message) => {
+                    StreamEvent::Disconnected => return,
+                    StreamEvent::Changed(changed) => operations.changed(changed),
+                    StreamEvent::Received(message) => {
                         last_received = Instant::now();
-                        match serving.handle(message).await {
+                        match operations.handle(message).await {
                             Ok(change) => change,
                             Err(Stopped) => return,
                         }
@@ -121,7 +115,7 @@ pub(super) async fn run(
 /// The scheduler has stopped.
 struct Stopped;
 
-impl Serving {
+impl OperationsStream {
     /// Handles a node's request. Returns the future of a new watch, if one was created.
     async fn handle(&mut self, message: ToScheduler) -> Result<Option<Change>, Stopped> {
         match message {
@@ -141,10 +135,10 @@ impl Serving {
                 }
             }
             ToScheduler::Cancel(id) => {
-                self.scheduler.cancel(self.name(id)).await.map_err(|_| Stopped)?;
+                self.scheduler.cancel(self.scheduler_id(id)).await.map_err(|_| Stopped)?;
             }
             ToScheduler::Forget(id) => {
-                self.scheduler.forget(self.name(id)).await.map_err(|_| Stopped)?;
+                self.scheduler.forget(self.scheduler_id(id)).await.map_err(|_| Stopped)?;
             }
         }
         Ok(None)
@@ -175,23 +169,28 @@ impl Serving {
         watch: Watch,
         state: Arc<OperationState>,
     ) -> Option<Change> {
-        let name = state.id;
+        let scheduler_id = state.id;
         let has_ended = state.stage.is_completed();
         self.replies.push_back(FromScheduler::State(id, state));
         if has_ended {
             self.watches.remove(&id);
             return None;
         }
-        Some(self.next_change(id, name, watch))
+        Some(self.next_change(id, scheduler_id, watch))
     }
 
-    fn name(&self, id: OperationId) -> OperationId {
-        self.watches.get(&id).map_or(id, |watching| watching.name)
+    fn scheduler_id(&self, id: OperationId) -> OperationId {
+        self.watches.get(&id).map_or(id, |watching| watching.scheduler_id)
     }
 
-    fn next_change(&mut self, id: OperationId, name: OperationId, mut watch: Watch) -> Change {
+    fn next_change(
+        &mut self,
+        id: OperationId,
+        scheduler_id: OperationId,
+        mut watch: Watch,
+    ) -> Change {
         let (end, ended) = oneshot::channel();
-        self.watches.insert(id, Watching { name, end });
+        self.watches.insert(id, ActiveWatch { scheduler_id, end });
         Box::pin(async move {
             tokio::select! {
                 biased;
@@ -215,8 +214,9 @@ impl Serving {
     }
 }
 
-/// The node's messages, followed by [`Event::Gone`].
-fn incoming(mut from: mpsc::Receiver<ToScheduler>) -> impl Stream<Item = Event> {
-    let incoming = stream::poll_fn(move |context| from.poll_recv(context)).map(Event::Received);
-    incoming.chain(stream::iter([Event::Gone]))
+/// The node's messages, followed by [`StreamEvent::Disconnected`].
+fn incoming(mut from: mpsc::Receiver<ToScheduler>) -> impl Stream<Item = StreamEvent> {
+    let incoming =
+        stream::poll_fn(move |context| from.poll_recv(context)).map(StreamEvent::Received);
+    incoming.chain(stream::iter([StreamEvent::Disconnected]))
 }

@@ -1,4 +1,7 @@
 //! The gRPC server that exposes this node's [`Work`] to its peers.
+//!
+//! A worker's stream starts with its *offer* (slots and platform) and its *holdings*: the tasks
+//! that it still runs, or has finished, for an earlier scheduler.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -10,13 +13,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     Answer, Question, Work, WorkError,
-    batches::{MAX_BYTES, MAX_MESSAGE_BYTES, pack, state_bytes, unpack},
-    wire::{Garbled, read},
+    batches::{MAX_BYTES, MAX_MESSAGE_BYTES, decode_batches, encode_batches, state_bytes},
+    wire::{Malformed, read},
 };
 use crate::proto::{self, work_server};
 
 /// How long a worker may take to send its offer and holdings.
-const ATTACH_WITHIN: Duration = Duration::from_secs(10);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of holdings of an attaching worker.
 const MAX_HOLDINGS: usize = 4 * MAX_SLOTS as usize;
@@ -39,10 +42,13 @@ impl WorkService {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    async fn done(&self, question: Question) -> Result<Response<proto::DoneResponse>, Status> {
-        match self.work.ask(question).await.map_err(refusal)? {
+    async fn cancel_or_forget(
+        &self,
+        work_request: Question,
+    ) -> Result<Response<proto::DoneResponse>, Status> {
+        match self.work.ask(work_request).await.map_err(to_status)? {
             Answer::Done(is_known) => Ok(Response::new(proto::DoneResponse { is_known })),
-            _ => Err(other_answer()),
+            _ => Err(mismatched_response()),
         }
     }
 }
@@ -56,10 +62,10 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<Streaming<proto::NodeSays>>,
     ) -> Result<Response<Self::OperationsStream>, Status> {
-        let ends = self.work.operations().await.map_err(refusal)?;
-        let heard = unpack(request.into_inner(), ends.to, self.tasks.stop());
-        self.tasks.spawn("node message reader", heard);
-        Ok(Response::new(pack(ends.from).map(Ok).boxed()))
+        let ends = self.work.operations().await.map_err(to_status)?;
+        let reader = decode_batches(request.into_inner(), ends.to, self.tasks.stop());
+        self.tasks.spawn("node message reader", reader);
+        Ok(Response::new(encode_batches(ends.from).map(Ok).boxed()))
     }
 
     async fn worker(
@@ -67,24 +73,24 @@ impl work_server::Work for WorkService {
         request: Request<Streaming<proto::WorkerSays>>,
     ) -> Result<Response<Self::WorkerStream>, Status> {
         let mut messages = request.into_inner();
-        let attached = time::timeout(ATTACH_WITHIN, attached(&mut messages)).await;
+        let attached = time::timeout(ATTACH_TIMEOUT, read_attachment(&mut messages)).await;
         let (offer, holdings) = attached.map_err(|_| {
             Status::deadline_exceeded("the worker's stream did not start with its offer")
         })??;
-        let ends = self.work.worker(offer, holdings).await.map_err(refusal)?;
-        let heard = unpack(messages, ends.to, self.tasks.stop());
-        self.tasks.spawn("worker message reader", heard);
-        Ok(Response::new(pack(ends.from).map(Ok).boxed()))
+        let ends = self.work.worker(offer, holdings).await.map_err(to_status)?;
+        let reader = decode_batches(messages, ends.to, self.tasks.stop());
+        self.tasks.spawn("worker message reader", reader);
+        Ok(Response::new(encode_batches(ends.from).map(Ok).boxed()))
     }
 
     async fn find(
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::FindResponse>, Status> {
-        let question = Question::Find(read(request.into_inner().id).map_err(garbled)?);
-        match self.work.ask(question).await.map_err(refusal)? {
+        let work_request = Question::Find(read(request.into_inner().id).map_err(malformed)?);
+        match self.work.ask(work_request).await.map_err(to_status)? {
             Answer::Found(found) => Ok(Response::new(found.into())),
-            _ => Err(other_answer()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -92,14 +98,16 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.done(Question::Cancel(read(request.into_inner().id).map_err(garbled)?)).await
+        self.cancel_or_forget(Question::Cancel(read(request.into_inner().id).map_err(malformed)?))
+            .await
     }
 
     async fn forget(
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.done(Question::Forget(read(request.into_inner().id).map_err(garbled)?)).await
+        self.cancel_or_forget(Question::Forget(read(request.into_inner().id).map_err(malformed)?))
+            .await
     }
 
     async fn list(
@@ -108,14 +116,14 @@ impl work_server::Work for WorkService {
     ) -> Result<Response<proto::ListResponse>, Status> {
         let request = request.into_inner();
         let instance = request.instance_name.parse();
-        let instance = instance.map_err(|_| garbled(Garbled("instance")))?;
+        let instance = instance.map_err(|_| malformed(Malformed("instance")))?;
         let instance = (!request.all_instances).then_some(instance);
-        let filter = Filter { instance, stage: read(request.stage).map_err(garbled)? };
-        let after = read(request.after).map_err(garbled)?;
+        let filter = Filter { instance, stage: read(request.stage).map_err(malformed)? };
+        let after = read(request.after).map_err(malformed)?;
         let page = Page { after, size: request.size as usize };
-        match self.work.ask(Question::List(filter, page)).await.map_err(refusal)? {
-            Answer::Listing(listing) => Ok(Response::new(cut(listing).into())),
-            _ => Err(other_answer()),
+        match self.work.ask(Question::List(filter, page)).await.map_err(to_status)? {
+            Answer::Listing(listing) => Ok(Response::new(truncate_to_fit(listing).into())),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -123,15 +131,15 @@ impl work_server::Work for WorkService {
         &self,
         _: Request<proto::SnapshotRequest>,
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
-        match self.work.ask(Question::Snapshot).await.map_err(refusal)? {
+        match self.work.ask(Question::Snapshot).await.map_err(to_status)? {
             Answer::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
-            _ => Err(other_answer()),
+            _ => Err(mismatched_response()),
         }
     }
 }
 
 /// Reads a worker's offer and holdings from the start of its stream.
-async fn attached(
+async fn read_attachment(
     messages: &mut Streaming<proto::WorkerSays>,
 ) -> Result<(WorkerOffer, Vec<Holding>), Status> {
     let mut offer = None;
@@ -139,39 +147,39 @@ async fn attached(
     loop {
         let message = messages.message().await?;
         let attach = message.and_then(|message| message.attach);
-        let attach = attach.ok_or_else(|| garbled(Garbled("attachment")))?;
+        let attach = attach.ok_or_else(|| malformed(Malformed("attachment")))?;
         if let Some(offered) = attach.offer {
-            offer = Some(read(offered).map_err(garbled)?);
+            offer = Some(read(offered).map_err(malformed)?);
         }
-        for held in attach.holdings {
-            holdings.push(read(held).map_err(garbled)?);
+        for holding in attach.holdings {
+            holdings.push(read(holding).map_err(malformed)?);
         }
         if holdings.len() > MAX_HOLDINGS {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
         if attach.is_whole {
-            let offer = offer.ok_or_else(|| garbled(Garbled("offer")))?;
+            let offer = offer.ok_or_else(|| malformed(Malformed("offer")))?;
             return Ok((offer, holdings));
         }
     }
 }
 
 /// Truncates a page to fit one message, and adjusts its cursor.
-fn cut(mut listing: Listing) -> Listing {
+fn truncate_to_fit(mut listing: Listing) -> Listing {
     let mut bytes = 0;
     let fits = |state: &&Arc<_>| {
         bytes += state_bytes(state);
         bytes <= MAX_BYTES
     };
-    let kept = listing.operations.iter().take_while(fits).count().max(1);
-    if kept < listing.operations.len() {
-        listing.operations.truncate(kept);
+    let fitting = listing.operations.iter().take_while(fits).count().max(1);
+    if fitting < listing.operations.len() {
+        listing.operations.truncate(fitting);
         listing.next = listing.operations.last().map(|state| state.id);
     }
     listing
 }
 
-fn refusal(error: WorkError) -> Status {
+fn to_status(error: WorkError) -> Status {
     match error {
         WorkError::NotScheduler => Status::failed_precondition("this node is not the scheduler"),
         WorkError::Full(what) => Status::resource_exhausted(what),
@@ -179,11 +187,11 @@ fn refusal(error: WorkError) -> Status {
     }
 }
 
-fn garbled(garbled: Garbled) -> Status {
-    Status::invalid_argument(garbled.to_string())
+fn malformed(malformed: Malformed) -> Status {
+    Status::invalid_argument(malformed.to_string())
 }
 
-fn other_answer() -> Status {
+fn mismatched_response() -> Status {
     Status::internal("the reply does not match the request")
 }
 

@@ -1,4 +1,7 @@
 //! The gRPC client for [`Work`], which `dispatch.rs` and `accepting.rs` use through [`Transport`].
+//!
+//! A worker's stream starts with its *offer* (slots and platform) and its *holdings*: the tasks
+//! that it still runs, or has finished, for an earlier scheduler.
 
 use std::{fmt, sync::Arc};
 
@@ -13,10 +16,11 @@ use tonic::{Code, Streaming};
 
 use super::{
     Answer, Ends, FromScheduler, Question, ToScheduler, Transport, Work, WorkError,
-    accepting::{ASK_WITHIN, OPEN_WITHIN},
-    batches::{MAX_BYTES, MAX_MESSAGE_BYTES, StreamItem, pack, submission_bytes, unpack},
-    serving::STREAM_CAPACITY,
-    wire::{Garbled, Read, id, outcome_bytes, read},
+    batches::{
+        MAX_BYTES, MAX_MESSAGE_BYTES, StreamItem, decode_batches, encode_batches, submission_bytes,
+    },
+    transport::{OPEN_TIMEOUT, REQUEST_TIMEOUT, STREAM_CAPACITY},
+    wire::{Malformed, Read, id, outcome_bytes, read},
 };
 use crate::{CallError, Connections, Peer, proto};
 
@@ -35,17 +39,17 @@ impl PeerTransport {
 
 impl Transport for PeerTransport {
     fn to(&self, member: &MemberId) -> Arc<dyn Work> {
-        Arc::new(Remote { peer: self.connections.to(member), tasks: self.tasks.clone() })
+        Arc::new(WorkClient { peer: self.connections.to(member), tasks: self.tasks.clone() })
     }
 }
 
 /// The client for one node.
-struct Remote {
+struct WorkClient {
     peer: Arc<Peer>,
     tasks: TaskGroup,
 }
 
-impl Remote {
+impl WorkClient {
     /// Spawns a task that decodes `messages` into the returned channel.
     fn items<W: StreamItem>(
         &self,
@@ -53,7 +57,7 @@ impl Remote {
         capacity: usize,
     ) -> mpsc::Receiver<W> {
         let (to, items) = mpsc::channel(capacity);
-        self.tasks.spawn("node message reader", unpack(messages, to, self.tasks.stop()));
+        self.tasks.spawn("node message reader", decode_batches(messages, to, self.tasks.stop()));
         items
     }
 
@@ -64,29 +68,32 @@ impl Remote {
         A: Message + Default + 'static,
     {
         let permits = self.peer.enter_anyway();
-        let answer: A = self.peer.call(permits, path, message, ASK_WITHIN).await.map_err(failed)?;
-        read(answer).map_err(garbled)
+        let answer: A =
+            self.peer.call(permits, path, message, REQUEST_TIMEOUT).await.map_err(work_error)?;
+        read(answer).map_err(malformed)
     }
 
     /// Makes a cancel or forget call. The answer says whether the node knew the operation.
     async fn call_with_id(
         &self,
         path: &'static str,
-        name: OperationId,
+        operation: OperationId,
     ) -> Result<Answer, WorkError> {
-        self.call(path, proto::OperationRequest { id: id(name) }).await.map(Answer::Done)
+        self.call(path, proto::OperationRequest { id: id(operation) }).await.map(Answer::Done)
     }
 }
 
 #[async_trait]
-impl Work for Remote {
+impl Work for WorkClient {
     async fn operations(&self) -> Result<Ends<ToScheduler, FromScheduler>, WorkError> {
-        let (to, said) = mpsc::channel(STREAM_CAPACITY);
+        let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);
         let permits = self.peer.enter_anyway();
         let path = "/bbb.peer.v1.Work/Operations";
-        let opened =
-            self.peer.exchange(permits, path, pack(said), MAX_MESSAGE_BYTES, OPEN_WITHIN).await;
-        let from = self.items(opened.map_err(failed)?, STREAM_CAPACITY);
+        let opened = self
+            .peer
+            .exchange(permits, path, encode_batches(outgoing), MAX_MESSAGE_BYTES, OPEN_TIMEOUT)
+            .await;
+        let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
         Ok(Ends { to, from })
     }
 
@@ -96,25 +103,29 @@ impl Work for Remote {
         holdings: Vec<Holding>,
     ) -> Result<Ends<FromWorker, ToWorker>, WorkError> {
         let (to, reports) = mpsc::channel(STREAM_CAPACITY);
-        let first = stream::iter(attach(offer, holdings));
+        let first = stream::iter(attach_messages(offer, holdings));
         let permits = self.peer.enter_anyway();
         let path = "/bbb.peer.v1.Work/Worker";
-        let messages = first.chain(pack(reports));
+        let messages = first.chain(encode_batches(reports));
         let opened =
-            self.peer.exchange(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_WITHIN).await;
-        let from = self.items(opened.map_err(failed)?, STREAM_CAPACITY);
+            self.peer.exchange(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT).await;
+        let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
         Ok(Ends { to, from })
     }
 
-    async fn ask(&self, question: Question) -> Result<Answer, WorkError> {
-        match question {
-            Question::Find(name) => {
-                let request = proto::OperationRequest { id: id(name) };
+    async fn ask(&self, work_request: Question) -> Result<Answer, WorkError> {
+        match work_request {
+            Question::Find(operation) => {
+                let request = proto::OperationRequest { id: id(operation) };
                 let path = "/bbb.peer.v1.Work/Find";
                 self.call::<_, _, proto::FindResponse>(path, request).await.map(Answer::Found)
             }
-            Question::Cancel(name) => self.call_with_id("/bbb.peer.v1.Work/Cancel", name).await,
-            Question::Forget(name) => self.call_with_id("/bbb.peer.v1.Work/Forget", name).await,
+            Question::Cancel(operation) => {
+                self.call_with_id("/bbb.peer.v1.Work/Cancel", operation).await
+            }
+            Question::Forget(operation) => {
+                self.call_with_id("/bbb.peer.v1.Work/Forget", operation).await
+            }
             Question::List(filter, page) => {
                 let request = proto::ListRequest {
                     all_instances: filter.instance.is_none(),
@@ -137,13 +148,13 @@ impl Work for Remote {
 }
 
 impl Read<proto::DoneResponse> for bool {
-    fn read(message: proto::DoneResponse) -> Result<Self, Garbled> {
+    fn read(message: proto::DoneResponse) -> Result<Self, Malformed> {
         Ok(message.is_known)
     }
 }
 
 /// Splits a worker's offer and holdings into messages of bounded size.
-fn attach(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> {
+fn attach_messages(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> {
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;
     for holding in holdings {
@@ -162,11 +173,11 @@ fn attach(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> 
     if let Some(last) = parts.last_mut() {
         last.is_whole = true;
     }
-    let says = |attach| proto::WorkerSays { attach: Some(attach), reports: Vec::new() };
-    parts.into_iter().map(says).collect()
+    let to_message = |attach| proto::WorkerSays { attach: Some(attach), reports: Vec::new() };
+    parts.into_iter().map(to_message).collect()
 }
 
-fn failed(error: CallError) -> WorkError {
+fn work_error(error: CallError) -> WorkError {
     match error {
         CallError::Refused(status) if status.code() == Code::FailedPrecondition => {
             WorkError::NotScheduler
@@ -178,8 +189,8 @@ fn failed(error: CallError) -> WorkError {
     }
 }
 
-fn garbled(garbled: Garbled) -> WorkError {
-    WorkError::Unreachable(garbled.into())
+fn malformed(malformed: Malformed) -> WorkError {
+    WorkError::Unreachable(malformed.into())
 }
 
 impl fmt::Debug for PeerTransport {
@@ -188,8 +199,8 @@ impl fmt::Debug for PeerTransport {
     }
 }
 
-impl fmt::Debug for Remote {
+impl fmt::Debug for WorkClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Remote").field(&self.peer).finish()
+        f.debug_tuple("WorkClient").field(&self.peer).finish()
     }
 }

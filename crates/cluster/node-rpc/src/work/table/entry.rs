@@ -1,4 +1,4 @@
-//! One operation in this node's [`Table`](super::table::Table).
+//! One operation in this node's [`OperationTable`](super::OperationTable).
 //!
 //! An entry records what clients want and what the scheduler was sent, and derives the next message
 //! from the difference.
@@ -9,7 +9,7 @@ use bbb_scheduler::{
     Absence, ActionKey, End, Known, OperationId, OperationState, Stage, Submission,
 };
 
-use super::ToScheduler;
+use crate::work::ToScheduler;
 
 /// Maximum length of the attempt history. The scheduler fails an operation before it has that many
 /// attempts.
@@ -19,7 +19,7 @@ const MAX_FAILED_ATTEMPTS: usize = 8;
 #[derive(Debug)]
 pub(super) struct TableEntry {
     pub(super) id: OperationId,
-    pub(super) knowledge: Knowledge,
+    pub(super) entry_state: EntryState,
     /// When the last local watcher left; `None` while there is one.
     pub(super) unwatched_at: Option<Duration>,
     /// Why the last local watcher left.
@@ -34,7 +34,7 @@ pub(super) struct TableEntry {
     pub(super) due: Option<Duration>,
     /// Whether the entry is in the table's outbox.
     pub(super) is_in_outbox: bool,
-    sent: Sent,
+    sent: SentMessages,
     /// The failed attempts, inferred from state updates.
     failed_attempts: Vec<String>,
     /// The last worker and its attempt number.
@@ -43,7 +43,7 @@ pub(super) struct TableEntry {
 
 /// What is known of an operation.
 #[derive(Debug)]
-pub(super) enum Knowledge {
+pub(super) enum EntryState {
     /// A lookup is in progress.
     LookingUp {
         /// When the lookup started.
@@ -54,7 +54,7 @@ pub(super) enum Knowledge {
         /// The last known state.
         state: Arc<OperationState>,
         /// The data needed to resubmit; `None` if only another node has it.
-        work: Option<Box<Submission>>,
+        stored: Option<Box<Submission>>,
     },
     /// The operation has ended.
     Ended {
@@ -69,7 +69,7 @@ pub(super) enum Knowledge {
 
 /// What was sent to the current scheduler about an operation.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sent {
+struct SentMessages {
     interest: Interest,
     cancelled: bool,
     forgotten: bool,
@@ -86,10 +86,10 @@ enum Interest {
 }
 
 impl TableEntry {
-    pub(super) fn new(id: OperationId, knowledge: Knowledge) -> Self {
+    pub(super) fn new(id: OperationId, entry_state: EntryState) -> Self {
         Self {
             id,
-            knowledge,
+            entry_state,
             unwatched_at: None,
             absence: Absence::default(),
             is_cancelled: false,
@@ -98,7 +98,7 @@ impl TableEntry {
             retries: 0,
             due: None,
             is_in_outbox: false,
-            sent: Sent::default(),
+            sent: SentMessages::default(),
             failed_attempts: Vec::new(),
             last_run: None,
         }
@@ -106,34 +106,34 @@ impl TableEntry {
 
     /// The action key, if the operation is known and unfinished.
     pub(super) fn key(&self) -> Option<Arc<ActionKey>> {
-        match &self.knowledge {
-            Knowledge::Open { state, .. } => Some(Arc::clone(&state.key)),
+        match &self.entry_state {
+            EntryState::Open { state, .. } => Some(Arc::clone(&state.key)),
             _ => None,
         }
     }
 
     pub(super) fn is_ended(&self) -> bool {
-        matches!(self.knowledge, Knowledge::Ended { .. })
+        matches!(self.entry_state, EntryState::Ended { .. })
     }
 
     pub(super) fn can_resubmit(&self) -> bool {
-        matches!(self.knowledge, Knowledge::Open { work: Some(_), .. })
+        matches!(self.entry_state, EntryState::Open { stored: Some(_), .. })
     }
 
     /// Whether the entry can be removed: the operation has ended and `Forget` was sent.
-    pub(super) fn is_done_with(&self) -> bool {
+    pub(super) fn is_removable(&self) -> bool {
         self.is_ended() && self.is_forgotten && self.sent.forgotten
     }
 
     /// Merges an identical submission. The operation becomes watched and takes the more urgent
     /// priority and the stricter rule about cached results.
-    pub(super) fn join(&mut self, other: &Submission) {
+    pub(super) fn merge(&mut self, other: &Submission) {
         self.unwatched_at = None;
-        if let Knowledge::Open { work: Some(work), .. } = &mut self.knowledge
-            && (other.priority < work.priority || work.accepts_cached && !other.accepts_cached)
+        if let EntryState::Open { stored: Some(stored), .. } = &mut self.entry_state
+            && (other.priority < stored.priority || stored.accepts_cached && !other.accepts_cached)
         {
-            work.priority = work.priority.min(other.priority);
-            work.accepts_cached &= other.accepts_cached;
+            stored.priority = stored.priority.min(other.priority);
+            stored.accepts_cached &= other.accepts_cached;
             // Resubmit to pass on the change.
             self.sent.interest = Interest::Unsent;
         }
@@ -141,15 +141,15 @@ impl TableEntry {
 
     /// Forgets what was sent to the scheduler, so that it is sent again.
     pub(super) fn reset_sent(&mut self) {
-        self.sent = Sent::default();
+        self.sent = SentMessages::default();
         self.retry_at = None;
     }
 
     /// Stores the submission from the accepting node, so that this node can resubmit it. The table has
     /// `unfinished` other operations, which decides whether the inline blobs are kept.
     pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
-        if let Knowledge::Open { work, .. } = &mut self.knowledge {
-            *work = submission.map(|submission| {
+        if let EntryState::Open { stored, .. } = &mut self.entry_state {
+            *stored = submission.map(|submission| {
                 let blobs = submission.blobs.kept_behind(unfinished);
                 Box::new(Submission { blobs, ..*submission })
             });
@@ -158,7 +158,11 @@ impl TableEntry {
     }
 
     /// Records a state update. Returns the size of the result if the operation has ended.
-    pub(super) fn learn(&mut self, now: Duration, state: Arc<OperationState>) -> Option<usize> {
+    pub(super) fn record_state(
+        &mut self,
+        now: Duration,
+        state: Arc<OperationState>,
+    ) -> Option<usize> {
         self.retries = 0;
         match &state.stage {
             Stage::Completed { end, .. } => {
@@ -166,7 +170,7 @@ impl TableEntry {
                     End::Decided(response) => response.len(),
                     End::Failed(_) => 0,
                 };
-                self.knowledge = Knowledge::Ended { state, at: now, bytes };
+                self.entry_state = EntryState::Ended { state, at: now, bytes };
                 return Some(bytes);
             }
             Stage::Executing { worker, attempt, .. } => {
@@ -180,9 +184,9 @@ impl TableEntry {
             }
             Stage::Queued(_) => {}
         }
-        match &mut self.knowledge {
-            Knowledge::Open { state: before, .. } => *before = state,
-            _ => self.knowledge = Knowledge::Open { state, work: None },
+        match &mut self.entry_state {
+            EntryState::Open { state: before, .. } => *before = state,
+            _ => self.entry_state = EntryState::Open { state, stored: None },
         }
         None
     }
@@ -194,12 +198,12 @@ impl TableEntry {
         }
         let id = self.id;
         let is_watched = self.unwatched_at.is_none();
-        let message = match (&self.knowledge, self.sent.interest) {
-            (Knowledge::Ended { .. }, _) => None,
-            (Knowledge::Open { state, work: Some(work) }, Interest::Unsent) => {
+        let message = match (&self.entry_state, self.sent.interest) {
+            (EntryState::Ended { .. }, _) => None,
+            (EntryState::Open { state, stored: Some(stored) }, Interest::Unsent) => {
                 let known = Some(Box::new(self.known(state, is_member)));
-                let is_retry = work.is_retry || self.last_run.is_some();
-                let submission = Submission { is_retry, known, ..Submission::clone(work) };
+                let is_retry = stored.is_retry || self.last_run.is_some();
+                let submission = Submission { is_retry, known, ..Submission::clone(stored) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
             (_, Interest::Unsent) => Some((ToScheduler::Watch(id), Interest::Watched)),
