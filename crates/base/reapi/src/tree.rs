@@ -3,17 +3,15 @@
 use std::collections::{HashMap, HashSet};
 
 use bbb_digest::{Digest, Function};
-use prost::{
-    Message as _,
-    encoding::{WireType, encode_key, encode_varint},
-};
+use bytes::Bytes;
+use prost::Message as _;
 
 use crate::{Directory, Invalid, ToProto, parts, proto::reapi};
 
 /// A whole file tree in one message, as output directories are stored.
 #[derive(Clone, Debug)]
 pub struct Tree {
-    /// The root.
+    /// The top directory, which the message holds inline.
     pub root: Directory,
     /// All descendant directories, keyed by the digest of their encoding.
     pub children: HashMap<Digest, Directory>,
@@ -25,7 +23,17 @@ struct WireTree {
     #[prost(message, optional, tag = "1")]
     root: Option<reapi::Directory>,
     #[prost(bytes = "bytes", repeated, tag = "2")]
-    children: Vec<bytes::Bytes>,
+    children: Vec<Bytes>,
+}
+
+/// `Tree` made of directories that are already encoded. A message field has the same form as bytes.
+#[derive(Clone, PartialEq, prost::Message)]
+struct EncodedTree {
+    /// Optional, so that an empty root is still written.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    root: Option<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    children: Vec<Bytes>,
 }
 
 impl Tree {
@@ -44,9 +52,9 @@ impl Tree {
             children.insert(Digest::of(function, &child), Directory::decode(function, &child)?);
         }
         let tree = Self { root: Directory::parse(function, root)?, children };
-        match tree.absent() {
-            Some(absent) => {
-                Err(Invalid::new("tree.children", format!("lack the directory {absent}")))
+        match tree.missing_directory() {
+            Some(digest) => {
+                Err(Invalid::new("tree.children", format!("lack the directory {digest}")))
             }
             None => Ok(tree),
         }
@@ -54,12 +62,12 @@ impl Tree {
 
     /// Finds a directory that the tree references but does not contain. The empty directory may be
     /// omitted.
-    fn absent(&self) -> Option<Digest> {
+    fn missing_directory(&self) -> Option<Digest> {
         let directories = std::iter::once(&self.root).chain(self.children.values());
         let mut named = directories.flat_map(|directory| &directory.directories);
-        let absent =
+        let missing =
             named.find(|node| !node.digest.is_empty() && !self.children.contains_key(&node.digest));
-        absent.map(|node| node.digest)
+        missing.map(|node| node.digest)
     }
 
     /// The digest of every file in the tree.
@@ -74,7 +82,7 @@ impl Tree {
 /// children, encoded as the comment of `OutputDirectory.is_topologically_sorted` asks for.
 #[derive(Debug, Default)]
 pub struct TreeBuilder {
-    directories: HashMap<Digest, (Directory, Vec<u8>)>,
+    directories: HashMap<Digest, (Directory, Bytes)>,
 }
 
 impl TreeBuilder {
@@ -83,29 +91,25 @@ impl TreeBuilder {
         directory.sort();
         let encoded = directory.to_proto().encode_to_vec();
         let digest = Digest::of(function, &encoded);
-        self.directories.insert(digest, (directory, encoded));
+        self.directories.insert(digest, (directory, encoded.into()));
         digest
     }
 
     /// Every directory in its encoded form, by digest.
     pub fn directories(&self) -> impl Iterator<Item = (Digest, &[u8])> {
-        self.directories.iter().map(|(digest, (_, encoded))| (*digest, encoded.as_slice()))
+        self.directories.iter().map(|(digest, (_, encoded))| (*digest, &encoded[..]))
     }
 
     /// The encoded `Tree` whose root is `root`.
     pub fn encode(&self, root: Digest) -> Vec<u8> {
-        let mut tree = Vec::new();
-        for (index, (_, encoded)) in self.parents_first(root).into_iter().enumerate() {
-            encode_key(if index == 0 { 1 } else { 2 }, WireType::LengthDelimited, &mut tree);
-            encode_varint(encoded.len() as u64, &mut tree);
-            tree.extend_from_slice(encoded);
-        }
-        tree
+        let mut directories =
+            self.parents_first(root).into_iter().map(|(_, encoded)| encoded.clone());
+        EncodedTree { root: directories.next(), children: directories.collect() }.encode_to_vec()
     }
 
     /// Returns `root` and its descendants in reverse post-order, which puts parents before
     /// children.
-    fn parents_first(&self, root: Digest) -> Vec<&(Directory, Vec<u8>)> {
+    fn parents_first(&self, root: Digest) -> Vec<&(Directory, Bytes)> {
         let mut order = Vec::new();
         let mut seen = HashSet::from([root]);
         let mut path: Vec<(Digest, usize)> = vec![(root, 0)];
@@ -182,6 +186,16 @@ mod tests {
         assert_eq!(digests, [middle, leaf]);
         let tree = Tree::decode(FUNCTION, &encoded).unwrap();
         assert_eq!(tree.files().collect::<Vec<_>>(), [Digest::of(FUNCTION, b"leaf")]);
+    }
+
+    #[test]
+    fn empty_root_and_empty_child_are_written() {
+        let mut builder = TreeBuilder::default();
+        let empty = builder.add(FUNCTION, Directory::default());
+        assert_eq!(builder.encode(empty), [0x0a, 0]);
+        let directories = vec![DirectoryNode { name: name("a"), digest: empty }];
+        let root = builder.add(FUNCTION, Directory { directories, ..Default::default() });
+        assert!(builder.encode(root).ends_with(&[0x12, 0]));
     }
 
     #[test]
