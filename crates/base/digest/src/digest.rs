@@ -1,6 +1,13 @@
+//! [`Digest`]: the function, hash and size that identify a blob. Every store and service uses it as
+//! its key. `hasher` computes digests.
+
 use std::{cmp, fmt, hash, str, sync::LazyLock};
 
-use crate::{Function, Hasher};
+use crate::Function;
+
+mod hasher;
+
+pub use hasher::{Hasher, hashed_bytes};
 
 /// The largest blob size that a digest may state: 1 TiB. Larger sizes are rejected at parse time,
 /// before any store reserves space for them.
@@ -22,7 +29,7 @@ pub enum DigestError {
     /// The hash has the wrong length for its function.
     #[error("hash has {found} characters, but {function} gives {expected}")]
     HashLength {
-        /// The function in question.
+        /// The function that the hash was parsed for.
         function: Function,
         /// The expected number of hexadecimal digits.
         expected: usize,
@@ -104,7 +111,7 @@ impl Digest {
     }
 
     /// Builds a digest without validation. `hash` must have the function's length.
-    pub(crate) fn from_hash(function: Function, hash: &[u8], size_bytes: u64) -> Self {
+    fn from_hash(function: Function, hash: &[u8], size_bytes: u64) -> Self {
         let mut padded = [0; MAX_HASH_LEN];
         padded[..hash.len()].copy_from_slice(hash);
         Self { hash: padded, size_bytes, function }

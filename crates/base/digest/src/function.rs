@@ -1,3 +1,6 @@
+//! [`Function`]: the digest functions of the Remote Execution API that this server supports, with
+//! their names and hash lengths.
+
 use std::fmt;
 
 /// A digest function that this system computes.

@@ -1,3 +1,5 @@
+//! [`InstanceName`]: a validated REAPI instance name, safe to use in paths and bucket keys.
+
 use std::{borrow::Borrow, fmt, str::FromStr, sync::Arc};
 
 /// The longest instance name, in bytes. Names become parts of paths and keys.

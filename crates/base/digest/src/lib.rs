@@ -8,13 +8,13 @@
 
 mod digest;
 mod function;
-mod hasher;
+
 mod instance;
 mod sha256;
 mod sha256tree;
 
-pub use digest::{Digest, DigestError, MAX_BLOB_SIZE_BYTES};
+pub use digest::{Digest, DigestError, Hasher, MAX_BLOB_SIZE_BYTES, hashed_bytes};
 pub use function::Function;
-pub use hasher::{Hasher, hashed_bytes};
+
 pub use instance::{InstanceName, InstanceNameError};
 pub use sha256::{LANES, MIN_LANES};

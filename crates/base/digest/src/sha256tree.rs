@@ -36,10 +36,10 @@ impl Sha256Tree {
             if self.chunk_len == CHUNK_LEN {
                 self.finish_chunk();
             }
-            let (now, later) = data.split_at(data.len().min(CHUNK_LEN - self.chunk_len));
-            self.chunk.update(now);
-            self.chunk_len += now.len();
-            data = later;
+            let (head, rest) = data.split_at(data.len().min(CHUNK_LEN - self.chunk_len));
+            self.chunk.update(head);
+            self.chunk_len += head.len();
+            data = rest;
         }
     }
 

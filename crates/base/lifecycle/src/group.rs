@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn shutdown_counts_tasks_that_did_not_stop() {
         let group = TaskGroup::new("test");
-        group.spawn("deaf", std::future::pending());
+        group.spawn("ignores stop", std::future::pending());
         assert_eq!(group.shut_down(Duration::from_secs(1)).await, 1);
     }
 

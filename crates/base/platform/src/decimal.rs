@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 /// How many decimal places count.
-const MAX_PLACES: usize = 9;
+const MAX_DECIMAL_PLACES: usize = 9;
 
 /// `GiB`, `Gi` and `G` are powers of 1,024; `GB` is a power of 1,000.
 const SIZE_UNITS: [(&str, u64); 17] = [
@@ -31,7 +31,7 @@ const SIZE_UNITS: [(&str, u64); 17] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scaled {
     whole: u128,
-    has_rest: bool,
+    has_remainder: bool,
 }
 
 impl Scaled {
@@ -42,7 +42,7 @@ impl Scaled {
 
     /// Rounded up.
     pub const fn ceil(self) -> u128 {
-        self.whole.saturating_add(self.has_rest as u128)
+        self.whole.saturating_add(self.has_remainder as u128)
     }
 }
 
@@ -50,13 +50,13 @@ impl Scaled {
 pub fn scaled(number: &str, unit: u128) -> Option<Scaled> {
     let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !digits(whole) || !digits(part) || part.len() > MAX_PLACES {
+    if !digits(whole) || !digits(part) || part.len() > MAX_DECIMAL_PLACES {
         return None;
     }
     let scale = 10_u128.checked_pow(u32::try_from(part.len()).ok()?)?;
     let whole = whole.parse::<u128>().ok()?.checked_mul(unit)?;
     let part = part.parse::<u128>().ok()?.checked_mul(unit)?;
-    Some(Scaled { whole: whole.checked_add(part / scale)?, has_rest: part % scale != 0 })
+    Some(Scaled { whole: whole.checked_add(part / scale)?, has_remainder: part % scale != 0 })
 }
 
 /// Bytes: `8GiB`, `10Gi`, `1.5G` (powers of 1,024), `500MB` (powers of 1,000), or a plain number, in any case.
@@ -81,11 +81,11 @@ pub fn duration(text: &str) -> Option<Duration> {
     let mut total_ms = 0u64;
     loop {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, behind) = rest.split_at(digits);
-        let (name, unit) = UNITS.iter().find(|(name, _)| behind.starts_with(name))?;
+        let (number, suffix) = rest.split_at(digits);
+        let (name, unit) = UNITS.iter().find(|(name, _)| suffix.starts_with(name))?;
         let part = u64::try_from(scaled(number, u128::from(*unit))?.floor()).ok()?;
         total_ms = total_ms.checked_add(part)?;
-        rest = &behind[name.len()..];
+        rest = &suffix[name.len()..];
         if rest.is_empty() {
             return Some(Duration::from_millis(total_ms));
         }

@@ -1,7 +1,8 @@
-//! Which workers may run an action that has a given property.
+//! Which workers may run an action that has a given platform property. A worker *offers*
+//! properties by `--platform`; the scheduler compares them with those that an action requires.
 
 use crate::{
-    names::{NETWORK, is_steering},
+    names::{NETWORK, is_own_property},
     network::{self, forbids_network},
     options::Options,
     table::{EDITS_COMMAND, FALSE, Rule, is_one_of, rule},
@@ -31,7 +32,7 @@ pub fn routing(name: &str, value: &str) -> Routing {
     let is_required = match rule {
         _ if (name, value) == network::REQUIRED => true,
         Rule::Credential => return Routing::Never,
-        _ if is_steering(name) || value.trim().is_empty() => return Routing::Never,
+        _ if is_own_property(name) || value.trim().is_empty() => return Routing::Never,
         Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore => false,
         Rule::MatchHost => true,
         Rule::Match { unset, .. } => !is_one_of(value, &[unset]),

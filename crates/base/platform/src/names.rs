@@ -25,7 +25,7 @@ pub const MEMORY: &str = "memory";
 /// Ignored: the priority comes from `ExecutionPolicy`.
 pub const PRIORITY: &str = "priority";
 
-/// Whether `name` is one of the properties above.
-pub fn is_steering(name: &str) -> bool {
+/// Whether `name` is one of the properties that this server defines.
+pub fn is_own_property(name: &str) -> bool {
     matches!(name, NETWORK | INPUT_ROOT | STAGING | CPUS | MEMORY | PRIORITY)
 }

@@ -1,10 +1,10 @@
-//! Parses the properties that control how an action runs.
+//! Parses the platform properties that control how an action runs, for admission and the worker.
 
 use std::time::Duration;
 
 use crate::{
     decimal::{self, Scaled},
-    names::{AUTO, PLAIN, is_steering},
+    names::{AUTO, PLAIN, is_own_property},
     network,
     redact::redacted,
     table::{Estimate, FALSE, Rule, Setting, is_one_of, is_spelling_of, rules},
@@ -78,11 +78,11 @@ impl Options {
         }
         let mut options = Self::default();
         for (name, rule) in rules() {
-            let given = properties.iter().rev().filter(|(given, _)| is_spelling_of(name, given));
-            for (_, value) in given {
+            let occurrences = properties.iter().rev().filter(|(key, _)| is_spelling_of(name, key));
+            for (_, value) in occurrences {
                 let applied = match rule {
-                    _ if value.trim().is_empty() && !is_steering(name) => Ok(()),
-                    Rule::Obey(setting) => options.obey(setting, value),
+                    _ if value.trim().is_empty() && !is_own_property(name) => Ok(()),
+                    Rule::Obey(setting) => options.apply_setting(setting, value),
                     Rule::Reserve(estimate) => options.reserve(estimate, value),
                     _ => Ok(()),
                 };
@@ -103,7 +103,7 @@ impl Options {
         }
     }
 
-    fn obey(&mut self, setting: Setting, value: &str) -> Result<(), Expected> {
+    fn apply_setting(&mut self, setting: Setting, value: &str) -> Result<(), Expected> {
         match setting {
             Setting::Network if value.is_empty() => {}
             Setting::Network => self.network = Some(network::parse(value)?),

@@ -1,6 +1,7 @@
-//! The table of known properties. A test keeps `docs/properties.md` in step with it.
+//! The table of known platform properties, with the rule by which each is handled.
+//! A test keeps `docs/properties.md` in step with it.
 
-use crate::names::{CPUS, INPUT_ROOT, MEMORY, NETWORK, PRIORITY, STAGING, is_steering};
+use crate::names::{CPUS, INPUT_ROOT, MEMORY, NETWORK, PRIORITY, STAGING, is_own_property};
 
 /// How a property is handled. Lists of values are compared without case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub(crate) enum Estimate {
 pub(crate) const FALSE: &[&str] = &["false", "0", "no", "off"];
 pub(crate) const EDITS_COMMAND: &str = "changes the command; use --action_env";
 
-const NO_POWERS: &str = "asks for privileges that actions cannot have";
+const NO_PRIVILEGES: &str = "asks for privileges that actions cannot have";
 const OTHER_USER: &str = "asks for another user; actions run as user and group 1000 here";
 const NO_VM: &str = "is not supported: actions run in namespaces here, not in virtual machines";
 const NO_IMAGES: &str = "is matched, not pulled: remove the property, or start workers that have \
@@ -90,9 +91,12 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["dockerRunAsRoot"], Rule::Refuse { except: FALSE, reason: OTHER_USER }),
     (
         &["dockerPrivileged", "dockerSiblingContainers", "init-dockerd"],
-        Rule::Refuse { except: FALSE, reason: NO_POWERS },
+        Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES },
     ),
-    (&["dockerAddCapabilities", "dockerRuntime"], Rule::Refuse { except: &[], reason: NO_POWERS }),
+    (
+        &["dockerAddCapabilities", "dockerRuntime"],
+        Rule::Refuse { except: &[], reason: NO_PRIVILEGES },
+    ),
     (
         &["env-overrides", "env-overrides-base64", "env-vars", "extra-args", "include-secrets"],
         Rule::RefuseCommandEdit,
@@ -112,7 +116,7 @@ pub(crate) fn rule(name: &str) -> Option<Rule> {
 /// Other servers' names are compared without case. Ours are common words, so they are compared exactly: an operator
 /// may label workers with `Memory=large`.
 pub(crate) fn is_spelling_of(known: &str, name: &str) -> bool {
-    known == name || (known.eq_ignore_ascii_case(name) && !is_steering(known))
+    known == name || (known.eq_ignore_ascii_case(name) && !is_own_property(known))
 }
 
 /// Whether `value` is in the list, ignoring case and surrounding space.

@@ -1,3 +1,6 @@
+//! Tests of platform properties: options, routing to workers, redaction, and that
+//! `docs/properties.md` lists exactly the table of known properties.
+
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::{prelude::*, test_runner::RngSeed};

@@ -18,7 +18,7 @@ pub struct Command {
     pub arguments: Vec<String>,
     /// The whole environment: names and values.
     pub environment: Vec<(String, String)>,
-    /// The outputs.
+    /// The files and directories to collect after the command has run.
     pub outputs: Outputs,
     /// Where the command runs, relative to the input root.
     pub working_directory: OutputPath,
@@ -145,8 +145,8 @@ impl Command {
     #[allow(deprecated)]
     fn parse(command: reapi::Command) -> Result<Self, Invalid> {
         let properties = &command.output_node_properties;
-        let known = |name: &&String| !matches!(name.as_str(), "unix_mode" | "mtime");
-        if let Some(unknown) = properties.iter().find(known) {
+        let is_unsupported = |name: &&String| !matches!(name.as_str(), "unix_mode" | "mtime");
+        if let Some(unknown) = properties.iter().find(is_unsupported) {
             let what = format!("{unknown:?} is not supported; unix_mode and mtime are");
             return Err(Invalid::new("output_node_properties", what));
         }
@@ -239,9 +239,9 @@ fn outputs(
     }
     let files = distinct("output_files", base, files)?;
     let directories = distinct("output_directories", base, directories)?;
-    let known: BTreeSet<_> = files.iter().map(|file| &file.path).collect();
+    let file_paths: BTreeSet<_> = files.iter().map(|file| &file.path).collect();
     // Buck2's compatibility mode lists outputs in both fields, because it does not know their types.
-    if directories.iter().any(|directory| known.contains(&directory.path)) {
+    if directories.iter().any(|directory| file_paths.contains(&directory.path)) {
         let paths: BTreeSet<_> = files.into_iter().chain(directories).collect();
         return Ok(Outputs::Paths(paths.into_iter().collect()));
     }
@@ -250,8 +250,9 @@ fn outputs(
             return Err(Invalid::new("output_files", "lists the working directory itself"));
         }
         let ancestors = std::iter::successors(path.parent(), OutputPath::parent);
-        if let Some(above) = ancestors.into_iter().find(|above| known.contains(above)) {
-            let what = format!("{declared:?} is below {above}, which is an output file too");
+        if let Some(ancestor) = ancestors.into_iter().find(|ancestor| file_paths.contains(ancestor))
+        {
+            let what = format!("{declared:?} is below {ancestor}, which is an output file too");
             return Err(Invalid::new("output_files", what));
         }
     }
@@ -326,8 +327,8 @@ mod tests {
     #[test]
     fn working_directory_is_normalised() {
         let with = |path: &str| reapi::Command { working_directory: path.into(), ..valid() };
-        for (given, plain) in [(".", ""), ("./", ""), ("./out/./a/", "out/a"), (".a", ".a")] {
-            assert_eq!(Command::parse(with(given)).unwrap().working_directory.as_str(), plain);
+        for (sent, plain) in [(".", ""), ("./", ""), ("./out/./a/", "out/a"), (".a", ".a")] {
+            assert_eq!(Command::parse(with(sent)).unwrap().working_directory.as_str(), plain);
         }
         for bad in ["/", "/a", "a/../b"] {
             assert_eq!(field(with(bad)), "command.working_directory");

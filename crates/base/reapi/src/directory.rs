@@ -13,11 +13,11 @@ use crate::{
 /// One directory of a file tree. Names are unique within it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Directory {
-    /// The files.
+    /// The regular files, in the order of the message until [`Directory::sort`] is called.
     pub files: Vec<FileNode>,
-    /// The subdirectories.
+    /// The direct subdirectories, by digest; their content is in separate messages.
     pub directories: Vec<DirectoryNode>,
-    /// The symbolic links.
+    /// The symbolic links, whose targets are not resolved.
     pub symlinks: Vec<SymlinkNode>,
     /// Properties of the directory itself.
     pub properties: NodeProperties,
@@ -26,20 +26,20 @@ pub struct Directory {
 /// A file of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileNode {
-    /// Its name.
+    /// One path segment, unique among the entries of the parent directory.
     pub name: FileName,
     /// The digest of its content.
     pub digest: Digest,
-    /// Whether it can be executed.
+    /// Whether the file has the executable bit.
     pub is_executable: bool,
-    /// Its properties.
+    /// The mode and modification time, if the message sets them.
     pub properties: NodeProperties,
 }
 
 /// A subdirectory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryNode {
-    /// Its name.
+    /// One path segment, unique among the entries of the parent directory.
     pub name: FileName,
     /// The digest of its encoded [`Directory`].
     pub digest: Digest,
@@ -48,11 +48,11 @@ pub struct DirectoryNode {
 /// A symbolic link of a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SymlinkNode {
-    /// Its name.
+    /// One path segment, unique among the entries of the parent directory.
     pub name: FileName,
     /// The link target. May be absolute or dangling, but is never empty.
     pub target: String,
-    /// Its properties.
+    /// The mode and modification time, if the message sets them.
     pub properties: NodeProperties,
 }
 

@@ -1,4 +1,5 @@
-//! The error type of this crate's parsers.
+//! [`Invalid`]: the error of this crate's parsers, which names the field of the message that is
+//! wrong.
 
 /// A validation error: the invalid field and the reason.
 ///

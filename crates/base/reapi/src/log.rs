@@ -82,9 +82,9 @@ impl fmt::Display for LogId {
 /// The name for reading a log: `{instance}/logstreams/{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LogResource {
-    /// The instance.
+    /// The segments before `logstreams`; empty for the default instance.
     pub instance: InstanceName,
-    /// The log.
+    /// The segment after `logstreams`.
     pub id: LogId,
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for LogResource {
 /// The name for writing a log: `{instance}/logstreams/{id}/{token}`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LogWriteResource {
-    /// The log.
+    /// The name under which the same log is read.
     pub log: LogResource,
     /// The secret that grants write access.
     pub token: u128,
@@ -120,13 +120,13 @@ impl fmt::Debug for LogWriteResource {
 }
 
 /// A parsed log resource name.
-pub(crate) enum Name {
+pub(crate) enum LogName {
     Read(LogResource),
     Write(LogWriteResource),
 }
 
 /// Parses a log resource name. Returns `None` if the segments do not have that shape.
-pub(crate) fn parse(segments: &[&str]) -> Option<Result<Name, String>> {
+pub(crate) fn parse(segments: &[&str]) -> Option<Result<LogName, String>> {
     let at = segments.iter().rposition(|segment| *segment == SEGMENT)?;
     let instance = segments[..at].join("/");
     let rest = &segments[at + 1..];
@@ -143,9 +143,9 @@ pub(crate) fn parse(segments: &[&str]) -> Option<Result<Name, String>> {
         return Some(Err("has no log id after logstreams".into()));
     };
     let log = LogResource { instance, id };
-    let Some(token) = token else { return Some(Ok(Name::Read(log))) };
+    let Some(token) = token else { return Some(Ok(LogName::Read(log))) };
     Some(match hex(token, 32) {
-        Some(token) => Ok(Name::Write(LogWriteResource { log, token })),
+        Some(token) => Ok(LogName::Write(LogWriteResource { log, token })),
         None => Err("has no token after the log id".into()),
     })
 }

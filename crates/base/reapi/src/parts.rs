@@ -1,5 +1,8 @@
 //! Counts the parts (repeated elements and nested messages) of a protobuf message before decoding.
 //!
+//! prost cannot limit what it allocates, so this walks the fields with prost's own primitives,
+//! without decoding them.
+//!
 //! An empty part takes 2 bytes on the wire and up to 200 once decoded, so a small message could
 //! allocate 100 times its size. This crate's decoders and the gRPC services therefore check the
 //! count first.
@@ -84,48 +87,48 @@ pub fn check_request(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
     check(shape, message, MAX_CALLED)
 }
 
-fn check(shape: &Shape, message: &[u8], most: usize) -> Result<(), Invalid> {
-    let most = most.min(BASE_ALLOWANCE + message.len() / MIN_PART_BYTES);
-    let mut left = most;
-    match count(shape, message, &mut left) {
-        Counted::TooMany => {
-            Err(Invalid::new("message", format!("has more than {most} parts, many of them empty")))
+fn check(shape: &Shape, message: &[u8], limit: usize) -> Result<(), Invalid> {
+    let limit = limit.min(BASE_ALLOWANCE + message.len() / MIN_PART_BYTES);
+    let mut remaining = limit;
+    match count(shape, message, &mut remaining) {
+        CountResult::TooMany => {
+            Err(Invalid::new("message", format!("has more than {limit} parts, many of them empty")))
         }
-        Counted::All | Counted::Malformed => Ok(()),
+        CountResult::All | CountResult::Malformed => Ok(()),
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Counted {
+enum CountResult {
     All,
     TooMany,
     /// The decoder will stop at the same position and report the error.
     Malformed,
 }
 
-fn count(shape: &Shape, mut rest: &[u8], left: &mut usize) -> Counted {
+fn count(shape: &Shape, mut rest: &[u8], remaining: &mut usize) -> CountResult {
     while !rest.is_empty() {
-        let Ok((number, wire_type)) = decode_key(&mut rest) else { return Counted::Malformed };
+        let Ok((number, wire_type)) = decode_key(&mut rest) else { return CountResult::Malformed };
         let nested = shape.0.iter().find(|(field, _)| *field == number);
         let Some((_, nested)) = nested.filter(|_| wire_type == WireType::LengthDelimited) else {
             match skip_field(wire_type, number, &mut rest, DecodeContext::default()) {
                 Ok(()) => continue,
-                Err(_) => return Counted::Malformed,
+                Err(_) => return CountResult::Malformed,
             }
         };
         let len = decode_varint(&mut rest).ok().and_then(|len| usize::try_from(len).ok());
         let Some((part, after)) = len.and_then(|len| rest.split_at_checked(len)) else {
-            return Counted::Malformed;
+            return CountResult::Malformed;
         };
         rest = after;
-        let Some(fewer) = left.checked_sub(1) else { return Counted::TooMany };
-        *left = fewer;
-        match count(nested, part, left) {
-            Counted::All => {}
+        let Some(fewer) = remaining.checked_sub(1) else { return CountResult::TooMany };
+        *remaining = fewer;
+        match count(nested, part, remaining) {
+            CountResult::All => {}
             ended => return ended,
         }
     }
-    Counted::All
+    CountResult::All
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ impl FileName {
         Ok(Self(name.into()))
     }
 
-    /// The name.
+    /// The name, exactly as it was validated.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -86,7 +86,7 @@ impl OutputPath {
         Self::new(&segments.join("/"))
     }
 
-    /// The path.
+    /// The segments joined by slashes; empty for the base directory.
     pub fn as_str(&self) -> &str {
         &self.0
     }

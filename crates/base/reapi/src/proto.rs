@@ -1,4 +1,5 @@
-//! Generated types, under short names.
+//! The generated protobuf and gRPC types of the Remote Execution API and of the Google APIs that it
+//! uses, under short names.
 
 pub use bazel_remote_apis::{
     build::bazel::{

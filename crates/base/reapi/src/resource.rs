@@ -23,11 +23,11 @@ pub enum Compressor {
 /// `{instance}/compressed-blobs/zstd/{function/}{hash}/{size}`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BlobResource {
-    /// The instance.
+    /// The segments before the first keyword; empty for the default instance.
     pub instance: InstanceName,
     /// The encoding on the wire.
     pub compressor: Compressor,
-    /// The blob.
+    /// The digest of the uncompressed blob, whatever the compressor.
     pub digest: Digest,
 }
 
@@ -79,8 +79,8 @@ fn parse(name: &str) -> Result<Resource, String> {
     let keyword = |segment: &&str| matches!(*segment, "uploads" | "blobs" | "compressed-blobs");
     let Some(at) = segments.iter().position(keyword) else {
         return match log::parse(&segments) {
-            Some(Ok(log::Name::Read(log))) => Ok(Resource::Log(log)),
-            Some(Ok(log::Name::Write(log))) => Ok(Resource::LogWrite(log)),
+            Some(Ok(log::LogName::Read(log))) => Ok(Resource::Log(log)),
+            Some(Ok(log::LogName::Write(log))) => Ok(Resource::LogWrite(log)),
             Some(Err(what)) => Err(what),
             None => Err("has neither blobs, uploads nor logstreams in it".into()),
         };

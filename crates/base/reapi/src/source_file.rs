@@ -24,11 +24,12 @@ impl Command {
         let output = file_name(outputs().min()?);
         // A shell gets its whole script as one argument.
         let words = self.arguments.iter().flat_map(|argument| argument.split([' ', '\n', ';']));
-        let sources: Vec<_> = words.filter_map(Source::parse).collect();
-        let is_input = |source: &&Source<'_>| outputs().all(|output| output != source.path);
-        let found = sources.iter().find(|source| source.names(output)).filter(is_input)?;
-        let is_sibling = |other: &Source<'_>| {
-            other.path != found.path && (other.extension == found.extension || other.names(output))
+        let sources: Vec<_> = words.filter_map(SourcePath::parse).collect();
+        let is_input = |source: &&SourcePath<'_>| outputs().all(|output| output != source.path);
+        let found = sources.iter().find(|source| source.is_stem_of(output)).filter(is_input)?;
+        let is_sibling = |other: &SourcePath<'_>| {
+            other.path != found.path
+                && (other.extension == found.extension || other.is_stem_of(output))
         };
         // The tail of a path with spaces would pass for a whole path.
         let has_spaces = outputs().any(|output| output.contains(' '));
@@ -36,13 +37,13 @@ impl Command {
     }
 }
 
-struct Source<'a> {
+struct SourcePath<'a> {
     path: &'a str,
     stem: &'a str,
     extension: &'a str,
 }
 
-impl<'a> Source<'a> {
+impl<'a> SourcePath<'a> {
     fn parse(path: &'a str) -> Option<Self> {
         let (stem, extension) = file_name(path).rsplit_once('.')?;
         let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+~".contains(letter);
@@ -53,7 +54,7 @@ impl<'a> Source<'a> {
         is_source.then_some(Self { path, stem, extension })
     }
 
-    fn names(&self, output: &str) -> bool {
+    fn is_stem_of(&self, output: &str) -> bool {
         output.strip_prefix(self.stem).is_some_and(|rest| rest.starts_with('.'))
     }
 }

@@ -111,8 +111,8 @@ pub fn missing(digests: &[Digest]) -> rpc::Status {
     missing_at_most(digests, usize::MAX)
 }
 
-/// Like [`missing`], but lists at most `most` blobs in the details.
-pub fn missing_at_most(digests: &[Digest], most: usize) -> rpc::Status {
+/// Like [`missing`], but lists at most `limit` blobs in the details.
+pub fn missing_at_most(digests: &[Digest], limit: usize) -> rpc::Status {
     let mut digests = digests.to_vec();
     digests.sort();
     digests.dedup();
@@ -123,7 +123,7 @@ pub fn missing_at_most(digests: &[Digest], most: usize) -> rpc::Status {
         more => format!(" and {more} more"),
     };
     let message = format!("required blobs are missing: {}{more}", first.join(", "));
-    let violations = digests.iter().take(most).map(|digest| PreconditionViolation {
+    let violations = digests.iter().take(limit).map(|digest| PreconditionViolation {
         r#type: "MISSING".into(),
         subject: missing_subject(*digest),
         description: String::new(),

@@ -17,7 +17,7 @@ use thiserror::Error;
 pub enum SockAddr {
     /// An IPv4 address in its network.
     V4 {
-        /// The address.
+        /// The host's address, not masked by the prefix.
         ip: Ipv4Addr,
         /// Length of the network's prefix in bits, 0 to 32.
         prefix: u8,
@@ -26,7 +26,7 @@ pub enum SockAddr {
     },
     /// An IPv6 address in its network.
     V6 {
-        /// The address.
+        /// The host's address, not masked by the prefix.
         ip: Ipv6Addr,
         /// Length of the network's prefix in bits, 0 to 128.
         prefix: u8,
@@ -35,7 +35,7 @@ pub enum SockAddr {
     },
     /// A Unix socket.
     Unix {
-        /// Its path.
+        /// The socket's path in the file system.
         path: String,
     },
 }
@@ -57,19 +57,19 @@ pub enum MathError {
     /// `address` and `network` need a signed value.
     #[error("operation {operation:?} needs a sign before its value (+1, -1), got {value:?}")]
     Sign {
-        /// The operation.
+        /// The first argument of `math`, in lowercase.
         operation: String,
-        /// Its value.
+        /// The second argument of `math`, as written.
         value: String,
     },
     /// The value is not a number, or is out of range for the address.
     #[error("invalid value {value:?} for operation {operation:?} on {kind} addresses")]
     Value {
-        /// The operation.
+        /// The first argument of `math`, in lowercase.
         operation: String,
-        /// Its value.
+        /// The second argument of `math`, as written.
         value: String,
-        /// Type of the address.
+        /// `IPv4`, `IPv6` or `UNIX`.
         kind: &'static str,
     },
 }
@@ -378,8 +378,8 @@ impl FromStr for SockAddr {
             None => ip.parse::<Ipv4Addr>().ok().map(IpAddr::from),
         };
         let mut address = Self::of_ip(ip.ok_or_else(refused)?, 128);
-        if let Self::V4 { port: place, .. } | Self::V6 { port: place, .. } = &mut address {
-            *place = port;
+        if let Self::V4 { port: own_port, .. } | Self::V6 { port: own_port, .. } = &mut address {
+            *own_port = port;
         }
         Ok(address)
     }
@@ -416,8 +416,11 @@ fn math_v4(operation: &str, ip: Ipv4Addr, prefix: u8, number: i64) -> Option<Soc
     let bits = ip.to_bits();
     let mask = mask_v4(prefix);
     if operation == "mask" {
-        let kept = u8::try_from(number).ok().filter(|kept| *kept <= 32)?;
-        return Some(SockAddr::v4(Ipv4Addr::from_bits(bits & mask_v4(kept)), kept.min(prefix)));
+        let mask_bits = u8::try_from(number).ok().filter(|mask_bits| *mask_bits <= 32)?;
+        return Some(SockAddr::v4(
+            Ipv4Addr::from_bits(bits & mask_v4(mask_bits)),
+            mask_bits.min(prefix),
+        ));
     }
     if !(-(1i64 << 32)..1i64 << 32).contains(&number) {
         return None;
@@ -437,8 +440,11 @@ fn math_v6(operation: &str, ip: Ipv6Addr, prefix: u8, number: i64) -> Option<Soc
     let bits = ip.to_bits();
     let mask = mask_v6(prefix);
     if operation == "mask" {
-        let kept = u8::try_from(number).ok().filter(|kept| *kept <= 128)?;
-        return Some(SockAddr::v6(Ipv6Addr::from_bits(bits & mask_v6(kept)), kept.min(prefix)));
+        let mask_bits = u8::try_from(number).ok().filter(|mask_bits| *mask_bits <= 128)?;
+        return Some(SockAddr::v6(
+            Ipv6Addr::from_bits(bits & mask_v6(mask_bits)),
+            mask_bits.min(prefix),
+        ));
     }
     let distance = u128::from(number.unsigned_abs());
     let bits = match (operation, number >= 0) {

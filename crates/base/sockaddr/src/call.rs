@@ -1,5 +1,5 @@
-//! Implements the built-in functions, except the short-circuiting `and` and `or`. They are pure and
-//! never panic.
+//! The built-in functions of go-sockaddr templates, which `eval.rs` calls, except the
+//! short-circuiting `and` and `or`. They are pure and never panic.
 
 use std::cmp::Ordering;
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ pub(crate) fn call(
 
 fn evaluate(function: Function, args: Arguments<'_>, host: &Interfaces) -> Result<Value, String> {
     match function {
-        Function::GetAllInterfaces => Ok(Value::Entries(host.addresses().into())),
+        Function::GetAllInterfaces => Ok(Value::InterfaceAddresses(host.addresses().into())),
         Function::GetDefaultInterfaces => Ok(Value::entries(select::default_interfaces(host))),
         Function::GetPrivateInterfaces => {
             Ok(Value::entries(select::forwardable_interfaces(host, true)))
@@ -52,11 +52,11 @@ fn evaluate(function: Function, args: Arguments<'_>, host: &Interfaces) -> Resul
             let entries = args.entries(1)?;
             let limit = usize::try_from(args.integer(0)?)
                 .map_err(|_| "the limit is negative".to_owned())?;
-            Ok(Value::Entries(entries[..limit.min(entries.len())].into()))
+            Ok(Value::InterfaceAddresses(entries[..limit.min(entries.len())].into()))
         }
         Function::Offset => {
             let entries = args.entries(1)?;
-            Ok(Value::Entries(select::offset(args.integer(0)?, entries)?.into()))
+            Ok(Value::InterfaceAddresses(select::offset(args.integer(0)?, entries)?.into()))
         }
         Function::Unique => select::unique(args.string(0)?, args.entries(1)?).map(Value::entries),
         Function::Math => {
@@ -117,7 +117,7 @@ impl<'a> Arguments<'a> {
 
     fn entries(self, index: usize) -> Result<&'a [InterfaceAddress], String> {
         match self.get(index)? {
-            Value::Entries(entries) => Ok(entries),
+            Value::InterfaceAddresses(entries) => Ok(entries),
             _ => self.type_error(index, "a list of interface addresses"),
         }
     }
@@ -147,8 +147,8 @@ fn ips(entries: &[InterfaceAddress]) -> Value {
 fn attr(args: Arguments<'_>) -> Result<Value, String> {
     let name = args.string(0)?;
     match args.get(1)? {
-        Value::Entry(entry) => attribute_of(entry, name),
-        Value::Entries(entries) => {
+        Value::InterfaceAddress(entry) => attribute_of(entry, name),
+        Value::InterfaceAddresses(entries) => {
             entries.first().map_or(Ok(Value::text("")), |entry| attribute_of(entry, name))
         }
         _ => args.type_error(1, "an interface address or a list of them"),
@@ -171,7 +171,7 @@ fn equal(args: Arguments<'_>) -> Result<bool, String> {
     let first = args.get(0)?;
     let mut any = false;
     for other in args.0.iter().skip(1) {
-        let lists = |value| matches!(value, &Value::Entries(_) | &Value::Octets(_));
+        let lists = |value| matches!(value, &Value::InterfaceAddresses(_) | &Value::Octets(_));
         let same_kind = std::mem::discriminant(first) == std::mem::discriminant(other);
         let nil = *first == Value::Nil || *other == Value::Nil;
         if lists(first) || lists(other) || !(same_kind || nil) {
@@ -196,7 +196,7 @@ fn order(args: Arguments<'_>) -> Result<Ordering, String> {
 fn len(value: &Value) -> Result<usize, String> {
     match value {
         Value::Str(text) => Ok(text.len()),
-        Value::Entries(entries) => Ok(entries.len()),
+        Value::InterfaceAddresses(entries) => Ok(entries.len()),
         Value::Octets(octets) => Ok(octets.len()),
         other => Err(format!("{} has no length", other.kind())),
     }
@@ -205,14 +205,14 @@ fn len(value: &Value) -> Result<usize, String> {
 /// The `index` function. Indexing a string yields a byte.
 fn index(args: Arguments<'_>) -> Result<Value, String> {
     let mut value = args.get(0)?.clone();
-    for place in 1..args.0.len() {
+    for position in 1..args.0.len() {
         let count = len(&value).map_err(|_| format!("{} has no items", value.kind()))?;
-        let at = usize::try_from(args.integer(place)?).ok().filter(|at| *at < count);
+        let at = usize::try_from(args.integer(position)?).ok().filter(|at| *at < count);
         let Some(at) = at else {
-            return Err(format!("index {} is out of a range of {count}", args.get(place)?));
+            return Err(format!("index {} is out of a range of {count}", args.get(position)?));
         };
         value = match &value {
-            Value::Entries(entries) => Value::Entry(entries[at].clone()),
+            Value::InterfaceAddresses(entries) => Value::InterfaceAddress(entries[at].clone()),
             Value::Octets(octets) => Value::Int(octets[at].into()),
             Value::Str(text) => Value::Int(text.as_bytes()[at].into()),
             other => return Err(format!("{} has no items", other.kind())),
@@ -225,10 +225,10 @@ fn index(args: Arguments<'_>) -> Result<Value, String> {
 fn slice(args: Arguments<'_>) -> Result<Value, String> {
     let value = args.get(0)?;
     let count = len(value)?;
-    let bound = |place: usize, default: usize| match args.0.get(place) {
+    let bound = |position: usize, default: usize| match args.0.get(position) {
         None => Ok(default),
         Some(_) => {
-            let bound = args.integer(place)?;
+            let bound = args.integer(position)?;
             let fits = usize::try_from(bound).ok().filter(|bound| *bound <= count);
             fits.ok_or_else(|| format!("{bound} is out of a range of {count}"))
         }
@@ -240,7 +240,9 @@ fn slice(args: Arguments<'_>) -> Result<Value, String> {
         return Err(format!("invalid range {start} to {end}"));
     }
     match value {
-        Value::Entries(entries) => Ok(Value::Entries(entries[start..end].into())),
+        Value::InterfaceAddresses(entries) => {
+            Ok(Value::InterfaceAddresses(entries[start..end].into()))
+        }
         Value::Octets(octets) => Ok(Value::Octets(octets[start..end].into())),
         Value::Str(_) if args.0.len() > 3 => Err("a string takes two bounds at most".to_owned()),
         Value::Str(text) => text

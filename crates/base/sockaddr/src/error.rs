@@ -1,4 +1,4 @@
-//! Template errors and their positions.
+//! The errors of parsing and evaluating a go-sockaddr template, with their positions in its text.
 
 use std::fmt;
 
@@ -10,9 +10,9 @@ pub const MAX_TEMPLATE_BYTES: usize = 16 << 10;
 /// A place in a template. Lines and columns count from 1, columns in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// Line.
+    /// The line, from 1.
     pub line: usize,
-    /// Column.
+    /// The column in characters, from 1.
     pub column: usize,
 }
 
@@ -44,7 +44,7 @@ pub enum ParseError {
     /// Longer than [`MAX_TEMPLATE_BYTES`].
     #[error("template of {bytes} bytes is longer than {MAX_TEMPLATE_BYTES} bytes")]
     TooLong {
-        /// Its length.
+        /// The length of the refused template.
         bytes: usize,
     },
     /// A syntax error.
@@ -52,7 +52,7 @@ pub enum ParseError {
     Syntax {
         /// The position of the error.
         position: Position,
-        /// The cause.
+        /// What is wrong, as a phrase for the user.
         what: String,
     },
 }
@@ -65,7 +65,7 @@ pub enum EvalError {
     Invalid {
         /// The position of the error.
         position: Position,
-        /// The cause.
+        /// What is wrong, as a phrase for the user.
         what: String,
     },
     /// The template exceeded the step or nesting limit.
@@ -89,26 +89,26 @@ pub enum Error {
 
 /// An error at a byte offset, not yet converted to line and column.
 #[derive(Clone, Debug)]
-pub(crate) struct Fault {
+pub(crate) struct OffsetError {
     pub(crate) at: usize,
-    pub(crate) what: Problem,
+    pub(crate) what: ErrorCause,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Problem {
+pub(crate) enum ErrorCause {
     Invalid(String),
     TooMuch,
 }
 
-impl Fault {
+impl OffsetError {
     pub(crate) fn new(at: usize, what: impl Into<String>) -> Self {
-        Self { at, what: Problem::Invalid(what.into()) }
+        Self { at, what: ErrorCause::Invalid(what.into()) }
     }
 
     pub(crate) fn into_parse_error(self, text: &str) -> ParseError {
         let what = match self.what {
-            Problem::Invalid(what) => what,
-            Problem::TooMuch => "too much".to_owned(),
+            ErrorCause::Invalid(what) => what,
+            ErrorCause::TooMuch => "too much".to_owned(),
         };
         ParseError::Syntax { position: Position::of(text, self.at), what }
     }
@@ -116,8 +116,8 @@ impl Fault {
     pub(crate) fn into_eval_error(self, text: &str) -> EvalError {
         let position = Position::of(text, self.at);
         match self.what {
-            Problem::Invalid(what) => EvalError::Invalid { position, what },
-            Problem::TooMuch => EvalError::TooMuch { position },
+            ErrorCause::Invalid(what) => EvalError::Invalid { position, what },
+            ErrorCause::TooMuch => EvalError::TooMuch { position },
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Evaluates a syntax tree to text.
+//! Evaluates the syntax tree of a go-sockaddr template to text. As in Go's text/template, `dot` is
+//! the current value, written `.` in a template.
 //!
 //! The result depends only on the interface snapshot. [`BUDGET`] limits work and output, and
 //! [`MAX_DEPTH`] limits recursion.
@@ -6,12 +7,12 @@
 use std::sync::Arc;
 
 use crate::call::call;
-use crate::error::{Fault, Problem};
+use crate::error::{ErrorCause, OffsetError};
 use crate::function::Function;
 use crate::interfaces::Interfaces;
 use crate::parse::Parsed;
-use crate::tree::{Base, Branch, Command, Node, Operand, Pipeline};
-use crate::value::{ENTRY_WEIGHT, Value, length};
+use crate::syntax::{Base, Branch, Command, Node, Operand, Pipeline};
+use crate::value::{ADDRESS_WEIGHT, Value, length};
 
 /// The step limit of an evaluation. A step is roughly one byte read or written.
 const BUDGET: u64 = 10_000_000;
@@ -19,8 +20,8 @@ const BUDGET: u64 = 10_000_000;
 /// How deep templates, blocks and parentheses may nest while they are evaluated.
 const MAX_DEPTH: u32 = 150;
 
-pub(crate) fn evaluate(parsed: &Parsed, host: &Interfaces) -> Result<String, Fault> {
-    let dot = Value::Entries(host.addresses().into());
+pub(crate) fn evaluate(parsed: &Parsed, host: &Interfaces) -> Result<String, OffsetError> {
+    let dot = Value::InterfaceAddresses(host.addresses().into());
     let mut evaluator = Evaluator {
         parsed,
         host,
@@ -55,31 +56,31 @@ struct Evaluator<'t> {
 }
 
 impl<'t> Evaluator<'t> {
-    fn charge(&mut self, steps: u64) -> Result<(), Fault> {
+    fn charge(&mut self, steps: u64) -> Result<(), OffsetError> {
         match self.steps_left.checked_sub(steps) {
             Some(steps_left) => {
                 self.steps_left = steps_left;
                 Ok(())
             }
-            None => Err(Fault { at: self.at, what: Problem::TooMuch }),
+            None => Err(OffsetError { at: self.at, what: ErrorCause::TooMuch }),
         }
     }
 
-    fn descend(&mut self) -> Result<(), Fault> {
+    fn descend(&mut self) -> Result<(), OffsetError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(Fault { at: self.at, what: Problem::TooMuch });
+            return Err(OffsetError { at: self.at, what: ErrorCause::TooMuch });
         }
         Ok(())
     }
 
-    fn print(&mut self, text: &str) -> Result<(), Fault> {
+    fn print(&mut self, text: &str) -> Result<(), OffsetError> {
         self.charge(text.len() as u64)?;
         self.output.push_str(text);
         Ok(())
     }
 
-    fn walk(&mut self, dot: &Value, nodes: &'t [Node]) -> Result<Flow, Fault> {
+    fn walk(&mut self, dot: &Value, nodes: &'t [Node]) -> Result<Flow, OffsetError> {
         self.descend()?;
         let scope = self.variables.len();
         let mut flow = Flow::Next;
@@ -106,7 +107,7 @@ impl<'t> Evaluator<'t> {
         Ok(flow)
     }
 
-    fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<(), Fault> {
+    fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<(), OffsetError> {
         let value = self.pipeline(dot, pipeline)?;
         if !pipeline.variables.is_empty() {
             return Ok(());
@@ -118,7 +119,12 @@ impl<'t> Evaluator<'t> {
         }
     }
 
-    fn condition(&mut self, dot: &Value, branch: &'t Branch, with: bool) -> Result<Flow, Fault> {
+    fn condition(
+        &mut self,
+        dot: &Value,
+        branch: &'t Branch,
+        with: bool,
+    ) -> Result<Flow, OffsetError> {
         let scope = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         let flow = if value.is_true() {
@@ -130,22 +136,23 @@ impl<'t> Evaluator<'t> {
         Ok(flow)
     }
 
-    fn range(&mut self, dot: &Value, branch: &'t Branch) -> Result<(), Fault> {
+    fn range(&mut self, dot: &Value, branch: &'t Branch) -> Result<(), OffsetError> {
         let scope = self.variables.len();
         // Range variables bind to the items, so skip the pipeline's own assignment.
         let whole = self.commands(dot, &branch.pipeline)?;
         let items: Box<dyn Iterator<Item = Value>> = match whole {
             Value::Nil => Box::new(std::iter::empty()),
             Value::Int(count) => Box::new((0..count).map(Value::Int)),
-            Value::Entries(entries) => {
-                Box::new((0..entries.len()).map(move |index| Value::Entry(entries[index].clone())))
-            }
+            Value::InterfaceAddresses(entries) => Box::new(
+                (0..entries.len())
+                    .map(move |index| Value::InterfaceAddress(entries[index].clone())),
+            ),
             Value::Octets(octets) => {
                 Box::new((0..octets.len()).map(move |index| Value::Int(octets[index].into())))
             }
             other => {
                 let what = format!("cannot range over {}", other.kind());
-                return Err(Fault::new(branch.pipeline.at, what));
+                return Err(OffsetError::new(branch.pipeline.at, what));
             }
         };
         let mut count = 0;
@@ -183,11 +190,11 @@ impl<'t> Evaluator<'t> {
         at: usize,
         name: &str,
         data: Option<&'t Pipeline>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), OffsetError> {
         let data = data.map_or(Ok(Value::Nil), |pipeline| self.pipeline(dot, pipeline))?;
         self.at = at;
         let Some(body) = self.parsed.defined.get(name) else {
-            return Err(Fault::new(at, format!("template {name:?} is not defined")));
+            return Err(OffsetError::new(at, format!("template {name:?} is not defined")));
         };
         let outer = std::mem::replace(&mut self.variables, vec![("$", data.clone())]);
         self.walk(&data, body)?;
@@ -196,15 +203,15 @@ impl<'t> Evaluator<'t> {
     }
 
     fn set(&mut self, name: &'t str, value: Value, declares: bool) {
-        let place = self.variables.iter_mut().rev().find(|(known, _)| *known == name);
-        match place {
-            Some((_, place)) if !declares => *place = value,
+        let variable = self.variables.iter_mut().rev().find(|(known, _)| *known == name);
+        match variable {
+            Some((_, variable)) if !declares => *variable = value,
             _ => self.variables.push((name, value)),
         }
     }
 
     /// Evaluates a pipeline and assigns the value to its variable, if any.
-    fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<Value, Fault> {
+    fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<Value, OffsetError> {
         let value = self.commands(dot, pipeline)?;
         if let Some(name) = pipeline.variables.first() {
             self.set(name, value.clone(), pipeline.declares);
@@ -212,7 +219,7 @@ impl<'t> Evaluator<'t> {
         Ok(value)
     }
 
-    fn commands(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<Value, Fault> {
+    fn commands(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<Value, OffsetError> {
         self.descend()?;
         let mut piped = None;
         for command in &pipeline.commands {
@@ -227,7 +234,7 @@ impl<'t> Evaluator<'t> {
         dot: &Value,
         command: &'t Command,
         piped: Option<Value>,
-    ) -> Result<Value, Fault> {
+    ) -> Result<Value, OffsetError> {
         let first = &command.first;
         self.at = first.at;
         self.charge(1)?;
@@ -242,9 +249,10 @@ impl<'t> Evaluator<'t> {
             // Arguments belong to the last of several fields.
             (_, Some((last, inner))) => {
                 let base = self.base(dot, first)?;
-                let owner = members(base, inner).map_err(|what| Fault::new(first.at, what))?;
+                let owner =
+                    members(base, inner).map_err(|what| OffsetError::new(first.at, what))?;
                 let arguments = self.arguments(dot, command, piped)?;
-                owner.member(last, &arguments).map_err(|what| Fault::new(first.at, what))
+                owner.member(last, &arguments).map_err(|what| OffsetError::new(first.at, what))
             }
             _ => self.operand(dot, first),
         }
@@ -255,7 +263,7 @@ impl<'t> Evaluator<'t> {
         dot: &Value,
         command: &'t Command,
         piped: Option<Value>,
-    ) -> Result<Vec<Value>, Fault> {
+    ) -> Result<Vec<Value>, OffsetError> {
         let mut arguments = Vec::with_capacity(command.arguments.len() + 1);
         for argument in &command.arguments {
             self.charge(1)?;
@@ -265,10 +273,15 @@ impl<'t> Evaluator<'t> {
         Ok(arguments)
     }
 
-    fn function(&mut self, at: usize, function: Function, args: &[Value]) -> Result<Value, Fault> {
+    fn function(
+        &mut self,
+        at: usize,
+        function: Function,
+        args: &[Value],
+    ) -> Result<Value, OffsetError> {
         self.at = at;
         self.charge(cost(function, args, self.host))?;
-        let value = call(function, args, self.host).map_err(|what| Fault::new(at, what))?;
+        let value = call(function, args, self.host).map_err(|what| OffsetError::new(at, what))?;
         self.charge(value.weight())?;
         Ok(value)
     }
@@ -280,10 +293,10 @@ impl<'t> Evaluator<'t> {
         function: Function,
         command: &'t Command,
         piped: Option<Value>,
-    ) -> Result<Value, Fault> {
+    ) -> Result<Value, OffsetError> {
         let count = command.arguments.len() + usize::from(piped.is_some());
         let at = command.first.at;
-        function.check_count(count).map_err(|what| Fault::new(at, what))?;
+        function.check_count(count).map_err(|what| OffsetError::new(at, what))?;
         let mut value = Value::Nil;
         for argument in &command.arguments {
             value = self.operand(dot, argument)?;
@@ -294,12 +307,12 @@ impl<'t> Evaluator<'t> {
         Ok(piped.unwrap_or(value))
     }
 
-    fn operand(&mut self, dot: &Value, operand: &'t Operand) -> Result<Value, Fault> {
+    fn operand(&mut self, dot: &Value, operand: &'t Operand) -> Result<Value, OffsetError> {
         let base = self.base(dot, operand)?;
-        members(base, &operand.fields).map_err(|what| Fault::new(operand.at, what))
+        members(base, &operand.fields).map_err(|what| OffsetError::new(operand.at, what))
     }
 
-    fn base(&mut self, dot: &Value, operand: &'t Operand) -> Result<Value, Fault> {
+    fn base(&mut self, dot: &Value, operand: &'t Operand) -> Result<Value, OffsetError> {
         match &operand.base {
             Base::Dot => Ok(dot.clone()),
             Base::Nil => Ok(Value::Nil),
@@ -312,7 +325,8 @@ impl<'t> Evaluator<'t> {
             }
             Base::Variable(name) => {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let undefined = || Fault::new(operand.at, format!("undefined variable {name:?}"));
+                let undefined =
+                    || OffsetError::new(operand.at, format!("undefined variable {name:?}"));
                 found.map(|(_, value)| value.clone()).ok_or_else(undefined)
             }
             Base::Function(function) => self.function(operand.at, *function, &[]),
@@ -333,27 +347,26 @@ fn members(value: Value, fields: &[String]) -> Result<Value, String> {
 
 /// An upper bound on the steps of a call, excluding its result.
 fn cost(function: Function, arguments: &[Value], host: &Interfaces) -> u64 {
-    let given: u64 = arguments.iter().map(Value::weight).sum();
+    let argument_weight: u64 = arguments.iter().map(Value::weight).sum();
     let addresses = host.addresses().len() as u64;
     match function {
         // Quadratic in the worst case.
-        Function::Sort => given + (given / ENTRY_WEIGHT).pow(2) / 2,
+        Function::Sort => argument_weight + (argument_weight / ADDRESS_WEIGHT).pow(2) / 2,
         // Regular expressions are compiled.
-        Function::Include | Function::Exclude => given.saturating_mul(4) + 20_000,
+        Function::Include | Function::Exclude => argument_weight.saturating_mul(4) + 20_000,
         Function::GetInterfaceIp | Function::GetInterfaceIps => {
-            given + 20_000 + addresses * ENTRY_WEIGHT
+            argument_weight + 20_000 + addresses * ADDRESS_WEIGHT
         }
         // The separator is repeated.
         Function::Join => match arguments {
-            [_, separator, Value::Entries(entries)] => {
-                given.saturating_add(separator.weight().saturating_mul(entries.len() as u64))
-            }
-            _ => given,
+            [_, separator, Value::InterfaceAddresses(entries)] => argument_weight
+                .saturating_add(separator.weight().saturating_mul(entries.len() as u64)),
+            _ => argument_weight,
         },
         Function::Printf => {
-            given.saturating_mul(4).saturating_add(crate::format::padding(arguments))
+            argument_weight.saturating_mul(4).saturating_add(crate::format::padding(arguments))
         }
-        _ if arguments.is_empty() => addresses * ENTRY_WEIGHT,
-        _ => given.saturating_mul(4),
+        _ if arguments.is_empty() => addresses * ADDRESS_WEIGHT,
+        _ => argument_weight.saturating_mul(4),
     }
 }

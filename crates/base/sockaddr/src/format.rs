@@ -1,4 +1,4 @@
-//! Go-style formatting, and escaping for HTML, JavaScript and URLs.
+//! The `print`, `printf`, `html`, `js` and `urlquery` functions of Go's templates, for `call.rs`.
 //!
 //! Padding is bounded. A verb that does not fit its value is an error, whereas Go prints a marker
 //! into the output.
@@ -102,8 +102,8 @@ pub(crate) fn printf(format: &str, values: &[Value]) -> Result<String, String> {
     let mut values = values.iter();
     while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
-        let (verb, behind) = parse_verb(after, &mut values)?;
-        rest = behind;
+        let (verb, after_verb) = parse_verb(after, &mut values)?;
+        rest = after_verb;
         if verb.verb == '%' {
             text.push('%');
         } else {

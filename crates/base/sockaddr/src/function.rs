@@ -1,4 +1,5 @@
-//! The names and argument counts of the built-in functions. The parser rejects any other name.
+//! The names and argument counts of the built-in functions of go-sockaddr templates. The parser
+//! rejects any other name.
 
 /// A function of the language.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,16 +100,16 @@ impl Function {
 
     /// Checks the number of arguments.
     pub(crate) fn check_count(self, count: usize) -> Result<(), String> {
-        let Some((name, _, least, most)) = self.entry() else { return Ok(()) };
-        if (*least..=*most).contains(&count) {
+        let Some((name, _, min, max)) = self.entry() else { return Ok(()) };
+        if (*min..=*max).contains(&count) {
             return Ok(());
         }
-        let takes = match (least, most) {
+        let takes = match (min, max) {
             (0, 0) => "no arguments".to_owned(),
             (1, 1) => "1 argument".to_owned(),
-            (least, most) if least == most => format!("{least} arguments"),
-            (least, &usize::MAX) => format!("{least} arguments or more"),
-            (least, most) => format!("{least} to {most} arguments"),
+            (min, max) if min == max => format!("{min} arguments"),
+            (min, &usize::MAX) => format!("{min} arguments or more"),
+            (min, max) => format!("{min} to {max} arguments"),
         };
         Err(format!("{name} takes {takes}, got {count}"))
     }
@@ -119,7 +120,7 @@ impl Function {
 }
 
 /// Suggests a function for an unknown name: a case-insensitive match, or else a prefix match.
-pub(crate) fn nearest(name: &str) -> Option<&'static str> {
+pub(crate) fn similar_name(name: &str) -> Option<&'static str> {
     let lower = name.to_lowercase();
     let names = || FUNCTIONS.iter().map(|(known, ..)| *known);
     names().find(|known| known.to_lowercase() == lower).or_else(|| {

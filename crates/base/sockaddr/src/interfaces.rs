@@ -20,7 +20,7 @@ pub struct Interface {
     pub name: String,
     /// Hardware address, empty for none.
     pub hardware_address: Vec<u8>,
-    /// The interface flags.
+    /// The state and capabilities that the operating system reports.
     pub flags: Flags,
 }
 

@@ -1,10 +1,10 @@
-//! The lexer: splits a template into literal text and the tokens inside actions, each with its byte
-//! offset.
+//! The lexer of go-sockaddr templates. It splits the text into literal parts and the tokens inside
+//! actions (`{{ … }}`), each with its byte offset.
 //!
 //! As in Go's text/template, `{{-` and `-}}` (with a space on the inner side) trim white space,
 //! `{{/* */}}` is a comment, and actions may span lines.
 
-use crate::error::Fault;
+use crate::error::OffsetError;
 
 /// A token and the byte offset at which it starts.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +54,7 @@ pub(crate) enum Word {
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// Splits a whole template; the last token is [`TokenKind::End`].
-pub(crate) fn lex(text: &str) -> Result<Vec<Token>, Fault> {
+pub(crate) fn lex(text: &str) -> Result<Vec<Token>, OffsetError> {
     let mut lexer = Lexer { text, at: 0, tokens: Vec::new() };
     let mut trim = false;
     loop {
@@ -104,14 +104,14 @@ impl Lexer<'_> {
     }
 
     /// Skips a comment, if there is one, and returns whether to trim the text after it.
-    fn comment(&mut self, open_at: usize) -> Result<Option<bool>, Fault> {
+    fn comment(&mut self, open_at: usize) -> Result<Option<bool>, OffsetError> {
         // After a trim marker, one white space character precedes the comment.
         let after_marker = self.rest().strip_prefix(SPACE).filter(|_| self.at > open_at + 2);
         let Some(body) = after_marker.unwrap_or(self.rest()).strip_prefix("/*") else {
             return Ok(None);
         };
         let Some(end) = body.find("*/") else {
-            return Err(Fault::new(open_at, "unterminated comment: */ is missing"));
+            return Err(OffsetError::new(open_at, "unterminated comment: */ is missing"));
         };
         let after = &body[end + 2..];
         let trimmed = after.strip_prefix(SPACE).and_then(|rest| rest.strip_prefix("-}}"));
@@ -119,7 +119,7 @@ impl Lexer<'_> {
             (Some(rest), _) => (rest, false),
             (None, Some(rest)) => (rest, true),
             (None, None) => {
-                return Err(Fault::new(open_at, "a comment must be alone in its action"));
+                return Err(OffsetError::new(open_at, "a comment must be alone in its action"));
             }
         };
         self.at = self.text.len() - rest.len();
@@ -127,7 +127,7 @@ impl Lexer<'_> {
     }
 
     /// Reads tokens up to `}}` and returns whether to trim the text after it.
-    fn action(&mut self, open_at: usize) -> Result<bool, Fault> {
+    fn action(&mut self, open_at: usize) -> Result<bool, OffsetError> {
         self.tokens.push(Token { at: open_at, kind: TokenKind::Open });
         loop {
             let at = self.at;
@@ -144,7 +144,7 @@ impl Lexer<'_> {
                 self.at += spaces;
                 self.tokens.push(Token { at, kind: TokenKind::Space });
             } else if rest.is_empty() {
-                return Err(Fault::new(open_at, "unterminated action: }} is missing"));
+                return Err(OffsetError::new(open_at, "unterminated action: }} is missing"));
             } else {
                 let (word, length) = self.word()?;
                 self.at += length;
@@ -154,7 +154,7 @@ impl Lexer<'_> {
     }
 
     /// The word here and its length in bytes.
-    fn word(&self) -> Result<(Word, usize), Fault> {
+    fn word(&self) -> Result<(Word, usize), OffsetError> {
         let rest = self.rest();
         let second = rest[rest.chars().next().map_or(0, char::len_utf8)..].chars().next();
         let digit_next = second.is_some_and(|c| c.is_ascii_digit());
@@ -168,7 +168,7 @@ impl Lexer<'_> {
             Some('"') => self.quoted(),
             Some('`') => match rest[1..].find('`') {
                 Some(end) => Ok((Word::Str(rest[1..=end].replace('\r', "")), end + 2)),
-                None => Err(Fault::new(self.at, "unterminated raw string: ` is missing")),
+                None => Err(OffsetError::new(self.at, "unterminated raw string: ` is missing")),
             },
             Some('\'') => self.character(),
             Some('.') if !digit_next => {
@@ -186,8 +186,8 @@ impl Lexer<'_> {
                 let name = self.name_at(0);
                 self.terminated(Word::Name(name.to_owned()), name.len())
             }
-            Some(c) => Err(Fault::new(self.at, format!("unexpected character {c:?}"))),
-            None => Err(Fault::new(self.at, "unexpected end")),
+            Some(c) => Err(OffsetError::new(self.at, format!("unexpected character {c:?}"))),
+            None => Err(OffsetError::new(self.at, "unexpected end")),
         }
     }
 
@@ -198,17 +198,17 @@ impl Lexer<'_> {
     }
 
     /// Requires a delimiter after a name.
-    fn terminated(&self, word: Word, length: usize) -> Result<(Word, usize), Fault> {
+    fn terminated(&self, word: Word, length: usize) -> Result<(Word, usize), OffsetError> {
         let next = self.rest()[length..].chars().next();
         let ends = next.is_none_or(|c| SPACE.contains(&c) || ".,|:=()}".contains(c));
         if ends {
             return Ok((word, length));
         }
         let at = self.at + length;
-        Err(Fault::new(at, format!("unexpected {:?} after a name", next.unwrap_or_default())))
+        Err(OffsetError::new(at, format!("unexpected {:?} after a name", next.unwrap_or_default())))
     }
 
-    fn number(&self) -> Result<(Word, usize), Fault> {
+    fn number(&self) -> Result<(Word, usize), OffsetError> {
         let rest = self.rest();
         let mut previous = ' ';
         let end = rest.find(|c: char| {
@@ -220,18 +220,18 @@ impl Lexer<'_> {
         let text = &rest[..end.unwrap_or(rest.len())];
         match parse_number(text) {
             Some(word) => Ok((word, text.len())),
-            None => Err(Fault::new(self.at, format!("{text:?} is not a number"))),
+            None => Err(OffsetError::new(self.at, format!("{text:?} is not a number"))),
         }
     }
 
-    fn quoted(&self) -> Result<(Word, usize), Fault> {
+    fn quoted(&self) -> Result<(Word, usize), OffsetError> {
         let mut value = Vec::new();
         let mut at = 1;
         loop {
             let rest = &self.rest()[at..];
             match rest.chars().next() {
                 None | Some('\n') => {
-                    return Err(Fault::new(self.at, "unterminated string: \" is missing"));
+                    return Err(OffsetError::new(self.at, "unterminated string: \" is missing"));
                 }
                 Some('"') => break,
                 Some('\\') => at += self.escape(at, '"', &mut value)?,
@@ -243,13 +243,13 @@ impl Lexer<'_> {
         }
         match String::from_utf8(value) {
             Ok(value) => Ok((Word::Str(value), at + 1)),
-            Err(_) => Err(Fault::new(self.at, "string is not UTF-8")),
+            Err(_) => Err(OffsetError::new(self.at, "string is not UTF-8")),
         }
     }
 
     /// A character constant is a number.
-    fn character(&self) -> Result<(Word, usize), Fault> {
-        let broken = || Fault::new(self.at, "malformed character constant");
+    fn character(&self) -> Result<(Word, usize), OffsetError> {
+        let broken = || OffsetError::new(self.at, "malformed character constant");
         let mut value = Vec::new();
         let length = match self.rest()[1..].chars().next() {
             None | Some('\'' | '\n') => return Err(broken()),
@@ -272,9 +272,9 @@ impl Lexer<'_> {
 
     /// Appends the escape sequence at relative offset `at` to `value` and returns its source
     /// length.
-    fn escape(&self, at: usize, quote: char, value: &mut Vec<u8>) -> Result<usize, Fault> {
+    fn escape(&self, at: usize, quote: char, value: &mut Vec<u8>) -> Result<usize, OffsetError> {
         let rest = &self.rest()[at + 1..];
-        let unknown = || Fault::new(self.at + at, "unknown escape sequence");
+        let unknown = || OffsetError::new(self.at + at, "unknown escape sequence");
         let (digits, radix) = match rest.chars().next() {
             Some(c) if c == quote || c == '\\' => {
                 value.push(if c == '\\' {

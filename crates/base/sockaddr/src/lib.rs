@@ -36,9 +36,9 @@ mod parse;
 mod rfc;
 mod scope;
 mod select;
+mod syntax;
 #[cfg(test)]
 mod tests;
-mod tree;
 mod value;
 
 pub use address::{AddressError, MathError, SockAddr};
@@ -64,7 +64,7 @@ impl Template {
         let parsed = lex::lex(text).and_then(|tokens| parse::parse(&tokens));
         match parsed {
             Ok(parsed) => Ok(Self { text: text.to_owned(), parsed }),
-            Err(fault) => Err(fault.into_parse_error(text)),
+            Err(error) => Err(error.into_parse_error(text)),
         }
     }
 
@@ -73,12 +73,7 @@ impl Template {
     /// # Errors
     /// If an argument is invalid or evaluation exceeds its limits.
     pub fn evaluate(&self, interfaces: &Interfaces) -> Result<String, EvalError> {
-        eval::evaluate(&self.parsed, interfaces).map_err(|fault| fault.into_eval_error(&self.text))
-    }
-
-    /// The text that was parsed.
-    pub fn text(&self) -> &str {
-        &self.text
+        eval::evaluate(&self.parsed, interfaces).map_err(|error| error.into_eval_error(&self.text))
     }
 }
 

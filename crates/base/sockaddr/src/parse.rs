@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::Fault;
-use crate::function::{Function, nearest};
+use crate::error::OffsetError;
+use crate::function::{Function, similar_name};
 use crate::lex::{Token, TokenKind, Word};
-use crate::tree::{Base, Branch, Command, Node, Operand, Pipeline};
+use crate::syntax::{Base, Branch, Command, Node, Operand, Pipeline};
 
 /// How deep blocks and parentheses may nest.
 const MAX_NESTING: usize = 50;
@@ -20,7 +20,7 @@ pub(crate) struct Parsed {
     pub(crate) defined: BTreeMap<String, Vec<Node>>,
 }
 
-pub(crate) fn parse(tokens: &[Token]) -> Result<Parsed, Fault> {
+pub(crate) fn parse(tokens: &[Token]) -> Result<Parsed, OffsetError> {
     let mut parser = Parser {
         tokens,
         next: 0,
@@ -29,17 +29,17 @@ pub(crate) fn parse(tokens: &[Token]) -> Result<Parsed, Fault> {
         nesting: 0,
         in_range: 0,
     };
-    let (body, stop) = parser.nodes()?;
-    match stop {
-        Stop::EndOfText => Ok(Parsed { body, defined: parser.defined }),
-        Stop::End => Err(parser.fault("{{end}} without if, range, with, define or block")),
-        Stop::Else => Err(parser.fault("{{else}} without if, range or with")),
+    let (body, terminator) = parser.nodes()?;
+    match terminator {
+        Terminator::EndOfText => Ok(Parsed { body, defined: parser.defined }),
+        Terminator::End => Err(parser.error("{{end}} without if, range, with, define or block")),
+        Terminator::Else => Err(parser.error("{{else}} without if, range or with")),
     }
 }
 
 /// The terminator of a node list. For `else`, only the keyword has been consumed.
 #[derive(Clone, Copy, PartialEq)]
-enum Stop {
+enum Terminator {
     EndOfText,
     End,
     Else,
@@ -61,13 +61,13 @@ impl Parser<'_> {
     }
 
     /// An error at the previous token.
-    fn fault(&self, what: impl Into<String>) -> Fault {
+    fn error(&self, what: impl Into<String>) -> OffsetError {
         let token = self.tokens.get(self.next.saturating_sub(1));
-        Fault::new(token.map_or(0, |token| token.at), what)
+        OffsetError::new(token.map_or(0, |token| token.at), what)
     }
 
-    fn fault_here(&self, what: impl Into<String>) -> Fault {
-        Fault::new(self.at(), what)
+    fn error_here(&self, what: impl Into<String>) -> OffsetError {
+        OffsetError::new(self.at(), what)
     }
 
     fn peek(&self) -> &TokenKind {
@@ -100,10 +100,10 @@ impl Parser<'_> {
         found
     }
 
-    fn close(&mut self, what: &str) -> Result<(), Fault> {
+    fn close(&mut self, what: &str) -> Result<(), OffsetError> {
         self.skip_space();
         if *self.peek() != TokenKind::Close {
-            return Err(self.fault_here(format!("unexpected {} in {what}", self.describe())));
+            return Err(self.error_here(format!("unexpected {} in {what}", self.describe())));
         }
         self.next += 1;
         Ok(())
@@ -134,16 +134,16 @@ impl Parser<'_> {
         }
     }
 
-    fn nest(&mut self) -> Result<(), Fault> {
+    fn nest(&mut self) -> Result<(), OffsetError> {
         self.nesting += 1;
         if self.nesting > MAX_NESTING {
-            return Err(self.fault_here(format!("nested more than {MAX_NESTING} deep")));
+            return Err(self.error_here(format!("nested more than {MAX_NESTING} deep")));
         }
         Ok(())
     }
 
     /// Nodes up to an `end`, an `else` or the end of the text.
-    fn nodes(&mut self) -> Result<(Vec<Node>, Stop), Fault> {
+    fn nodes(&mut self) -> Result<(Vec<Node>, Terminator), OffsetError> {
         let mut nodes = Vec::new();
         loop {
             match self.peek() {
@@ -156,20 +156,20 @@ impl Parser<'_> {
                     self.skip_space();
                     if self.take_name("end") {
                         self.close("end")?;
-                        return Ok((nodes, Stop::End));
+                        return Ok((nodes, Terminator::End));
                     }
                     if self.take_name("else") {
-                        return Ok((nodes, Stop::Else));
+                        return Ok((nodes, Terminator::Else));
                     }
                     nodes.extend(self.action()?);
                 }
-                _ => return Ok((nodes, Stop::EndOfText)),
+                _ => return Ok((nodes, Terminator::EndOfText)),
             }
         }
     }
 
     /// An action that is neither `end` nor `else`.
-    fn action(&mut self) -> Result<Option<Node>, Fault> {
+    fn action(&mut self) -> Result<Option<Node>, OffsetError> {
         let at = self.at();
         let keyword = match self.peek_word() {
             Some(Word::Name(name)) => name.clone(),
@@ -192,7 +192,10 @@ impl Parser<'_> {
             "break" | "continue" => {
                 self.close(&keyword)?;
                 if self.in_range == 0 {
-                    return Err(Fault::new(at, format!("{{{{{keyword}}}}} outside of a range")));
+                    return Err(OffsetError::new(
+                        at,
+                        format!("{{{{{keyword}}}}} outside of a range"),
+                    ));
                 }
                 Ok(Some(if keyword == "break" { Node::Break } else { Node::Continue }))
             }
@@ -220,20 +223,20 @@ impl Parser<'_> {
         }
     }
 
-    fn template_name(&mut self, keyword: &str) -> Result<String, Fault> {
+    fn template_name(&mut self, keyword: &str) -> Result<String, OffsetError> {
         self.skip_space();
         let Some(Word::Str(name)) = self.peek_word() else {
             let what = format!("{keyword} needs a name in quotes, not {}", self.describe());
-            return Err(self.fault_here(what));
+            return Err(self.error_here(what));
         };
         let name = name.clone();
         self.next += 1;
         Ok(name)
     }
 
-    fn define(&mut self, at: usize) -> Result<(), Fault> {
+    fn define(&mut self, at: usize) -> Result<(), OffsetError> {
         if self.nesting > 0 {
-            return Err(Fault::new(at, "{{define}} inside of another action"));
+            return Err(OffsetError::new(at, "{{define}} inside of another action"));
         }
         let name = self.template_name("define")?;
         self.close("define")?;
@@ -241,61 +244,63 @@ impl Parser<'_> {
     }
 
     /// The body of a `define` or `block`, which sees no variables but `$`.
-    fn definition(&mut self, at: usize, name: &str, keyword: &str) -> Result<(), Fault> {
+    fn definition(&mut self, at: usize, name: &str, keyword: &str) -> Result<(), OffsetError> {
         self.nest()?;
         let outer = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
         let in_range = std::mem::take(&mut self.in_range);
-        let (body, stop) = self.nodes()?;
+        let (body, terminator) = self.nodes()?;
         self.variables = outer;
         self.in_range = in_range;
         self.nesting -= 1;
-        match stop {
-            Stop::End => {}
-            Stop::Else => return Err(self.fault(format!("{{{{else}}}} in {keyword}"))),
-            Stop::EndOfText => {
-                return Err(Fault::new(at, format!("{keyword} without {{{{end}}}}")));
+        match terminator {
+            Terminator::End => {}
+            Terminator::Else => return Err(self.error(format!("{{{{else}}}} in {keyword}"))),
+            Terminator::EndOfText => {
+                return Err(OffsetError::new(at, format!("{keyword} without {{{{end}}}}")));
             }
         }
         if self.defined.insert(name.to_owned(), body).is_some() {
-            return Err(Fault::new(at, format!("template {name:?} is defined twice")));
+            return Err(OffsetError::new(at, format!("template {name:?} is defined twice")));
         }
         Ok(())
     }
 
     /// Parses the rest of an `if`, `range` or `with`, including its `end`.
-    fn branch(&mut self, keyword: &str) -> Result<Branch, Fault> {
+    fn branch(&mut self, keyword: &str) -> Result<Branch, OffsetError> {
         let at = self.tokens[self.next - 1].at;
         self.nest()?;
         let scope = self.variables.len();
         let pipeline = self.pipeline(keyword, keyword == "range")?;
         self.close(keyword)?;
         let of_pipeline = self.variables.len();
-        let (body, mut stop) = self.nodes()?;
+        let (body, mut terminator) = self.nodes()?;
         self.variables.truncate(of_pipeline);
         let mut otherwise = Vec::new();
-        if stop == Stop::Else {
+        if terminator == Terminator::Else {
             self.skip_space();
             // `else if` and `else with` nest a branch that shares the outer `end`.
             if keyword != "range" && self.take_name(keyword) {
                 let branch = self.branch(keyword)?;
                 otherwise.push(if keyword == "if" { Node::If(branch) } else { Node::With(branch) });
-                stop = Stop::End;
+                terminator = Terminator::End;
             } else {
                 self.close("else")?;
-                (otherwise, stop) = self.nodes()?;
+                (otherwise, terminator) = self.nodes()?;
             }
         }
         self.variables.truncate(scope);
         self.nesting -= 1;
-        match stop {
-            Stop::End => Ok(Branch { pipeline, body, otherwise }),
-            Stop::Else => Err(self.fault(format!("second {{{{else}}}} in {keyword}"))),
-            Stop::EndOfText => Err(Fault::new(at, format!("{keyword} without {{{{end}}}}"))),
+        match terminator {
+            Terminator::End => Ok(Branch { pipeline, body, otherwise }),
+            Terminator::Else => Err(self.error(format!("second {{{{else}}}} in {keyword}"))),
+            Terminator::EndOfText => {
+                Err(OffsetError::new(at, format!("{keyword} without {{{{end}}}}")))
+            }
         }
     }
 
     /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed.
-    fn pipeline(&mut self, context: &str, range: bool) -> Result<Pipeline, Fault> {
+    fn pipeline(&mut self, context: &str, range: bool) -> Result<Pipeline, OffsetError> {
         self.skip_space();
         let at = self.at();
         let (variables, declares) = self.declaration(range)?;
@@ -306,13 +311,13 @@ impl Parser<'_> {
                 || matches!(self.peek_word(), Some(Word::RightParen | Word::Pipe));
             if ends {
                 let what = format!("missing value in {context}, found {}", self.describe());
-                return Err(self.fault_here(what));
+                return Err(self.error_here(what));
             }
             let command_at = self.at();
             let command = self.command()?;
             if !commands.is_empty() && !command.first.can_take_value() {
                 let what = "only a function, field or method can take a piped value";
-                return Err(Fault::new(command_at, what));
+                return Err(OffsetError::new(command_at, what));
             }
             commands.push(command);
             self.skip_space();
@@ -328,7 +333,7 @@ impl Parser<'_> {
     }
 
     /// Parses `$x :=`, `$x =` or, in a range, `$i, $x :=`. Otherwise consumes nothing.
-    fn declaration(&mut self, range: bool) -> Result<(Vec<String>, bool), Fault> {
+    fn declaration(&mut self, range: bool) -> Result<(Vec<String>, bool), OffsetError> {
         let start = self.next;
         let mut variables = Vec::new();
         while let Some(Word::Variable(name)) = self.peek_word() {
@@ -341,7 +346,7 @@ impl Parser<'_> {
             if declares || self.take(&Word::Assign) {
                 let unknown = variables.iter().find(|(name, _)| !self.variables.contains(name));
                 if let Some((name, at)) = unknown.filter(|_| !declares) {
-                    return Err(Fault::new(*at, format!("undefined variable {name:?}")));
+                    return Err(OffsetError::new(*at, format!("undefined variable {name:?}")));
                 }
                 return Ok((variables.into_iter().map(|(name, _)| name).collect(), declares));
             }
@@ -354,7 +359,7 @@ impl Parser<'_> {
         Ok((Vec::new(), false))
     }
 
-    fn command(&mut self) -> Result<Command, Fault> {
+    fn command(&mut self) -> Result<Command, OffsetError> {
         let first = self.operand()?;
         let mut arguments = Vec::new();
         while *self.peek() == TokenKind::Space {
@@ -369,20 +374,20 @@ impl Parser<'_> {
         let ends = matches!(self.peek(), TokenKind::Close | TokenKind::End)
             || matches!(self.peek_word(), Some(Word::Pipe | Word::RightParen));
         if !ends {
-            return Err(self.fault_here(format!("unexpected {}", self.describe())));
+            return Err(self.error_here(format!("unexpected {}", self.describe())));
         }
         if !arguments.is_empty() && !first.can_take_value() {
             let what = "only a function, field or method can take arguments";
-            return Err(Fault::new(first.at, what));
+            return Err(OffsetError::new(first.at, what));
         }
         if first.base == Base::Nil {
-            return Err(Fault::new(first.at, "nil is not a command"));
+            return Err(OffsetError::new(first.at, "nil is not a command"));
         }
         Ok(Command { first, arguments })
     }
 
     /// A value with the fields that follow it without a space.
-    fn operand(&mut self) -> Result<Operand, Fault> {
+    fn operand(&mut self) -> Result<Operand, OffsetError> {
         let at = self.at();
         let mut fields = Vec::new();
         let base = match self.peek_word().cloned() {
@@ -396,29 +401,29 @@ impl Parser<'_> {
             Some(Word::Float(value)) => Base::Float(value),
             Some(Word::Variable(name)) if self.variables.contains(&name) => Base::Variable(name),
             Some(Word::Variable(name)) => {
-                return Err(Fault::new(at, format!("undefined variable {name:?}")));
+                return Err(OffsetError::new(at, format!("undefined variable {name:?}")));
             }
             Some(Word::Name(name)) => named(at, &name)?,
             Some(Word::LeftParen) => return self.parenthesized(at),
-            _ => return Err(self.fault_here(format!("unexpected {}", self.describe()))),
+            _ => return Err(self.error_here(format!("unexpected {}", self.describe()))),
         };
         self.next += 1;
         let takes_fields =
             !fields.is_empty() || matches!(base, Base::Variable(_) | Base::Function(_));
         if !takes_fields && matches!(self.peek_word(), Some(Word::Field(_) | Word::Dot)) {
-            return Err(self.fault_here(format!("unexpected {} after a value", self.describe())));
+            return Err(self.error_here(format!("unexpected {} after a value", self.describe())));
         }
         self.fields(&mut fields);
         Ok(Operand { at, base, fields })
     }
 
-    fn parenthesized(&mut self, at: usize) -> Result<Operand, Fault> {
+    fn parenthesized(&mut self, at: usize) -> Result<Operand, OffsetError> {
         self.next += 1;
         self.nest()?;
         let pipeline = self.pipeline("parentheses", false)?;
         self.nesting -= 1;
         if !self.take(&Word::RightParen) {
-            return Err(Fault::new(at, "\"(\" without \")\""));
+            return Err(OffsetError::new(at, "\"(\" without \")\""));
         }
         let mut fields = Vec::new();
         self.fields(&mut fields);
@@ -433,17 +438,17 @@ impl Parser<'_> {
     }
 }
 
-fn named(at: usize, name: &str) -> Result<Base, Fault> {
+fn named(at: usize, name: &str) -> Result<Base, OffsetError> {
     match name {
         "true" => Ok(Base::Bool(true)),
         "false" => Ok(Base::Bool(false)),
         "nil" => Ok(Base::Nil),
         "if" | "range" | "with" | "define" | "block" | "template" | "break" | "continue"
-        | "end" | "else" => Err(Fault::new(at, format!("unexpected {{{{{name}}}}} here"))),
+        | "end" | "else" => Err(OffsetError::new(at, format!("unexpected {{{{{name}}}}} here"))),
         _ => Function::of_name(name).map(Base::Function).ok_or_else(|| {
-            let hint =
-                nearest(name).map_or(String::new(), |near| format!(", did you mean {near}?"));
-            Fault::new(at, format!("unknown function {name:?}{hint}"))
+            let hint = similar_name(name)
+                .map_or(String::new(), |similar| format!(", did you mean {similar}?"));
+            OffsetError::new(at, format!("unknown function {name:?}{hint}"))
         }),
     }
 }

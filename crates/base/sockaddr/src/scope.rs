@@ -1,4 +1,5 @@
-//! IP address scopes (RFC 4291, RFC 5771) used by filters.
+//! IP address scopes (RFC 4291, RFC 5771), for the `flag` filter and the `Is…` methods of
+//! go-sockaddr templates.
 
 use std::net::IpAddr;
 

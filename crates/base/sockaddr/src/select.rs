@@ -1,4 +1,4 @@
-//! Filters, sorts and slices lists of interface addresses.
+//! The functions of go-sockaddr templates that filter, sort and slice lists of interface addresses.
 //!
 //! All functions are pure, and sorting is stable. The crate documentation lists the differences
 //! from go-sockaddr's implementation.
@@ -17,10 +17,10 @@ const MAX_REGEX_BYTES: usize = 256 << 10;
 /// Nested groups that a regular expression may have.
 const MAX_REGEX_DEPTH: u32 = 32;
 
-type Entries = Vec<InterfaceAddress>;
+type Addresses = Vec<InterfaceAddress>;
 
 /// `GetDefaultInterfaces`
-pub(crate) fn default_interfaces(host: &Interfaces) -> Entries {
+pub(crate) fn default_interfaces(host: &Interfaces) -> Addresses {
     let of_default =
         |entry: &&InterfaceAddress| Some(entry.interface.name.as_str()) == host.default_interface();
     host.addresses().iter().filter(of_default).cloned().collect()
@@ -29,22 +29,26 @@ pub(crate) fn default_interfaces(host: &Interfaces) -> Entries {
 /// `GetPrivateInterfaces` and `GetPublicInterfaces`: forwardable addresses of interfaces that are
 /// up, those on the default route first, IPv4 before IPv6, larger networks first; private are those
 /// of RFC 6890.
-pub(crate) fn forwardable_interfaces(host: &Interfaces, private: bool) -> Entries {
-    let mut found: Entries = host
+pub(crate) fn forwardable_interfaces(host: &Interfaces, private: bool) -> Addresses {
+    let mut found: Addresses = host
         .addresses()
         .iter()
         .filter(|entry| entry.address.ip().is_some() && entry.interface.flags.up)
         .filter(|entry| is_forwardable(&entry.address) && is_special(&entry.address) == private)
         .cloned()
         .collect();
-    sort_by(&mut found, &[Order::ascending(Key::Default), Order::ascending(Key::Type), SIZE], host);
+    sort_by(
+        &mut found,
+        &[SortOrder::ascending(SortKey::Default), SortOrder::ascending(SortKey::Type), BY_SIZE],
+        host,
+    );
     found
 }
 
 /// `GetPrivateIPs` and `GetPublicIPs`: whether or not the interface is up. Public addresses need
 /// not be forwardable.
-pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Entries {
-    let mut found: Entries = host
+pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Addresses {
+    let mut found: Addresses = host
         .addresses()
         .iter()
         .filter(|entry| entry.address.ip().is_some())
@@ -52,7 +56,7 @@ pub(crate) fn all_ips(host: &Interfaces, private: bool) -> Entries {
         .filter(|entry| !private || is_forwardable(&entry.address))
         .cloned()
         .collect();
-    sort_by(&mut found, &[Order::ascending(Key::Type), SIZE], host);
+    sort_by(&mut found, &[SortOrder::ascending(SortKey::Type), BY_SIZE], host);
     found
 }
 
@@ -61,9 +65,9 @@ pub(crate) fn of_interface(
     host: &Interfaces,
     name: &str,
     forwardable: bool,
-) -> Result<Entries, String> {
+) -> Result<Addresses, String> {
     let regex = compile("name", name)?;
-    let mut found: Entries = host
+    let mut found: Addresses = host
         .addresses()
         .iter()
         .filter(|entry| entry.address.ip().is_some())
@@ -71,7 +75,7 @@ pub(crate) fn of_interface(
         .filter(|entry| !forwardable || is_forwardable(&entry.address))
         .cloned()
         .collect();
-    sort_by(&mut found, &[Order::ascending(Key::Type), SIZE], host);
+    sort_by(&mut found, &[SortOrder::ascending(SortKey::Type), BY_SIZE], host);
     Ok(found)
 }
 
@@ -82,7 +86,7 @@ pub(crate) fn filter(
     selector: &str,
     value: &str,
     entries: &[InterfaceAddress],
-) -> Result<Entries, String> {
+) -> Result<Addresses, String> {
     let predicates = parse_predicates(selector, value)?;
     if !include {
         let left = entries
@@ -275,7 +279,7 @@ fn is_special(address: &SockAddr) -> bool {
 
 /// What a list is sorted by.
 #[derive(Clone, Copy)]
-enum Key {
+enum SortKey {
     Address,
     Default,
     Name,
@@ -285,15 +289,15 @@ enum Key {
     Type,
 }
 
-struct Order {
-    key: Key,
+struct SortOrder {
+    key: SortKey,
     descending: bool,
 }
 
-const SIZE: Order = Order::ascending(Key::Size);
+const BY_SIZE: SortOrder = SortOrder::ascending(SortKey::Size);
 
-impl Order {
-    const fn ascending(key: Key) -> Self {
+impl SortOrder {
+    const fn ascending(key: SortKey) -> Self {
         Self { key, descending: false }
     }
 
@@ -304,13 +308,13 @@ impl Order {
             None => (false, name.strip_prefix('+').unwrap_or(&name)),
         };
         let key = match name {
-            "address" => Key::Address,
-            "default" => Key::Default,
-            "name" => Key::Name,
-            "port" => Key::Port,
-            "private" => Key::Private,
-            "size" => Key::Size,
-            "type" => Key::Type,
+            "address" => SortKey::Address,
+            "default" => SortKey::Default,
+            "name" => SortKey::Name,
+            "port" => SortKey::Port,
+            "private" => SortKey::Private,
+            "size" => SortKey::Size,
+            "type" => SortKey::Type,
             _ => {
                 return Err(format!(
                     "cannot sort by {clause:?}: use address, default, name, port, private, size or type, \
@@ -323,18 +327,18 @@ impl Order {
 
     fn compare(&self, a: &InterfaceAddress, b: &InterfaceAddress, host: &Interfaces) -> Ordering {
         let order = match self.key {
-            Key::Address => a.address.cmp_address(&b.address),
-            Key::Default => {
+            SortKey::Address => a.address.cmp_address(&b.address),
+            SortKey::Default => {
                 let is_default = |entry: &InterfaceAddress| {
                     Some(entry.interface.name.as_str()) == host.default_interface()
                 };
                 is_default(b).cmp(&is_default(a))
             }
-            Key::Name => a.interface.name.cmp(&b.interface.name),
-            Key::Port => a.address.cmp_port(&b.address),
-            Key::Private => cmp_rfc(rfc::SPECIAL_PURPOSE, &a.address, &b.address),
-            Key::Size => a.address.cmp_network_size(&b.address),
-            Key::Type => a.address.cmp_kind(&b.address),
+            SortKey::Name => a.interface.name.cmp(&b.interface.name),
+            SortKey::Port => a.address.cmp_port(&b.address),
+            SortKey::Private => cmp_rfc(rfc::SPECIAL_PURPOSE, &a.address, &b.address),
+            SortKey::Size => a.address.cmp_network_size(&b.address),
+            SortKey::Type => a.address.cmp_kind(&b.address),
         };
         if self.descending { order.reverse() } else { order }
     }
@@ -358,8 +362,8 @@ pub(crate) fn sort(
     clauses: &str,
     entries: &[InterfaceAddress],
     host: &Interfaces,
-) -> Result<Entries, String> {
-    let orders = clauses.split(',').map(Order::parse).collect::<Result<Vec<_>, _>>()?;
+) -> Result<Addresses, String> {
+    let orders = clauses.split(',').map(SortOrder::parse).collect::<Result<Vec<_>, _>>()?;
     let mut sorted = entries.to_vec();
     sort_by(&mut sorted, &orders, host);
     Ok(sorted)
@@ -367,22 +371,22 @@ pub(crate) fn sort(
 
 /// Insertion sort. The orders are not total (addresses of different types compare equal), so the
 /// standard sort could panic. It also matches go-sockaddr's result for up to a dozen entries.
-fn sort_by(entries: &mut [InterfaceAddress], orders: &[Order], host: &Interfaces) {
+fn sort_by(entries: &mut [InterfaceAddress], orders: &[SortOrder], host: &Interfaces) {
     let before = |a: &InterfaceAddress, b: &InterfaceAddress| {
         let mut compared = orders.iter().map(|order| order.compare(a, b, host));
         compared.find(|order| order.is_ne()) == Some(Ordering::Less)
     };
     for end in 1..entries.len() {
-        let mut place = end;
-        while place > 0 && before(&entries[place], &entries[place - 1]) {
-            entries.swap(place, place - 1);
-            place -= 1;
+        let mut position = end;
+        while position > 0 && before(&entries[position], &entries[position - 1]) {
+            entries.swap(position, position - 1);
+            position -= 1;
         }
     }
 }
 
 /// The `unique` function: removes consecutive duplicates by `selector`.
-pub(crate) fn unique(selector: &str, entries: &[InterfaceAddress]) -> Result<Entries, String> {
+pub(crate) fn unique(selector: &str, entries: &[InterfaceAddress]) -> Result<Addresses, String> {
     let key: fn(&InterfaceAddress) -> String = match selector.to_lowercase().as_str() {
         "address" => |entry| entry.address.to_string(),
         "name" => |entry| entry.interface.name.clone(),
@@ -398,7 +402,7 @@ pub(crate) fn math(
     operation: &str,
     value: &str,
     entries: &[InterfaceAddress],
-) -> Result<Entries, String> {
+) -> Result<Addresses, String> {
     let moved = entries.iter().map(|entry| {
         let address = entry.address.math(operation, value).map_err(|error| error.to_string())?;
         Ok(InterfaceAddress { address, interface: entry.interface.clone() })

@@ -1,4 +1,4 @@
-//! Table tests on a fake host, and property tests of the whole language.
+//! Tests of go-sockaddr templates: tables on a fake host, and properties of the whole language.
 
 use std::sync::Arc;
 
@@ -129,9 +129,9 @@ fn sorting_and_slicing() {
         (r#"offset "-2" | limit 1"#, "8.8.4.4"),
         (r#"offset -4 | limit 2.0"#, "127.0.0.1 ::1"),
     ];
-    for (cut, expected) in table {
+    for (stage, expected) in table {
         let template = format!(
-            r#"{{{{ exclude "name" "docker0|tun" . | exclude "address" "^fe80|^10" | {cut} | join "address" " " }}}}"#
+            r#"{{{{ exclude "name" "docker0|tun" . | exclude "address" "^fe80|^10" | {stage} | join "address" " " }}}}"#
         );
         assert_eq!(render(&template), expected, "{template}");
     }

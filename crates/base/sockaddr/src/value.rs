@@ -1,4 +1,4 @@
-//! Template values: truthiness, formatting, fields and methods.
+//! The values of go-sockaddr templates: truthiness, formatting, fields and methods.
 //!
 //! Values are cheap to clone. Of go-sockaddr's methods, those with a single return value are
 //! supported.
@@ -12,7 +12,7 @@ use crate::interfaces::{Interface, InterfaceAddress, hardware_text};
 use crate::scope;
 
 /// The evaluation cost of one address: roughly its printed length.
-pub(crate) const ENTRY_WEIGHT: u64 = 128;
+pub(crate) const ADDRESS_WEIGHT: u64 = 128;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value {
@@ -22,9 +22,9 @@ pub(crate) enum Value {
     Float(f64),
     Str(Arc<str>),
     /// A list of addresses, as go-sockaddr's functions take and return.
-    Entries(Arc<[InterfaceAddress]>),
+    InterfaceAddresses(Arc<[InterfaceAddress]>),
     /// One element of such a list.
-    Entry(InterfaceAddress),
+    InterfaceAddress(InterfaceAddress),
     Interface(Arc<Interface>),
     Address(SockAddr),
     Ip(IpAddr),
@@ -38,7 +38,7 @@ impl Value {
     }
 
     pub(crate) fn entries(entries: Vec<InterfaceAddress>) -> Self {
-        Self::Entries(entries.into())
+        Self::InterfaceAddresses(entries.into())
     }
 
     /// The type name for error messages.
@@ -49,8 +49,8 @@ impl Value {
             Self::Int(_) => "an integer",
             Self::Float(_) => "a floating-point number",
             Self::Str(_) => "a string",
-            Self::Entries(_) => "a list of interface addresses",
-            Self::Entry(_) => "an interface address",
+            Self::InterfaceAddresses(_) => "a list of interface addresses",
+            Self::InterfaceAddress(_) => "an interface address",
             Self::Interface(_) => "an interface",
             Self::Address(_) => "a socket address",
             Self::Ip(_) => "an IP address",
@@ -62,8 +62,8 @@ impl Value {
     pub(crate) fn weight(&self) -> u64 {
         match self {
             Self::Str(text) => text.len() as u64,
-            Self::Entries(entries) => ENTRY_WEIGHT * entries.len() as u64,
-            Self::Entry(_) | Self::Interface(_) => ENTRY_WEIGHT,
+            Self::InterfaceAddresses(entries) => ADDRESS_WEIGHT * entries.len() as u64,
+            Self::InterfaceAddress(_) | Self::Interface(_) => ADDRESS_WEIGHT,
             _ => 16,
         }
     }
@@ -76,9 +76,9 @@ impl Value {
             Self::Int(value) => *value != 0,
             Self::Float(value) => *value != 0.0,
             Self::Str(text) => !text.is_empty(),
-            Self::Entries(entries) => !entries.is_empty(),
+            Self::InterfaceAddresses(entries) => !entries.is_empty(),
             Self::Octets(octets) => !octets.is_empty(),
-            Self::Entry(_) | Self::Interface(_) | Self::Address(_) | Self::Ip(_) => true,
+            Self::InterfaceAddress(_) | Self::Interface(_) | Self::Address(_) | Self::Ip(_) => true,
         }
     }
 
@@ -88,8 +88,10 @@ impl Value {
     /// If the member does not exist or the arguments are invalid.
     pub(crate) fn member(&self, name: &str, arguments: &[Self]) -> Result<Self, String> {
         let found = match self {
-            Self::Entries(entries) if name == "Len" => Some(Self::Int(length(entries.len()))),
-            Self::Entry(entry) => entry_member(entry, name, arguments)?,
+            Self::InterfaceAddresses(entries) if name == "Len" => {
+                Some(Self::Int(length(entries.len())))
+            }
+            Self::InterfaceAddress(entry) => entry_member(entry, name, arguments)?,
             Self::Interface(interface) => interface_member(interface, name),
             Self::Address(address) => address_member(address, name, arguments)?,
             Self::Ip(ip) => ip_member(*ip, name),
@@ -116,8 +118,8 @@ impl fmt::Display for Value {
             Self::Int(value) => write!(f, "{value}"),
             Self::Float(value) => f.write_str(&float_text(*value)),
             Self::Str(text) => f.write_str(text),
-            Self::Entries(entries) => list(f, entries.iter()),
-            Self::Entry(entry) => write!(f, "{entry}"),
+            Self::InterfaceAddresses(entries) => list(f, entries.iter()),
+            Self::InterfaceAddress(entry) => write!(f, "{entry}"),
             Self::Interface(interface) => write!(f, "{interface}"),
             Self::Address(address) => write!(f, "{address}"),
             Self::Ip(ip) => f.write_str(&ip_text(*ip)),
@@ -207,7 +209,7 @@ fn address_member(
 ) -> Result<Option<Value>, String> {
     let other = |arguments: &[Value]| match arguments {
         [Value::Address(other)] => Ok(other.clone()),
-        [Value::Entry(other)] => Ok(other.address.clone()),
+        [Value::InterfaceAddress(other)] => Ok(other.address.clone()),
         _ => Err(format!(".{name} takes a socket address as its last argument")),
     };
     let order = |order: std::cmp::Ordering| Some(Value::Int(order as i64));

@@ -17,10 +17,10 @@ const PAUSE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 
 /// The breaker of one server.
 #[derive(Debug, Default)]
-pub struct Breaker(Mutex<State>);
+pub struct Breaker(Mutex<BreakerState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct BreakerState {
     /// Incremented whenever the circuit opens or closes. Results of calls from earlier epochs are
     /// ignored.
     epoch: u64,
@@ -28,7 +28,7 @@ struct State {
     open_until: Option<Instant>,
     failures: u32,
     /// Whether a trial call is in flight.
-    is_on_trial: bool,
+    trial_in_flight: bool,
 }
 
 /// Permission for one call. Dropping it without reporting a result counts as neither success nor
@@ -46,10 +46,10 @@ impl Breaker {
         let mut state = lock(&self.0);
         let is_trial = match state.open_until {
             None => false,
-            Some(until) if now < until || state.is_on_trial => return None,
+            Some(until) if now < until || state.trial_in_flight => return None,
             Some(_) => true,
         };
-        state.is_on_trial = is_trial;
+        state.trial_in_flight = is_trial;
         Some(Permit { breaker: Arc::clone(self), epoch: state.epoch, is_trial })
     }
 
@@ -73,7 +73,7 @@ impl Permit {
     pub fn answered(&self) {
         let mut state = lock(&self.breaker.0);
         if state.epoch == self.epoch && state.open_until.is_some() {
-            *state = State { epoch: state.epoch + 1, ..State::default() };
+            *state = BreakerState { epoch: state.epoch + 1, ..BreakerState::default() };
         }
     }
 
@@ -84,7 +84,7 @@ impl Permit {
             let failures = state.failures.saturating_add(1);
             let epoch = state.epoch + 1;
             let open_until = Some(now + PAUSE.delay(state.failures));
-            *state = State { epoch, open_until, failures, is_on_trial: false };
+            *state = BreakerState { epoch, open_until, failures, trial_in_flight: false };
         }
     }
 }
@@ -93,7 +93,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = lock(&self.breaker.0);
         if self.is_trial && state.epoch == self.epoch {
-            state.is_on_trial = false;
+            state.trial_in_flight = false;
         }
     }
 }
@@ -128,8 +128,8 @@ mod tests {
     async fn long_running_call_does_not_block_the_trial() {
         let breaker = Arc::new(Breaker::default());
         let start = Instant::now();
-        let well = breaker.enter_long_running(start).unwrap();
-        well.failed(start);
+        let before_failure = breaker.enter_long_running(start).unwrap();
+        before_failure.failed(start);
         assert!(breaker.enter_long_running(start + PAUSE.first / 2).is_none());
         let slow = breaker.enter_long_running(start + PAUSE.first).unwrap();
         let trial = breaker.enter(start + PAUSE.first).unwrap();

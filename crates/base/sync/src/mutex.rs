@@ -1,4 +1,4 @@
-//! Locking without poisoning.
+//! [`lock`]: locks a standard mutex and ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Reporting of errors and broken invariants.
+//! Formats an error with its causes for a log line, and reports lookups that break an invariant.
 
 use std::{error::Error, iter, panic::Location};
 

@@ -22,17 +22,17 @@ pub type SharedCall<V> = Shared<BoxFuture<'static, V>>;
 
 /// The calls in flight, by key. Results are not cached.
 #[derive(Debug)]
-pub struct SingleFlight<K, V>(Arc<Mutex<Table<K, V>>>);
+pub struct SingleFlight<K, V>(Arc<Mutex<CallsInFlight<K, V>>>);
 
 #[derive(Debug)]
-struct Table<K, V> {
+struct CallsInFlight<K, V> {
     calls: HashMap<K, (u64, WeakShared<BoxFuture<'static, V>>)>,
     last_id: u64,
 }
 
 impl<K, V> Default for SingleFlight<K, V> {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Table { calls: HashMap::new(), last_id: 0 })))
+        Self(Arc::new(Mutex::new(CallsInFlight { calls: HashMap::new(), last_id: 0 })))
     }
 }
 
@@ -67,7 +67,7 @@ impl<K: Clone + Eq + Hash + Send + 'static, V: Clone + Send + Sync + 'static> Si
 }
 
 struct RemoveOnDrop<K: Eq + Hash, V> {
-    table: Arc<Mutex<Table<K, V>>>,
+    table: Arc<Mutex<CallsInFlight<K, V>>>,
     key: K,
     id: u64,
 }

@@ -8,10 +8,10 @@ use crate::lock;
 
 /// Admits one log line per [`Self::INTERVAL`] and counts the others.
 #[derive(Debug, Default)]
-pub struct Throttle(Mutex<State>);
+pub struct Throttle(Mutex<ThrottleState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ThrottleState {
     quiet_until: Option<Instant>,
     left_out: u64,
 }

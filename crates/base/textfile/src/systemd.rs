@@ -17,7 +17,7 @@ pub struct SystemdVariable {
 /// The variables that systemd sets from a file, by name. `text` must not be [decoded](crate::decode), because systemd
 /// knows no byte-order mark.
 pub fn systemd_variables(text: &str) -> BTreeMap<String, SystemdVariable> {
-    let mut reader = Reader { rest: text.chars().peekable(), line: 1 };
+    let mut reader = EnvironmentFileReader { rest: text.chars().peekable(), line: 1 };
     let mut variables = BTreeMap::new();
     loop {
         while reader.next_if(|c| is_blank(c) || is_line_end(c)).is_some() {}
@@ -39,12 +39,12 @@ pub fn systemd_variables(text: &str) -> BTreeMap<String, SystemdVariable> {
     }
 }
 
-struct Reader<'a> {
+struct EnvironmentFileReader<'a> {
     rest: Peekable<Chars<'a>>,
     line: usize,
 }
 
-impl Reader<'_> {
+impl EnvironmentFileReader<'_> {
     fn next_if(&mut self, is_wanted: impl Fn(char) -> bool) -> Option<char> {
         let next = self.rest.next_if(|c| is_wanted(*c))?;
         self.line += usize::from(next == '\n' || next == '\r' && self.rest.peek() != Some(&'\n'));
@@ -83,7 +83,7 @@ impl Reader<'_> {
     /// Up to the end of the line. A backslash protects the next character, or joins the next line.
     fn unquoted(&mut self) -> String {
         let mut text = String::new();
-        let mut kept_len = 0;
+        let mut trimmed_len = 0;
         while let Some(next) = self.next_if(|c| !is_line_end(c)) {
             if next == '\\' {
                 text.extend(self.next_if(|_| true).filter(|c| !is_line_end(*c)));
@@ -91,10 +91,10 @@ impl Reader<'_> {
                 text.push(next);
             }
             if !is_blank(next) {
-                kept_len = text.len();
+                trimmed_len = text.len();
             }
         }
-        text.truncate(kept_len);
+        text.truncate(trimmed_len);
         text
     }
 }

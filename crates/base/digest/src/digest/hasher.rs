@@ -1,3 +1,8 @@
+//! [`Hasher`]: computes a [`Digest`] as the bytes of a blob arrive.
+//!
+//! SHA-256 can also hash several blobs at once, one in each *lane* of the vector registers, which
+//! is faster on processors without SHA extensions.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use ring::digest::{Context, SHA256};
@@ -20,13 +25,13 @@ pub fn hashed_bytes() -> u64 {
 /// Computes a digest incrementally. A clone continues from the same state.
 #[derive(Clone)]
 pub struct Hasher {
-    state: State,
+    state: HashState,
     function: Function,
     size_bytes: u64,
 }
 
 #[derive(Clone)]
-enum State {
+enum HashState {
     /// Without SHA extensions, ring's assembly is a third faster than `sha2`.
     Sha256(Box<Context>),
     Sha256Lane(Sha256),
@@ -42,13 +47,15 @@ impl Hasher {
     /// header.
     pub fn new(function: Function, size_bytes: u64) -> Self {
         let state = match function {
-            Function::Sha256 => State::Sha256(Box::new(Context::new(&SHA256))),
-            Function::Sha1 => State::Sha1(Sha1::new()),
-            Function::Sha384 => State::Sha384(Box::new(Sha384::new())),
-            Function::Sha512 => State::Sha512(Box::new(Sha512::new())),
-            Function::Sha256Tree => State::Sha256Tree(Box::default()),
-            Function::Blake3 => State::Blake3(Box::default()),
-            Function::GitSha1 => State::Sha1(Sha1::new_with_prefix(format!("blob {size_bytes}\0"))),
+            Function::Sha256 => HashState::Sha256(Box::new(Context::new(&SHA256))),
+            Function::Sha1 => HashState::Sha1(Sha1::new()),
+            Function::Sha384 => HashState::Sha384(Box::new(Sha384::new())),
+            Function::Sha512 => HashState::Sha512(Box::new(Sha512::new())),
+            Function::Sha256Tree => HashState::Sha256Tree(Box::default()),
+            Function::Blake3 => HashState::Blake3(Box::default()),
+            Function::GitSha1 => {
+                HashState::Sha1(Sha1::new_with_prefix(format!("blob {size_bytes}\0")))
+            }
         };
         Self { state, function, size_bytes: 0 }
     }
@@ -63,7 +70,7 @@ impl Hasher {
     pub fn for_lanes(function: Function, size_bytes: u64) -> Self {
         match function {
             Function::Sha256 => {
-                Self { state: State::Sha256Lane(Sha256::new()), function, size_bytes: 0 }
+                Self { state: HashState::Sha256Lane(Sha256::new()), function, size_bytes: 0 }
             }
             _ => Self::new(function, size_bytes),
         }
@@ -76,7 +83,7 @@ impl Hasher {
         let mut sizes = Vec::with_capacity(LANES);
         for (hasher, data) in &mut *inputs {
             if lanes.len() < LANES
-                && let State::Sha256Lane(lane) = &mut hasher.state
+                && let HashState::Sha256Lane(lane) = &mut hasher.state
             {
                 sizes.push((&mut hasher.size_bytes, data.len()));
                 lanes.push((lane, data));
@@ -98,13 +105,13 @@ impl Hasher {
     pub fn update(&mut self, data: &[u8]) {
         self.size_bytes += data.len() as u64;
         match &mut self.state {
-            State::Sha256(hasher) => hasher.update(data),
-            State::Sha256Lane(hasher) => hasher.update(data),
-            State::Sha1(hasher) => hasher.update(data),
-            State::Sha384(hasher) => hasher.update(data),
-            State::Sha512(hasher) => hasher.update(data),
-            State::Sha256Tree(hasher) => hasher.update(data),
-            State::Blake3(hasher) => {
+            HashState::Sha256(hasher) => hasher.update(data),
+            HashState::Sha256Lane(hasher) => hasher.update(data),
+            HashState::Sha1(hasher) => hasher.update(data),
+            HashState::Sha384(hasher) => hasher.update(data),
+            HashState::Sha512(hasher) => hasher.update(data),
+            HashState::Sha256Tree(hasher) => hasher.update(data),
+            HashState::Blake3(hasher) => {
                 hasher.update(data);
             }
         }
@@ -120,13 +127,13 @@ impl Hasher {
         HASHED_BYTES.fetch_add(self.size_bytes, Relaxed);
         let digest = |hash: &[u8]| Digest::from_hash(self.function, hash, self.size_bytes);
         match self.state {
-            State::Sha256(hasher) => digest(hasher.finish().as_ref()),
-            State::Sha256Lane(hasher) => digest(&hasher.finish()),
-            State::Sha1(hasher) => digest(&hasher.finalize()),
-            State::Sha384(hasher) => digest(&hasher.finalize()),
-            State::Sha512(hasher) => digest(&hasher.finalize()),
-            State::Sha256Tree(hasher) => digest(&hasher.finish()),
-            State::Blake3(hasher) => digest(hasher.finalize().as_bytes()),
+            HashState::Sha256(hasher) => digest(hasher.finish().as_ref()),
+            HashState::Sha256Lane(hasher) => digest(&hasher.finish()),
+            HashState::Sha1(hasher) => digest(&hasher.finalize()),
+            HashState::Sha384(hasher) => digest(&hasher.finalize()),
+            HashState::Sha512(hasher) => digest(&hasher.finalize()),
+            HashState::Sha256Tree(hasher) => digest(&hasher.finish()),
+            HashState::Blake3(hasher) => digest(hasher.finalize().as_bytes()),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! A parsed template: plain data between the parser and the evaluator.
+//! The syntax tree of a go-sockaddr template, in the terms of Go's text/template: an *action* is
+//! what stands between `{{` and `}}`. `parse.rs` builds it and `eval.rs` reads it. Each `at` is a
+//! byte offset in the template.
 
 use crate::function::Function;
 
