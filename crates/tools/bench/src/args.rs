@@ -1,4 +1,4 @@
-//! The options of the benchmark.
+//! The flags of `buildbuildbuild bench`, the load generator, and the parsers of their values.
 
 use std::path::PathBuf;
 use std::str::FromStr;

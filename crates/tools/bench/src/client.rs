@@ -21,7 +21,7 @@ use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use tonic::Code;
 
 use crate::failure::Failure;
-use crate::wire::{Messages, Outgoing};
+use crate::wire::{MessageBuffer, RequestBody};
 
 /// Flow-control window of a stream: what a server may send ahead of the reader.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -32,7 +32,7 @@ const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// How to connect.
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ConnectionSettings {
     /// HTTP/2 connections per server.
     pub(crate) connections: usize,
     /// The largest accepted HTTP/2 frame.
@@ -43,7 +43,7 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<TlsConnector>,
 }
 
-impl fmt::Debug for Settings {
+impl fmt::Debug for ConnectionSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings").field("connections", &self.connections).finish_non_exhaustive()
     }
@@ -53,8 +53,8 @@ impl fmt::Debug for Settings {
 #[derive(Debug)]
 pub(crate) struct Client {
     authority: String,
-    settings: Settings,
-    connections: Vec<Mutex<SendRequest<Outgoing>>>,
+    settings: ConnectionSettings,
+    connections: Vec<Mutex<SendRequest<RequestBody>>>,
     next: AtomicUsize,
     /// The tasks that drive the connections, aborted on drop.
     drivers: Mutex<JoinSet<()>>,
@@ -65,7 +65,10 @@ impl Client {
     ///
     /// # Errors
     /// [`Failure::Connection`] when the address cannot be resolved, refuses or does not speak HTTP/2.
-    pub(crate) async fn connect(authority: &str, settings: Settings) -> Result<Self, Failure> {
+    pub(crate) async fn connect(
+        authority: &str,
+        settings: ConnectionSettings,
+    ) -> Result<Self, Failure> {
         let mut drivers = JoinSet::new();
         let mut connections = Vec::new();
         for _ in 0..settings.connections {
@@ -89,7 +92,7 @@ impl Client {
         path: &'static str,
         request: &impl Message,
     ) -> Result<M, Failure> {
-        decode(self.call(path, Outgoing::message(request)?).await?.only_message().await?)
+        decode(self.call(path, RequestBody::message(request)?).await?.only_message().await?)
     }
 
     /// Sends a request body and returns the response body.
@@ -99,7 +102,7 @@ impl Client {
     pub(crate) async fn call(
         &self,
         path: &'static str,
-        body: Outgoing,
+        body: RequestBody,
     ) -> Result<ResponseBody, Failure> {
         let uri = Uri::builder()
             .scheme(if self.settings.tls.is_some() { "https" } else { "http" })
@@ -131,7 +134,7 @@ impl Client {
     }
 
     /// The next connection in round-robin order, reopened if it is closed.
-    async fn connection(&self) -> Result<SendRequest<Outgoing>, Failure> {
+    async fn connection(&self) -> Result<SendRequest<RequestBody>, Failure> {
         let connection =
             &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
         let current = connection.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -155,9 +158,9 @@ impl Client {
 
 async fn open(
     authority: &str,
-    settings: &Settings,
+    settings: &ConnectionSettings,
     drivers: &mut JoinSet<()>,
-) -> Result<SendRequest<Outgoing>, Failure> {
+) -> Result<SendRequest<RequestBody>, Failure> {
     let stream =
         TcpStream::connect(authority).await.map_err(|error| Failure::connection(&error))?;
     stream.set_nodelay(true).map_err(|error| Failure::connection(&error))?;
@@ -171,9 +174,9 @@ async fn open(
 
 async fn handshake(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    settings: &Settings,
+    settings: &ConnectionSettings,
     drivers: &mut JoinSet<()>,
-) -> Result<SendRequest<Outgoing>, Failure> {
+) -> Result<SendRequest<RequestBody>, Failure> {
     let (sender, connection) = Builder::new(TokioExecutor::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -219,7 +222,7 @@ impl ResponseBody {
     /// As [`ResponseBody::piece`], and [`Failure::Wrong`] for bad framing.
     pub(crate) async fn message(
         &mut self,
-        messages: &mut Messages,
+        messages: &mut MessageBuffer,
     ) -> Result<Option<Bytes>, Failure> {
         loop {
             if let Some(message) = messages.pop()? {
@@ -238,7 +241,7 @@ impl ResponseBody {
     /// # Errors
     /// As [`ResponseBody::message`], and [`Failure::Wrong`] when there is not exactly one.
     pub(crate) async fn only_message(mut self) -> Result<Bytes, Failure> {
-        let mut messages = Messages::default();
+        let mut messages = MessageBuffer::default();
         let first = self.message(&mut messages).await?;
         let message = first.ok_or_else(|| Failure::wrong("the response has no message"))?;
         match self.message(&mut messages).await? {

@@ -1,4 +1,5 @@
-//! Digests in their protobuf form.
+//! Digests for the load generator, which keeps them in protobuf form, and how a digest function
+//! appears in its requests.
 
 use bbb_digest::{Function, Hasher};
 use bbb_reapi::{ToProto as _, function_code, proto::reapi};

@@ -1,4 +1,4 @@
-//! Call failures and their counts.
+//! Why a call of the load generator failed, and the counts by class that its report shows.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,7 @@ mod args;
 mod ceiling;
 mod client;
 mod digest;
-mod drive;
+mod driver;
 mod failure;
 mod measure;
 mod payload;
@@ -28,13 +28,13 @@ use tokio_rustls::TlsConnector;
 pub use args::{Address, Args, Header, Size};
 
 use ceiling::Ceiling;
-use client::{Client, Settings};
-use drive::Plan;
+use client::{Client, ConnectionSettings};
+use driver::RunLimits;
 use measure::Memory;
-use payload::Source;
+use payload::BlobSource;
 use report::Series;
 use target::{RequestSettings, Target};
-use workloads::Row;
+use workloads::WorkloadSpec;
 
 /// HTTP/2 frames are of 16 KiB to 16 MiB less one byte (RFC 9113, section 4.2).
 const FRAME_BYTES: std::ops::Range<usize> = (16 << 10)..(16 << 20);
@@ -47,26 +47,27 @@ pub async fn run(args: Args, tls: Option<TlsConnector>) -> anyhow::Result<()> {
     if args.serve_ceiling {
         return ceiling::serve().await;
     }
-    let source = Arc::new(Source::new(args.digest_function));
-    let rows = workloads::rows(&args, &source);
+    let source = Arc::new(BlobSource::new(args.digest_function));
+    let specs = workloads::specs(&args, &source);
     if args.list {
-        return list(&rows);
+        return list(&specs);
     }
-    let rows = chosen(&args, rows)?;
+    let specs = selected(&args, specs)?;
     let (targets, _ceiling) = targets(&args, tls).await?;
     let mut out = std::io::stdout();
-    writeln!(out, "{}", report::head())?;
+    writeln!(out, "{}", report::header())?;
     let mut all: Vec<Series> = Vec::new();
     let mut skipped = Vec::new();
-    for row in &rows {
-        for target in
-            targets.iter().filter(|target| target.stores && !row.needs.met_by(target.features))
+    for spec in &specs {
+        for target in targets
+            .iter()
+            .filter(|target| target.has_storage && !spec.needs.met_by(target.features))
         {
-            skipped.push(format!("{} ({})", row.name, target.label));
+            skipped.push(format!("{} ({})", spec.name, target.label));
         }
-        for concurrency in concurrencies(&args, row) {
-            let series = measure_row(&args, row, concurrency, &targets).await?;
-            show(&mut out, &series)?;
+        for concurrency in concurrencies(&args, spec) {
+            let series = measure_workload(&args, spec, concurrency, &targets).await?;
+            print_series(&mut out, &series)?;
             all.extend(series);
         }
     }
@@ -84,11 +85,11 @@ pub async fn run(args: Args, tls: Option<TlsConnector>) -> anyhow::Result<()> {
         let text = format!("{:#}\n", report::json(&all, &memory, &skipped));
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    conclude(&args, &all, &skipped)
+    check_outcome(&args, &all, &skipped)
 }
 
 /// Fails when any call did, or when a workload that was asked for by name is not offered.
-fn conclude(args: &Args, all: &[Series], skipped: &[String]) -> anyhow::Result<()> {
+fn check_outcome(args: &Args, all: &[Series], skipped: &[String]) -> anyhow::Result<()> {
     let failures: u64 = all.iter().map(Series::failures).sum();
     if failures > 0 {
         bail!("{failures} calls failed");
@@ -100,34 +101,39 @@ fn conclude(args: &Args, all: &[Series], skipped: &[String]) -> anyhow::Result<(
 }
 
 /// Prints the workloads.
-fn list(rows: &[Row]) -> anyhow::Result<()> {
+fn list(specs: &[WorkloadSpec]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    for row in rows {
-        let at_once: Vec<String> = row.concurrency.iter().map(u16::to_string).collect();
-        writeln!(out, "{:<22} {:>6} at once  {}", row.name, at_once.join(","), row.about)?;
+    for spec in specs {
+        let concurrency: Vec<String> = spec.concurrency.iter().map(u16::to_string).collect();
+        writeln!(out, "{:<22} {:>6} at once  {}", spec.name, concurrency.join(","), spec.about)?;
     }
     Ok(())
 }
 
-/// The rows that `--only` selects, by name or prefix.
-fn chosen(args: &Args, rows: Vec<Row>) -> anyhow::Result<Vec<Row>> {
+/// The workloads that `--only` selects, by name or prefix.
+fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<WorkloadSpec>> {
     for name in &args.only {
-        if !rows.iter().any(|row| row.name.starts_with(name.as_str())) {
+        if !specs.iter().any(|spec| spec.name.starts_with(name.as_str())) {
             bail!("--only {name}: no workload begins with this; --list shows them");
         }
     }
-    // An exact name selects only that row, even if it is a prefix of others.
-    let wanted = |row: &Row| {
+    // An exact name selects only that workload, even if it is a prefix of others.
+    let wanted = |spec: &WorkloadSpec| {
         args.only.iter().any(|name| {
-            if rows.iter().any(|other| other.name == *name) {
-                row.name == *name
+            if specs.iter().any(|other| other.name == *name) {
+                spec.name == *name
             } else {
-                row.name.starts_with(name.as_str())
+                spec.name.starts_with(name.as_str())
             }
         })
     };
-    let keep: Vec<bool> = rows.iter().map(|row| args.only.is_empty() || wanted(row)).collect();
-    Ok(rows.into_iter().zip(keep).filter_map(|(row, keep)| keep.then_some(row)).collect())
+    let is_selected: Vec<bool> =
+        specs.iter().map(|spec| args.only.is_empty() || wanted(spec)).collect();
+    Ok(specs
+        .into_iter()
+        .zip(is_selected)
+        .filter_map(|(spec, is_selected)| is_selected.then_some(spec))
+        .collect())
 }
 
 /// Connects to all servers that are asked for.
@@ -138,7 +144,7 @@ async fn targets(
     if !FRAME_BYTES.contains(&args.frame_size.0) {
         bail!("--frame_size {}: must be from 16KiB to below 16MiB", args.frame_size);
     }
-    let settings = Settings {
+    let settings = ConnectionSettings {
         connections: usize::from(args.connections),
         frame_bytes: args.frame_size.0 as u32,
         headers: args.headers(),
@@ -150,7 +156,7 @@ async fn targets(
         message_bytes: args.message_size.0,
     };
     let ceiling = args.ceiling.then(Ceiling::start).transpose()?;
-    let bare = ceiling.as_ref().map(|ceiling| (&ceiling.address, Some(ceiling.pid())));
+    let ceiling_server = ceiling.as_ref().map(|ceiling| (&ceiling.address, Some(ceiling.pid())));
     fn node(address: Option<&Address>, pid: Option<u32>) -> Option<(&Address, Option<u32>)> {
         address.map(|address| (address, pid))
     }
@@ -165,7 +171,7 @@ async fn targets(
             node(args.vs.as_ref(), args.vs_pid),
             node(args.vs_through.as_ref(), args.vs_through_pid),
         ),
-        ("ceiling", bare, None),
+        ("ceiling", ceiling_server, None),
     ];
     let mut targets = Vec::new();
     for (label, server, through) in servers {
@@ -176,7 +182,7 @@ async fn targets(
             target = target
                 .with_through(self::target(&label, through, &settings, &request_settings).await?);
         }
-        target.stores = label != "ceiling";
+        target.has_storage = label != "ceiling";
         target.also.clone_from(&args.also_pid);
         targets.push(Arc::new(target));
     }
@@ -187,43 +193,49 @@ async fn targets(
 async fn target(
     label: &str,
     (address, pid): (&Address, Option<u32>),
-    settings: &Settings,
+    settings: &ConnectionSettings,
     request_settings: &RequestSettings,
 ) -> anyhow::Result<Target> {
     let tls = settings.tls.clone().filter(|_| address.is_tls);
-    let client = Client::connect(&address.authority, Settings { tls, ..settings.clone() })
-        .await
-        .with_context(|| format!("cannot connect to {}", address.authority))?;
+    let client =
+        Client::connect(&address.authority, ConnectionSettings { tls, ..settings.clone() })
+            .await
+            .with_context(|| format!("cannot connect to {}", address.authority))?;
     Target::new(label, pid, client, request_settings.clone())
         .await
         .with_context(|| format!("cannot get the capabilities of {}", address.authority))
 }
 
-/// The concurrencies with which a row is run.
-fn concurrencies(args: &Args, row: &Row) -> Vec<usize> {
-    let asked = if args.concurrency.is_empty() { row.concurrency } else { &args.concurrency };
-    asked.iter().map(|&number| usize::from(number)).collect()
+/// The concurrencies with which a workload is run.
+fn concurrencies(args: &Args, spec: &WorkloadSpec) -> Vec<usize> {
+    let concurrencies =
+        if args.concurrency.is_empty() { spec.concurrency } else { &args.concurrency };
+    concurrencies.iter().map(|&number| usize::from(number)).collect()
 }
 
-/// Runs one row `--runs` times, alternating between the servers that support it.
-async fn measure_row(
+/// Runs one workload `--runs` times, alternating between the servers that support it.
+async fn measure_workload(
     args: &Args,
-    row: &Row,
+    spec: &WorkloadSpec,
     concurrency: usize,
     targets: &[Arc<Target>],
 ) -> anyhow::Result<Vec<Series>> {
-    let plan = Plan {
+    let limits = RunLimits {
         concurrency,
-        calls: args.count.unwrap_or(row.calls),
+        calls: args.count.unwrap_or(spec.calls),
         duration: args.duration,
         timeout: args.timeout,
     };
     let supported = |target: &&Arc<Target>| {
-        if target.stores { row.needs.met_by(target.features) } else { row.needs.met_by_bare() }
+        if target.has_storage {
+            spec.needs.met_by(target.features)
+        } else {
+            spec.needs.met_by_ceiling()
+        }
     };
     let supported: Vec<&Arc<Target>> = targets.iter().filter(supported).collect();
     let series = |target: &&Arc<Target>| Series {
-        name: row.name.clone(),
+        name: spec.name.clone(),
         concurrency,
         server: target.label.clone(),
         runs: Vec::new(),
@@ -236,17 +248,17 @@ async fn measure_row(
             order.reverse();
         }
         for index in order {
-            let sample = drive::run(supported[index], row.workload.as_ref(), plan)
+            let sample = driver::run(supported[index], spec.workload.as_ref(), limits)
                 .await
-                .with_context(|| format!("{} on {}", row.name, supported[index].label))?;
+                .with_context(|| format!("{} on {}", spec.name, supported[index].label))?;
             all[index].runs.push(sample);
         }
     }
     Ok(all)
 }
 
-/// Prints the results of one row.
-fn show(out: &mut impl Write, series: &[Series]) -> std::io::Result<()> {
+/// Prints the results of one workload.
+fn print_series(out: &mut impl Write, series: &[Series]) -> std::io::Result<()> {
     for one in series {
         writeln!(out, "{}", one.line())?;
         for remark in one.remarks() {
@@ -263,7 +275,7 @@ fn show(out: &mut impl Write, series: &[Series]) -> std::io::Result<()> {
 
 /// Memory use of the servers with known PIDs, except the ceiling server.
 fn memory(targets: &[Arc<Target>]) -> anyhow::Result<Vec<(String, Memory)>> {
-    let nodes = targets.iter().filter(|target| target.stores);
+    let nodes = targets.iter().filter(|target| target.has_storage);
     nodes
         .flat_map(|target| [Some(&**target), target.through.as_deref()])
         .flatten()

@@ -1,4 +1,4 @@
-//! What is measured: latencies, CPU time, memory.
+//! What the load generator measures: latencies, and the CPU time and memory of processes.
 
 mod histogram;
 mod procfs;

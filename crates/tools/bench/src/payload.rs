@@ -78,18 +78,18 @@ impl Blob {
 
 /// Generates the blobs of one benchmark session.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct BlobSource {
     session: u64,
-    fresh: AtomicU64,
+    next_tail: AtomicU64,
     pools: Mutex<[Bytes; 2]>,
     function: Function,
 }
 
-impl Source {
+impl BlobSource {
     /// A source whose blobs differ from those of every other session.
     pub(crate) fn new(function: Function) -> Self {
         let (session, _) = uuid::Uuid::new_v4().as_u64_pair();
-        Self { session, fresh: AtomicU64::new(0), pools: Mutex::default(), function }
+        Self { session, next_tail: AtomicU64::new(0), pools: Mutex::default(), function }
     }
 
     pub(crate) fn function(&self) -> Function {
@@ -97,17 +97,17 @@ impl Source {
     }
 
     /// A unique tail.
-    pub(crate) fn fresh(&self) -> [u8; TAIL_BYTES] {
+    pub(crate) fn unique_tail(&self) -> [u8; TAIL_BYTES] {
         let mut text = [0; TAIL_BYTES];
-        let count = self.fresh.fetch_add(1, Ordering::Relaxed);
+        let count = self.next_tail.fetch_add(1, Ordering::Relaxed);
         let line = format!("{:016x}{count:015x}\n", self.session);
         text.copy_from_slice(&line.as_bytes()[..TAIL_BYTES]);
         text
     }
 
     /// A unique blob of one line.
-    pub(crate) fn fresh_blob(&self) -> Blob {
-        Blob::whole(self.function, Bytes::copy_from_slice(&self.fresh()))
+    pub(crate) fn unique_blob(&self) -> Blob {
+        Blob::whole(self.function, Bytes::copy_from_slice(&self.unique_tail()))
     }
 
     /// The first `size` bytes of the matching pool, which grows as needed.
@@ -153,7 +153,7 @@ fn fill(session: u64, compressibility: Compressibility, size: usize) -> Bytes {
 /// Makes blobs of one size that differ in their tails.
 #[derive(Clone)]
 pub(crate) struct BlobTemplate {
-    source: Arc<Source>,
+    source: Arc<BlobSource>,
     body: Bytes,
     hasher: Hasher,
 }
@@ -161,7 +161,7 @@ pub(crate) struct BlobTemplate {
 impl BlobTemplate {
     /// A unique blob.
     pub(crate) fn blob(&self) -> Blob {
-        let tail = Bytes::copy_from_slice(&self.source.fresh());
+        let tail = Bytes::copy_from_slice(&self.source.unique_tail());
         let mut hasher = self.hasher.clone();
         hasher.update(&tail);
         let digest = digest::finish(hasher);
@@ -172,13 +172,13 @@ impl BlobTemplate {
     ///
     /// # Errors
     /// If zstd fails.
-    pub(crate) fn frames(&self) -> Result<Frames, Failure> {
+    pub(crate) fn frames(&self) -> Result<FrameCompressor, Failure> {
         let mut encoder =
             zstd::Encoder::new(Vec::new(), FRAME_LEVEL).map_err(|e| Failure::connection(&e))?;
         let written = std::io::Write::write_all(&mut encoder, &self.body)
             .and_then(|()| std::io::Write::flush(&mut encoder));
         written.map_err(|error| Failure::connection(&error))?;
-        Ok(Frames { open: Bytes::from(encoder.get_ref().clone()) })
+        Ok(FrameCompressor { open: Bytes::from(encoder.get_ref().clone()) })
     }
 }
 
@@ -187,12 +187,12 @@ const FRAME_LEVEL: i32 = 1;
 
 /// Turns the blobs of one template into zstd frames.
 #[derive(Clone, Debug)]
-pub(crate) struct Frames {
+pub(crate) struct FrameCompressor {
     /// The compressed body: a frame without its last block.
     open: Bytes,
 }
 
-impl Frames {
+impl FrameCompressor {
     /// The compressed form of `blob`: one frame, in two parts.
     pub(crate) fn compress(&self, blob: &Blob) -> [Bytes; 2] {
         /// Block header: last block (bit 0), type raw (bits 1 and 2 are zero), size above.
@@ -210,8 +210,8 @@ impl Frames {
 mod tests {
     use super::*;
 
-    fn source() -> Arc<Source> {
-        Arc::new(Source::new(Function::Sha256))
+    fn source() -> Arc<BlobSource> {
+        Arc::new(BlobSource::new(Function::Sha256))
     }
 
     #[test]

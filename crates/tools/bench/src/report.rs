@@ -1,11 +1,12 @@
-//! Output: a table line per workload, concurrency and server; ratios between servers; and JSON.
+//! The load generator's output: a table line per workload, concurrency and server; ratios between
+//! servers; and JSON.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::drive::Sample;
+use crate::driver::RunResult;
 use crate::measure::{Memory, median};
 
 /// The runs of one workload at one concurrency on one server.
@@ -17,12 +18,12 @@ pub(crate) struct Series {
     /// Label of the server.
     pub(crate) server: String,
     /// The runs, in the order in which they were made.
-    pub(crate) runs: Vec<Sample>,
+    pub(crate) runs: Vec<RunResult>,
 }
 
 /// The metrics of one run, or their medians over several. `None` means not measured.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     /// Successful calls per second.
     pub(crate) per_second: Option<f64>,
     /// Latencies in milliseconds.
@@ -48,9 +49,9 @@ pub(crate) struct Figures {
 }
 
 /// A metric's name and accessor.
-type Figure = (&'static str, fn(&mut Figures) -> &mut Option<f64>);
+type Metric = (&'static str, fn(&mut Metrics) -> &mut Option<f64>);
 /// All metrics with their JSON keys.
-const FIGURES: [Figure; 14] = [
+const METRICS: [Metric; 14] = [
     ("calls_per_second", |f| &mut f.per_second),
     ("p50_ms", |f| &mut f.p50_ms),
     ("p95_ms", |f| &mut f.p95_ms),
@@ -67,24 +68,24 @@ const FIGURES: [Figure; 14] = [
     ("other_processors", |f| &mut f.other_busy),
 ];
 
-impl Figures {
+impl Metrics {
     /// Computes the metrics of one run. CPU time is divided by successful calls only, so failures
     /// raise it.
-    pub(crate) fn of(run: &Sample) -> Self {
-        let answered = run.latency.count();
-        if answered == 0 {
+    pub(crate) fn of(run: &RunResult) -> Self {
+        let successful = run.latency.count();
+        if successful == 0 {
             return Self::default();
         }
         let wall = run.wall.as_secs_f64();
         let share = |time: Duration| Some(time.as_secs_f64() / wall);
-        let per_call = |time: Duration| Some(time.as_secs_f64() * 1e3 / answered as f64);
+        let per_call = |time: Duration| Some(time.as_secs_f64() * 1e3 / successful as f64);
         let server = run.server.map(|used| used.total());
         let through = run.through.map(|used| used.total());
         let other_cpu = through.unwrap_or_default() + run.also.unwrap_or_default();
         let all = server.map(|server| server + other_cpu);
         let others = all.map(|all| run.machine.saturating_sub(all).saturating_sub(run.client));
         Self {
-            per_second: Some(answered as f64 / wall),
+            per_second: Some(successful as f64 / wall),
             p50_ms: run.latency.quantile_ms(0.50),
             p95_ms: run.latency.quantile_ms(0.95),
             p99_ms: run.latency.quantile_ms(0.99),
@@ -102,19 +103,19 @@ impl Figures {
     }
 
     /// The median of each metric over `runs`.
-    pub(crate) fn medians(runs: &[Sample]) -> Self {
+    pub(crate) fn medians(runs: &[RunResult]) -> Self {
         let all: Vec<Self> = runs.iter().map(Self::of).collect();
         let mut medians = Self::default();
-        for (_, figure) in FIGURES {
-            *figure(&mut medians) = median(all.iter().filter_map(|run| *figure(&mut run.clone())));
+        for (_, metric) in METRICS {
+            *metric(&mut medians) = median(all.iter().filter_map(|run| *metric(&mut run.clone())));
         }
         medians
     }
 
     fn json(mut self) -> Value {
-        FIGURES
+        METRICS
             .iter()
-            .map(|(name, figure)| ((*name).to_owned(), json!(*figure(&mut self))))
+            .map(|(name, metric)| ((*name).to_owned(), json!(*metric(&mut self))))
             .collect()
     }
 }
@@ -127,7 +128,7 @@ impl Series {
 
     /// One line of the table.
     pub(crate) fn line(&self) -> String {
-        let f = Figures::medians(&self.runs);
+        let f = Metrics::medians(&self.runs);
         let megabytes = f.bytes_per_second.map(|bytes| bytes / 1e6);
         let busy = [f.server_busy, f.client_busy, f.other_busy];
         let busy =
@@ -164,7 +165,7 @@ impl Series {
 
     /// A line with the CPU time of other processes, if measured.
     fn other_cpu(&self) -> Option<String> {
-        let f = Figures::medians(&self.runs);
+        let f = Metrics::medians(&self.runs);
         let other_cpu = [("through", f.through_ms), ("also", f.also_ms), ("all", f.all_ms)];
         let known = other_cpu.iter().filter(|(_, ms)| ms.is_some());
         let known: Vec<_> = known.map(|(side, ms)| format!("{side} {}", number(*ms))).collect();
@@ -172,9 +173,9 @@ impl Series {
     }
 
     fn json(&self) -> Value {
-        let run = |run: &Sample| {
+        let run = |run: &RunResult| {
             json!({
-                "figures": Figures::of(run).json(),
+                "figures": Metrics::of(run).json(),
                 "calls": run.latency.count(),
                 "seconds": run.wall.as_secs_f64(),
                 "bytes": run.bytes,
@@ -190,14 +191,14 @@ impl Series {
             "workload": self.name,
             "concurrency": self.concurrency,
             "server": self.server,
-            "medians": Figures::medians(&self.runs).json(),
+            "medians": Metrics::medians(&self.runs).json(),
             "runs": self.runs.iter().map(run).collect::<Vec<_>>(),
         })
     }
 }
 
 /// The table header.
-pub(crate) fn head() -> String {
+pub(crate) fn header() -> String {
     format!(
         "{:<22} {:>5} {:<8} {:>8} {:>8} {:>8} {:>8} {:>9} {:>9} {:>9} {:>7} {:>12} {:>6}\n\
          {:<22} {:>5} {:<8} {:>8} {:>8} {:>8} {:>8} {:>9} {:>9} {:>9} {:>7} {:>12} {:>6}",
@@ -238,25 +239,25 @@ const MIN_PAIRS: usize = 5;
 pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
     let mut line = format!("    {} / {}:", first.server, second.server);
     let mut known = false;
-    const COMPARED: [Figure; 5] = [
+    const COMPARED: [Metric; 5] = [
         ("calls/s", |f| &mut f.per_second),
         ("p50", |f| &mut f.p50_ms),
         SERVER_CPU,
         ("through CPU", |f| &mut f.through_ms),
         ("all CPU", |f| &mut f.all_ms),
     ];
-    for figure in COMPARED {
-        let ratios = sorted_ratios(first, second, figure);
+    for metric in COMPARED {
+        let ratios = sorted_ratios(first, second, metric);
         let (Some(middle), Some(low), Some(high)) =
             (median(ratios.iter().copied()), ratios.first(), ratios.last())
         else {
             continue;
         };
         known = true;
-        let is_real = ratios.len() >= MIN_PAIRS && (*high < 1.0 || *low > 1.0);
-        let star = if is_real { "*" } else { "" };
+        let is_consistent = ratios.len() >= MIN_PAIRS && (*high < 1.0 || *low > 1.0);
+        let star = if is_consistent { "*" } else { "" };
         // Writing to a String cannot fail.
-        let _ = write!(line, "  {} {middle:.2} ({low:.2} to {high:.2}){star}", figure.0);
+        let _ = write!(line, "  {} {middle:.2} ({low:.2} to {high:.2}){star}", metric.0);
     }
     known.then_some(line)
 }
@@ -284,12 +285,12 @@ pub(crate) fn mean_ratio(all: &[Series]) -> Option<String> {
     })
 }
 
-const SERVER_CPU: Figure = ("server CPU", |f| &mut f.cpu_ms);
+const SERVER_CPU: Metric = ("server CPU", |f| &mut f.cpu_ms);
 
-fn sorted_ratios(first: &Series, second: &Series, (_, figure): Figure) -> Vec<f64> {
-    let of_pair = |(one, two): (&Sample, &Sample)| {
-        let one = (*figure(&mut Figures::of(one)))?;
-        let two = (*figure(&mut Figures::of(two)))?;
+fn sorted_ratios(first: &Series, second: &Series, (_, metric): Metric) -> Vec<f64> {
+    let of_pair = |(one, two): (&RunResult, &RunResult)| {
+        let one = (*metric(&mut Metrics::of(one)))?;
+        let two = (*metric(&mut Metrics::of(two)))?;
         (two > 0.0).then_some(one / two)
     };
     let mut ratios: Vec<f64> = first.runs.iter().zip(&second.runs).filter_map(of_pair).collect();

@@ -13,7 +13,7 @@ use bbb_digest::Function;
 use crate::digest::{Digest, FunctionExt as _};
 use crate::failure::Failure;
 use crate::payload::Blob;
-use crate::wire::Outgoing;
+use crate::wire::RequestBody;
 
 /// The default and maximum batch size: gRPC's usual 4 MiB message limit less a margin.
 const UNANNOUNCED_BATCH_BYTES: usize = (4 << 20) - (64 << 10);
@@ -22,10 +22,10 @@ const BATCH_ENTRY_BYTES: usize = 128;
 /// Digests in one FindMissingBlobs.
 const FIND_MISSING_DIGESTS: usize = 10_000;
 
-const CAS: [&str; 2] = [
-    "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs",
-    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs",
-];
+const FIND_MISSING: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+const BATCH_UPDATE: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs";
 const GET_CAPABILITIES: &str = "/build.bazel.remote.execution.v2.Capabilities/GetCapabilities";
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
 const READ: &str = "/google.bytestream.ByteStream/Read";
@@ -62,7 +62,7 @@ pub(crate) struct Target {
     /// Its process, if it is on this machine and was named.
     pub(crate) pid: Option<u32>,
     /// False for the ceiling server, which stores nothing, so its reads cannot be verified.
-    pub(crate) stores: bool,
+    pub(crate) has_storage: bool,
     /// Another node of its cluster.
     pub(crate) through: Option<Box<Target>>,
     /// The `--also_pid` processes.
@@ -86,7 +86,7 @@ impl Target {
         let mut target = Self {
             label: label.into(),
             pid,
-            stores: true,
+            has_storage: true,
             through: None,
             also: Vec::new(),
             client,
@@ -130,20 +130,20 @@ impl Target {
 
     /// Sends an encoded FindMissingBlobs request and gives the encoded answer.
     pub(crate) async fn find_missing_encoded(&self, request: &Bytes) -> Result<Bytes, Failure> {
-        self.client.call(CAS[0], Outgoing::encoded(request)?).await?.only_message().await
+        self.client.call(FIND_MISSING, RequestBody::encoded(request)?).await?.only_message().await
     }
 
     /// Those of `digests` that the server does not have.
     pub(crate) async fn find_missing(&self, digests: Vec<Digest>) -> Result<Vec<Digest>, Failure> {
         let request = Bytes::from(self.find_missing_request(digests).encode_to_vec());
-        let answer: reapi::FindMissingBlobsResponse =
+        let reply: reapi::FindMissingBlobsResponse =
             decode(self.find_missing_encoded(&request).await?)?;
-        Ok(answer.missing_blob_digests)
+        Ok(reply.missing_blob_digests)
     }
 
     /// Uploads the blobs that the server is missing, in batches where they fit.
     pub(crate) async fn upload(&self, blobs: &[Blob]) -> Result<(), Failure> {
-        if !self.stores {
+        if !self.has_storage {
             return Ok(());
         }
         let mut missing = HashSet::new();
@@ -194,11 +194,12 @@ impl Target {
             requests: requests.collect(),
             digest_function: self.request_settings.function.wire(),
         };
-        let answer: reapi::BatchUpdateBlobsResponse = self.client.unary(CAS[1], &request).await?;
-        for response in &answer.responses {
+        let reply: reapi::BatchUpdateBlobsResponse =
+            self.client.unary(BATCH_UPDATE, &request).await?;
+        for response in &reply.responses {
             Failure::check(response.status.as_ref())?;
         }
-        let acknowledged: HashSet<&str> = answer
+        let acknowledged: HashSet<&str> = reply
             .responses
             .iter()
             .filter_map(|response| Some(response.digest.as_ref()?.hash.as_str()))
@@ -225,16 +226,16 @@ impl Target {
     ) -> Result<(), Failure> {
         let upload = uuid::Uuid::new_v4();
         let resource = self.resource(&format!("uploads/{upload}/{kind}"), digest);
-        let body = Outgoing::write(resource, parts, self.request_settings.message_bytes)?;
+        let body = RequestBody::write(resource, parts, self.request_settings.message_bytes)?;
         let sent: i64 = parts.iter().map(|part| part.len() as i64).sum();
-        let answer: WriteResponse =
+        let reply: WriteResponse =
             decode(self.client.call(WRITE, body).await?.only_message().await?)?;
         // For a blob that is there already servers may answer early: with the whole size, or -1 when compressed.
         let identity = kind == "blobs";
-        if answer.committed_size == sent || (!identity && answer.committed_size == -1) {
+        if reply.committed_size == sent || (!identity && reply.committed_size == -1) {
             return Ok(());
         }
-        Err(Failure::wrong(format!("{} of {sent} bytes committed", answer.committed_size)))
+        Err(Failure::wrong(format!("{} of {sent} bytes committed", reply.committed_size)))
     }
 
     /// Starts a ByteStream read. `kind` is `blobs` or `compressed-blobs/zstd`.
@@ -244,7 +245,7 @@ impl Target {
             read_offset: 0,
             read_limit: 0,
         };
-        self.client.call(READ, Outgoing::message(&request)?).await
+        self.client.call(READ, RequestBody::message(&request)?).await
     }
 
     /// A resource name (see the service ByteStream in the Remote Execution API's proto file).

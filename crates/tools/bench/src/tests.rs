@@ -18,12 +18,12 @@ use prost::Message;
 use tokio::task::JoinSet;
 
 use crate::args::Args;
-use crate::client::{Client, Settings};
+use crate::client::{Client, ConnectionSettings};
 use crate::digest::FunctionExt as _;
-use crate::drive::{self, Plan};
-use crate::payload::Source;
+use crate::driver::{self, RunLimits};
+use crate::payload::BlobSource;
 use crate::target::{RequestSettings, Target};
-use crate::wire::Messages;
+use crate::wire::MessageBuffer;
 use crate::workloads;
 use bbb_digest::Function;
 
@@ -35,30 +35,30 @@ struct Options {
 
 /// An in-memory server. It emulates the workloads' commands instead of running them.
 #[derive(Default)]
-struct Fake {
+struct FakeServer {
     blobs: Arc<Mutex<HashMap<String, Vec<u8>>>>,
     results: Arc<Mutex<HashMap<String, ActionResult>>>,
     corrupts: bool,
 }
 
-type Answer = Result<Vec<Vec<u8>>, i32>;
+type Reply = Result<Vec<Vec<u8>>, i32>;
 const NOT_FOUND: i32 = 5;
 
 fn decode<M: Message + Default>(messages: &[Bytes]) -> M {
     M::decode(messages[0].clone()).unwrap()
 }
 
-fn one(message: &impl Message) -> Answer {
+fn one(message: &impl Message) -> Reply {
     Ok(vec![message.encode_to_vec()])
 }
 
-impl Fake {
+impl FakeServer {
     /// A second server with the same storage.
     fn sharing_storage(&self, corrupts: bool) -> Self {
         Self { blobs: Arc::clone(&self.blobs), results: Arc::clone(&self.results), corrupts }
     }
 
-    fn answer(&self, path: &str, messages: &[Bytes]) -> Answer {
+    fn reply(&self, path: &str, messages: &[Bytes]) -> Reply {
         match path.rsplit('/').next().unwrap() {
             "GetCapabilities" => one(&capabilities()),
             "FindMissingBlobs" => {
@@ -124,15 +124,15 @@ impl Fake {
         Some(data)
     }
 
-    fn keep(&self, data: Vec<u8>) -> Digest {
+    fn store(&self, data: Vec<u8>) -> Digest {
         let digest = Function::Sha256.digest(&data);
         self.blobs.lock().unwrap().insert(digest.hash.clone(), data);
         digest
     }
 
-    fn batch_update(&self, request: BatchUpdateBlobsRequest) -> Answer {
+    fn batch_update(&self, request: BatchUpdateBlobsRequest) -> Reply {
         let update = |item: batch_update_blobs_request::Request| {
-            let digest = Some(self.keep(item.data));
+            let digest = Some(self.store(item.data));
             assert_eq!(digest, item.digest);
             batch_update_blobs_response::Response { digest, status: None }
         };
@@ -140,7 +140,7 @@ impl Fake {
         one(&BatchUpdateBlobsResponse { responses })
     }
 
-    fn write(&self, messages: &[Bytes]) -> Answer {
+    fn write(&self, messages: &[Bytes]) -> Reply {
         let requests = messages.iter().map(|m| WriteRequest::decode(m.clone()).unwrap());
         let requests: Vec<WriteRequest> = requests.collect();
         let mut data = requests.iter().map(|r| r.data.as_slice()).collect::<Vec<_>>().concat();
@@ -149,13 +149,13 @@ impl Fake {
         if name.contains("compressed-blobs/zstd") {
             data = zstd::decode_all(data.as_slice()).unwrap();
         }
-        let digest = self.keep(data);
+        let digest = self.store(data);
         assert!(name.ends_with(&format!("/{}/{}", digest.hash, digest.size_bytes)), "{name}");
         one(&WriteResponse { committed_size })
     }
 
     /// Pages of at most 700 directories.
-    fn tree(&self, request: &GetTreeRequest) -> Answer {
+    fn tree(&self, request: &GetTreeRequest) -> Reply {
         let mut todo = vec![request.root_digest.clone().unwrap()];
         let mut directories = Vec::new();
         while let Some(digest) = todo.pop() {
@@ -177,7 +177,7 @@ impl Fake {
         M::decode(blobs[&digest.hash].as_slice()).unwrap()
     }
 
-    fn execute(&self, request: ExecuteRequest) -> Answer {
+    fn execute(&self, request: ExecuteRequest) -> Reply {
         let key = request.action_digest.unwrap();
         let known = self.results.lock().unwrap().get(&key.hash).cloned();
         let cached_result = known.is_some() != self.corrupts;
@@ -247,7 +247,7 @@ fn capabilities() -> ServerCapabilities {
 }
 
 /// Serves `fake` until the set is dropped.
-async fn serve(fake: Arc<Fake>, tasks: &mut JoinSet<()>) -> String {
+async fn serve(fake: Arc<FakeServer>, tasks: &mut JoinSet<()>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tasks.spawn(async move {
@@ -259,10 +259,11 @@ async fn serve(fake: Arc<Fake>, tasks: &mut JoinSet<()>) -> String {
                 let fake = Arc::clone(&fake);
                 async move {
                     let path = request.uri().path().to_owned();
-                    let mut cut = Messages::default();
-                    cut.push(&request.into_body().collect().await.unwrap().to_bytes());
-                    let messages: Vec<Bytes> = std::iter::from_fn(|| cut.pop().unwrap()).collect();
-                    Ok::<_, Infallible>(respond(fake.answer(&path, &messages)))
+                    let mut buffer = MessageBuffer::default();
+                    buffer.push(&request.into_body().collect().await.unwrap().to_bytes());
+                    let messages: Vec<Bytes> =
+                        std::iter::from_fn(|| buffer.pop().unwrap()).collect();
+                    Ok::<_, Infallible>(respond(fake.reply(&path, &messages)))
                 }
             });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
@@ -277,10 +278,10 @@ async fn serve(fake: Arc<Fake>, tasks: &mut JoinSet<()>) -> String {
 type Frame = Result<http_body::Frame<Bytes>, Infallible>;
 type Frames = StreamBody<tokio_stream::Iter<std::vec::IntoIter<Frame>>>;
 
-fn respond(answer: Answer) -> http::Response<Frames> {
-    let code = answer.as_ref().err().copied().unwrap_or(0);
+fn respond(reply: Reply) -> http::Response<Frames> {
+    let code = reply.as_ref().err().copied().unwrap_or(0);
     let mut frames = Vec::new();
-    for message in answer.unwrap_or_default() {
+    for message in reply.unwrap_or_default() {
         let mut bytes = BytesMut::from(&[0][..]);
         bytes.extend_from_slice(&(message.len() as u32).to_be_bytes());
         bytes.extend_from_slice(&message);
@@ -292,9 +293,9 @@ fn respond(answer: Answer) -> http::Response<Frames> {
     http::Response::new(StreamBody::new(tokio_stream::iter(frames)))
 }
 
-async fn target(fake: Fake, tasks: &mut JoinSet<()>) -> Target {
+async fn target(fake: FakeServer, tasks: &mut JoinSet<()>) -> Target {
     let address = serve(Arc::new(fake), tasks).await;
-    let settings = Settings {
+    let settings = ConnectionSettings {
         connections: 2,
         frame_bytes: 16 << 10,
         headers: http::HeaderMap::new(),
@@ -313,28 +314,28 @@ async fn target(fake: Fake, tasks: &mut JoinSet<()>) -> Target {
 /// each.
 async fn run_all(corrupts: bool, other_corrupts: bool) -> Vec<(String, u64, u64)> {
     let mut tasks = JoinSet::new();
-    let fake = Fake { corrupts, ..Fake::default() };
+    let fake = FakeServer { corrupts, ..FakeServer::default() };
     let other = target(fake.sharing_storage(other_corrupts), &mut tasks).await;
     let target = Arc::new(target(fake, &mut tasks).await.with_through(other));
     let arguments = ["bench", "grpc://a:1", "--through", "grpc://b:1", "--sizes", "1KiB,1MiB"];
     let args = Options::parse_from(arguments).args;
-    let source = Arc::new(Source::new(Function::Sha256));
-    let plan = Plan {
+    let source = Arc::new(BlobSource::new(Function::Sha256));
+    let limits = RunLimits {
         concurrency: 3,
         calls: 6,
         duration: Duration::from_secs(60),
         timeout: Duration::from_secs(60),
     };
     let mut all = Vec::new();
-    for row in workloads::rows(&args, &source) {
-        assert!(row.needs.met_by(target.features));
-        let sample = drive::run(&target, row.workload.as_ref(), plan).await.unwrap();
+    for spec in workloads::specs(&args, &source) {
+        assert!(spec.needs.met_by(target.features));
+        let sample = driver::run(&target, spec.workload.as_ref(), limits).await.unwrap();
         if !corrupts && !other_corrupts {
             let failures: Vec<_> = sample.failures.classes().collect();
-            assert!(failures.is_empty(), "{}: {failures:?}", row.name);
+            assert!(failures.is_empty(), "{}: {failures:?}", spec.name);
         }
         assert!(sample.through.is_some());
-        all.push((row.name, sample.latency.count(), sample.failures.total()));
+        all.push((spec.name, sample.latency.count(), sample.failures.total()));
     }
     all
 }
@@ -379,13 +380,13 @@ async fn through_workloads_read_from_the_other_node() {
 }
 
 #[test]
-fn names_choose_rows() {
-    let source = Arc::new(Source::new(Function::Sha256));
+fn only_selects_workloads_by_name_or_prefix() {
+    let source = Arc::new(BlobSource::new(Function::Sha256));
     let names = |only: &str| -> Result<Vec<String>, String> {
         let args = Options::parse_from(["bench", "--list", "--only", only]).args;
-        let rows = workloads::rows(&args, &source);
-        let rows = crate::chosen(&args, rows).map_err(|error| error.to_string())?;
-        Ok(rows.into_iter().map(|row| row.name).collect())
+        let specs = workloads::specs(&args, &source);
+        let specs = crate::selected(&args, specs).map_err(|error| error.to_string())?;
+        Ok(specs.into_iter().map(|spec| spec.name).collect())
     };
     assert_eq!(names("find").unwrap(), ["find-missing-present", "find-missing-absent"]);
     assert_eq!(names("execute-inputs-1000,merge").unwrap(), ["execute-inputs-1000", "merge"]);

@@ -26,9 +26,9 @@ const DATA_TAG: u8 = (10 << 3) | 2;
 
 /// The body of a request: pieces that are sent as they are.
 #[derive(Debug, Default)]
-pub(crate) struct Outgoing(VecDeque<Bytes>);
+pub(crate) struct RequestBody(VecDeque<Bytes>);
 
-impl Outgoing {
+impl RequestBody {
     /// One message.
     pub(crate) fn message(message: &impl Message) -> Result<Self, Failure> {
         let length = message.encoded_len();
@@ -119,7 +119,7 @@ fn push_data_message(
     Ok(())
 }
 
-impl Body for Outgoing {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -141,9 +141,9 @@ impl Body for Outgoing {
 
 /// Splits a response body into messages.
 #[derive(Debug, Default)]
-pub(crate) struct Messages(BytesMut);
+pub(crate) struct MessageBuffer(BytesMut);
 
-impl Messages {
+impl MessageBuffer {
     pub(crate) fn push(&mut self, piece: &[u8]) {
         self.0.extend_from_slice(piece);
     }

@@ -1,32 +1,33 @@
-//! The list of workloads, with their default concurrencies and call limits.
+//! The list of the load generator's workloads. A workload is one kind of call, with the data that
+//! it needs on the server and the check of each response.
 
 mod action_cache;
 mod bytestream;
 mod capabilities;
 mod cas;
 mod execution;
-mod row;
+mod spec;
 mod through;
 mod tree;
 
 use std::sync::Arc;
 
 use crate::args::Args;
-use crate::payload::Source;
+use crate::payload::BlobSource;
 
-pub(crate) use row::Row;
+pub(crate) use spec::WorkloadSpec;
 
-/// Every row, in the order in which they are run.
-pub(crate) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
-    let mut rows = vec![capabilities::row()];
-    rows.extend(cas::rows(args, source));
-    rows.extend(tree::rows(source));
-    rows.extend(bytestream::rows(args, source));
-    rows.extend(action_cache::rows(source));
-    rows.extend(execution::rows(args, source));
-    // Omit these rows from a default single-node run, or it would report them as skipped.
+/// Every workload, in the order in which they are run.
+pub(crate) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
+    let mut specs = vec![capabilities::spec()];
+    specs.extend(cas::specs(args, source));
+    specs.extend(tree::specs(source));
+    specs.extend(bytestream::specs(args, source));
+    specs.extend(action_cache::specs(source));
+    specs.extend(execution::specs(args, source));
+    // Omit these workloads from a default single-node run, or it would report them as skipped.
     if args.through.is_some() || args.list || !args.only.is_empty() {
-        rows.extend(through::rows(args, source));
+        specs.extend(through::specs(args, source));
     }
-    rows
+    specs
 }

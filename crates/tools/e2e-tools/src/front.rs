@@ -1,4 +1,5 @@
-//! A TCP load balancer with health checks.
+//! `front`: a TCP load balancer with health checks, which gives the clients of end-to-end tests one
+//! address for many nodes.
 //!
 //! New connections go round-robin to the nodes that answer. The connections of an unresponsive node
 //! are closed, so that their clients reconnect to another. A node whose `/healthz` is not 200 keeps
@@ -27,10 +28,10 @@ use tokio::{
 pub use event::{Event, OnEvent};
 pub use node::Backend;
 
-use node::{Health, Node};
+use node::{Health, MonitoredNode};
 
 /// How long a node may take to answer before a new connection goes to the next one.
-const ANSWER_WITHIN: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Connections at once; further clients wait.
 const MAX_CONNECTIONS: usize = 1024;
 
@@ -58,14 +59,14 @@ impl Front {
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {listen}"))?;
         let address = listener.local_addr()?;
-        let nodes: Arc<[Arc<Node>]> =
-            backends.into_iter().map(|backend| Arc::new(Node::new(backend))).collect();
+        let nodes: Arc<[Arc<MonitoredNode>]> =
+            backends.into_iter().map(|backend| Arc::new(MonitoredNode::new(backend))).collect();
         for node in &*nodes {
             let node = Arc::clone(node);
             let on_event = Arc::clone(&on_event);
             tasks.spawn("health check", node.watch(dead_after, on_event, tasks.stop()));
         }
-        let acceptor = Acceptor { nodes, turn: AtomicUsize::new(0), on_event };
+        let acceptor = Acceptor { nodes, next_index: AtomicUsize::new(0), on_event };
         tasks.spawn("accept", Arc::new(acceptor).accept(listener, tasks.clone()));
         Ok(Self { address })
     }
@@ -73,9 +74,9 @@ impl Front {
 
 /// Accepts client connections and assigns them to nodes.
 struct Acceptor {
-    nodes: Arc<[Arc<Node>]>,
+    nodes: Arc<[Arc<MonitoredNode>]>,
     /// The round-robin counter.
-    turn: AtomicUsize,
+    next_index: AtomicUsize,
     on_event: OnEvent,
 }
 
@@ -95,7 +96,7 @@ impl Acceptor {
             let stop = tasks.stop();
             tasks.spawn("connection", async move {
                 tokio::select! {
-                    () = acceptor.carry(client, from) => {}
+                    () = acceptor.forward(client, from) => {}
                     () = stop.requested() => {}
                 }
                 drop(permit);
@@ -103,41 +104,41 @@ impl Acceptor {
         }
     }
 
-    async fn carry(&self, mut client: TcpStream, from: SocketAddr) {
+    async fn forward(&self, mut client: TcpStream, from: SocketAddr) {
         let Some((node, mut stream)) = self.connect().await else {
             return (self.on_event)(Event::NoNode { client: from });
         };
         (self.on_event)(Event::Forwarded { client: from, node: node.name() });
         // Nagle's algorithm would delay small messages.
-        let _slower = (client.set_nodelay(true), stream.set_nodelay(true));
+        let _best_effort = (client.set_nodelay(true), stream.set_nodelay(true));
         tokio::select! {
             // However it ends, both ends are closed.
             _ended = io::copy_bidirectional(&mut client, &mut stream) => {}
-            () = node.lost() => (self.on_event)(Event::Closed { client: from, node: node.name() }),
+            () = node.wait_until_down() => (self.on_event)(Event::Closed { client: from, node: node.name() }),
         }
     }
 
     /// Connects to the next ready node, or else to one that answers at all.
-    async fn connect(&self) -> Option<(&Node, TcpStream)> {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+    async fn connect(&self) -> Option<(&MonitoredNode, TcpStream)> {
+        let next_index = self.next_index.fetch_add(1, Ordering::Relaxed);
         let count = self.nodes.len();
-        let in_turn = || (0..count).map(|step| &*self.nodes[(turn + step) % count]);
+        let round_robin = || (0..count).map(|step| &*self.nodes[(next_index + step) % count]);
         // Try unresponsive nodes last: they may have recovered.
-        let (up, down): (Vec<_>, Vec<_>) = in_turn().partition(|node| node.is_up());
+        let (up, down): (Vec<_>, Vec<_>) = round_robin().partition(|node| node.is_up());
         let mut not_ready = None;
         for node in up.into_iter().chain(down) {
-            match node.check(ANSWER_WITHIN).await {
+            match node.check(CONNECT_TIMEOUT).await {
                 Health::Silent => (self.on_event)(Event::Skipped { node: node.name() }),
                 Health::NotReady => not_ready = Some(node),
                 Health::Ready => {
-                    if let Some(stream) = node.connect(ANSWER_WITHIN).await {
+                    if let Some(stream) = node.connect(CONNECT_TIMEOUT).await {
                         return Some((node, stream));
                     }
                 }
             }
         }
         let node = not_ready?;
-        Some((node, node.connect(ANSWER_WITHIN).await?))
+        Some((node, node.connect(CONNECT_TIMEOUT).await?))
     }
 }
 

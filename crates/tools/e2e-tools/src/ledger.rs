@@ -64,7 +64,7 @@ pub struct Options {
 
 /// How much to store.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Amount {
+pub struct WriteLimits {
     /// The seed for the generated data.
     #[arg(long)]
     pub seed: u64,
@@ -87,12 +87,12 @@ pub struct Amount {
 struct LedgerEntry {
     seed: u64,
     step: u64,
-    what: Item,
+    part: StepPart,
 }
 
 /// The part of a step that was acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Item {
+enum StepPart {
     /// The step's blob at this index.
     Blob(usize),
     /// The single blob of a step with this fixed size.
@@ -103,18 +103,18 @@ enum Item {
 
 impl LedgerEntry {
     fn step(&self) -> Step {
-        match self.what {
-            Item::Sized(bytes) => Step::of_size(self.seed, self.step, bytes),
-            Item::Blob(_) | Item::Result => Step::of(self.seed, self.step),
+        match self.part {
+            StepPart::Sized(bytes) => Step::of_size(self.seed, self.step, bytes),
+            StepPart::Blob(_) | StepPart::Result => Step::of(self.seed, self.step),
         }
     }
 
     /// The blob's index within its step, or `None` for a result.
     const fn index(&self) -> Option<usize> {
-        match self.what {
-            Item::Blob(index) => Some(index),
-            Item::Sized(_) => Some(0),
-            Item::Result => None,
+        match self.part {
+            StepPart::Blob(index) => Some(index),
+            StepPart::Sized(_) => Some(0),
+            StepPart::Result => None,
         }
     }
 }
@@ -124,13 +124,13 @@ impl FromStr for LedgerEntry {
 
     fn from_str(line: &str) -> anyhow::Result<Self> {
         let words: Vec<_> = line.split(' ').collect();
-        let (seed, step, what) = match *words {
-            ["blob", seed, step, index] => (seed, step, Item::Blob(index.parse()?)),
-            ["sized", seed, step, bytes] => (seed, step, Item::Sized(bytes.parse()?)),
-            ["result", seed, step] => (seed, step, Item::Result),
+        let (seed, step, part) = match *words {
+            ["blob", seed, step, index] => (seed, step, StepPart::Blob(index.parse()?)),
+            ["sized", seed, step, bytes] => (seed, step, StepPart::Sized(bytes.parse()?)),
+            ["result", seed, step] => (seed, step, StepPart::Result),
             _ => bail!("invalid ledger line '{line}'"),
         };
-        Ok(Self { seed: seed.parse()?, step: step.parse()?, what })
+        Ok(Self { seed: seed.parse()?, step: step.parse()?, part })
     }
 }
 
@@ -138,17 +138,17 @@ impl std::fmt::Display for LedgerEntry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let seed = self.seed;
         let step = self.step;
-        match self.what {
-            Item::Blob(index) => write!(f, "blob {seed} {step} {index}"),
-            Item::Sized(bytes) => write!(f, "sized {seed} {step} {bytes}"),
-            Item::Result => write!(f, "result {seed} {step}"),
+        match self.part {
+            StepPart::Blob(index) => write!(f, "blob {seed} {step} {index}"),
+            StepPart::Sized(bytes) => write!(f, "sized {seed} {step} {bytes}"),
+            StepPart::Result => write!(f, "result {seed} {step}"),
         }
     }
 }
 
 /// The totals of a run, printed as one line of `name=value` pairs.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Sums {
+pub struct Totals {
     /// Blobs acknowledged or found whole.
     pub blobs: u64,
     /// Results acknowledged or found.
@@ -157,7 +157,7 @@ pub struct Sums {
     pub failures: u64,
 }
 
-impl std::fmt::Display for Sums {
+impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "blobs={} results={} failures={}", self.blobs, self.results, self.failures)
     }
@@ -167,37 +167,37 @@ impl std::fmt::Display for Sums {
 ///
 /// # Errors
 /// If the ledger cannot be written. Failed calls are only counted.
-pub async fn write(options: &Options, amount: &Amount) -> anyhow::Result<Sums> {
+pub async fn write(options: &Options, limits: &WriteLimits) -> anyhow::Result<Totals> {
     let client = Client::new(&options.server, &options.instance)?;
     let file = OpenOptions::new().create(true).append(true).open(&options.ledger);
     let file =
         Mutex::new(file.with_context(|| format!("cannot open {}", options.ledger.display()))?);
-    let note = |entry: LedgerEntry| {
+    let record = |entry: LedgerEntry| {
         let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
         writeln!(file, "{entry}")
     };
-    let end = Instant::now() + Duration::from_secs(amount.seconds);
+    let end = Instant::now() + Duration::from_secs(limits.seconds);
     let writer =
-        Writer { client: &client, retries: options.retries, edition: options.edition, amount };
+        Writer { client: &client, retries: options.retries, edition: options.edition, limits };
     let failed = AtomicBool::new(false);
     let more = |_: &u64| {
-        let lost = amount.until_failure && failed.load(Ordering::Relaxed);
-        std::future::ready(!lost && Instant::now() < end)
+        let should_stop = limits.until_failure && failed.load(Ordering::Relaxed);
+        std::future::ready(!should_stop && Instant::now() < end)
     };
-    let steps = stream::iter(0..amount.steps).take_while(more);
+    let steps = stream::iter(0..limits.steps).take_while(more);
     let mut steps = steps.map(|step| writer.run_step(step)).buffer_unordered(options.concurrency);
-    let mut sums = Sums::default();
+    let mut totals = Totals::default();
     while let Some(outcome) = steps.next().await {
         for entry in outcome.acknowledged {
-            note(entry)?;
-            if entry.index().is_some() { sums.blobs += 1 } else { sums.results += 1 }
+            record(entry)?;
+            if entry.index().is_some() { totals.blobs += 1 } else { totals.results += 1 }
         }
         if let Some(status) = outcome.failure {
-            report_failure(&mut sums, &format!("step {}: {}", outcome.number, short(&status)));
+            report_failure(&mut totals, &format!("step {}: {}", outcome.number, describe(&status)));
             failed.store(true, Ordering::Relaxed);
         }
     }
-    Ok(sums)
+    Ok(totals)
 }
 
 struct StepOutcome {
@@ -210,7 +210,7 @@ struct Writer<'a> {
     client: &'a Client,
     retries: u32,
     edition: u32,
-    amount: &'a Amount,
+    limits: &'a WriteLimits,
 }
 
 impl Writer<'_> {
@@ -239,12 +239,12 @@ impl Writer<'_> {
 
     /// Uploads the step's missing blobs, as a build would, and then its result.
     async fn attempt(&self, outcome: &mut StepOutcome) -> Result<(), Status> {
-        let Amount { seed, blob_bytes, .. } = *self.amount;
+        let WriteLimits { seed, blob_bytes, .. } = *self.limits;
         let number = outcome.number;
         let entry = |index| LedgerEntry {
             seed,
             step: number,
-            what: blob_bytes.map_or(Item::Blob(index), Item::Sized),
+            part: blob_bytes.map_or(StepPart::Blob(index), StepPart::Sized),
         };
         let step = entry(0).step();
         let all: Vec<_> = (0..step.blobs()).map(|index| content(&step, index)).collect();
@@ -267,7 +267,7 @@ impl Writer<'_> {
         }
         if step.has_result {
             self.client.put_result(&step.action(), step.result(self.edition)).await?;
-            outcome.acknowledged.push(LedgerEntry { seed, step: number, what: Item::Result });
+            outcome.acknowledged.push(LedgerEntry { seed, step: number, part: StepPart::Result });
         }
         Ok(())
     }
@@ -282,10 +282,10 @@ fn content(step: &Step, index: usize) -> (Digest, Bytes) {
 ///
 /// # Errors
 /// If the ledger cannot be read. Missing or wrong entries are counted and printed to stderr.
-pub async fn verify(options: &Options) -> anyhow::Result<Sums> {
+pub async fn verify(options: &Options) -> anyhow::Result<Totals> {
     let client = Client::new(&options.server, &options.instance)?;
     let entries = read(&options.ledger)?;
-    let mut sums = Sums::default();
+    let mut totals = Totals::default();
     let blobs: Vec<_> = entries.iter().filter(|entry| entry.index().is_some()).copied().collect();
     for some in blobs.chunks(FIND_MISSING_BATCH) {
         let digests: Vec<_> = some.iter().map(digest_of).collect();
@@ -293,13 +293,13 @@ pub async fn verify(options: &Options) -> anyhow::Result<Sums> {
             Ok(missing) => {
                 for hash in missing {
                     report_failure(
-                        &mut sums,
+                        &mut totals,
                         &format!("FindMissingBlobs says that {hash} is missing"),
                     );
                 }
             }
             Err(status) => {
-                report_failure(&mut sums, &format!("FindMissingBlobs: {}", short(&status)));
+                report_failure(&mut totals, &format!("FindMissingBlobs: {}", describe(&status)));
             }
         }
     }
@@ -307,40 +307,40 @@ pub async fn verify(options: &Options) -> anyhow::Result<Sums> {
     let mut verified = stream::iter(verified).buffer_unordered(options.concurrency);
     while let Some((entry, verified)) = verified.next().await {
         match verified {
-            Ok(()) if entry.index().is_some() => sums.blobs += 1,
-            Ok(()) => sums.results += 1,
-            Err(why) => report_failure(&mut sums, &format!("{entry}: {why}")),
+            Ok(()) if entry.index().is_some() => totals.blobs += 1,
+            Ok(()) => totals.results += 1,
+            Err(why) => report_failure(&mut totals, &format!("{entry}: {why}")),
         }
     }
-    Ok(sums)
+    Ok(totals)
 }
 
 /// Checks a listing of bucket keys, one per line: each ledger result in it must have all its blobs.
 ///
 /// # Errors
 /// If a file cannot be read. Missing blobs are counted and printed to stderr.
-pub fn audit(ledger: &Path, keys: &Path) -> anyhow::Result<Sums> {
+pub fn audit(ledger: &Path, keys: &Path) -> anyhow::Result<Totals> {
     let text = std::fs::read_to_string(keys);
     let text = text.with_context(|| format!("cannot read {}", keys.display()))?;
     let blobs = hashes(&text, "cas");
     let results = hashes(&text, "ac");
-    let mut sums = Sums { blobs: blobs.len() as u64, ..Sums::default() };
-    for entry in read(ledger)?.iter().filter(|entry| entry.what == Item::Result) {
+    let mut totals = Totals { blobs: blobs.len() as u64, ..Totals::default() };
+    for entry in read(ledger)?.iter().filter(|entry| entry.part == StepPart::Result) {
         let step = entry.step();
         if !results.contains(step.action().hex().as_str()) {
             continue;
         }
-        sums.results += 1;
+        totals.results += 1;
         for index in 0..step.blobs() {
             if !blobs.contains(content(&step, index).0.hex().as_str()) {
                 report_failure(
-                    &mut sums,
+                    &mut totals,
                     &format!("{entry} is in the bucket without its blob {index}"),
                 );
             }
         }
     }
-    Ok(sums)
+    Ok(totals)
 }
 
 /// The hashes of the keys of one kind, which are `…/KIND/INSTANCE…/FUNCTION/HASH-SIZE`.
@@ -373,7 +373,7 @@ async fn verify_entry(
             match with_retries(retries, || client.result(&action)).await {
                 Ok(result) if result.output_files == step.result(edition).output_files => Ok(()),
                 Ok(_) => Err("the result differs".to_owned()),
-                Err(status) => Err(short(&status)),
+                Err(status) => Err(describe(&status)),
             }
         }
     };
@@ -390,19 +390,19 @@ async fn verify_blob(
     let (digest, want) = content(step, index);
     let size = digest.size_bytes();
     // Read the range first, while the blob may still be uncached.
-    let readings = match entry.step % 3 {
+    let read_modes = match entry.step % 3 {
         0 if size <= MAX_BATCH_READ_BYTES => vec![ReadMode::Batch],
         0 | 1 => vec![ReadMode::From(size / 3 * 2), ReadMode::From(0)],
         _ => vec![ReadMode::Frames],
     };
-    for reading in readings {
-        let got = with_retries(retries, || client.read(&digest, reading)).await;
+    for read_mode in read_modes {
+        let got = with_retries(retries, || client.read(&digest, read_mode)).await;
         let got =
-            got.map_err(|status| format!("{reading:?} of {size} bytes: {}", short(&status)))?;
-        let begin = if let ReadMode::From(offset) = reading { offset as usize } else { 0 };
+            got.map_err(|status| format!("{read_mode:?} of {size} bytes: {}", describe(&status)))?;
+        let begin = if let ReadMode::From(offset) = read_mode { offset as usize } else { 0 };
         if got != want[begin..] {
             return Err(format!(
-                "WRONG BYTES: {reading:?} of {size} bytes gave {} bytes",
+                "WRONG BYTES: {read_mode:?} of {size} bytes gave {} bytes",
                 got.len()
             ));
         }
@@ -426,15 +426,15 @@ async fn with_retries<T>(
     call().await
 }
 
-fn report_failure(sums: &mut Sums, what: &str) {
-    if sums.failures < MAX_FAILURES_PRINTED as u64 {
+fn report_failure(totals: &mut Totals, message: &str) {
+    if totals.failures < MAX_FAILURES_PRINTED as u64 {
         // A closed stderr must not end the run.
-        let _unread = writeln!(std::io::stderr(), "{what}");
+        let _unread = writeln!(std::io::stderr(), "{message}");
     }
-    sums.failures += 1;
+    totals.failures += 1;
 }
 
-fn short(status: &Status) -> String {
+fn describe(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 

@@ -16,7 +16,7 @@
 
 mod body;
 mod faults;
-mod kind;
+mod operation;
 mod socket;
 mod state;
 
@@ -40,14 +40,14 @@ use hyper_util::{
 };
 use tokio::{net::TcpListener, time};
 
-pub use faults::{Chance, Faults, Treatment};
-pub use kind::Kind;
+pub use faults::{Faults, RandomFault, Treatment};
+pub use operation::S3Operation;
 
-use body::{Cut, Damage, ProxiedBody};
-use socket::Socket;
-use state::State;
+use body::{ConnectionCut, Damage, ProxiedBody};
+use socket::ResettableSocket;
+use state::ProxyState;
 
-type Answer = Response<Either<ProxiedBody, Full<Bytes>>>;
+type ProxyResponse = Response<Either<ProxiedBody, Full<Bytes>>>;
 
 /// A running proxy.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Proxy {
         let s3 = listen(port).await?;
         let control = listen(control_port).await?;
         let started = Self { address: s3.local_addr()?, control: control.local_addr()? };
-        let state = Arc::new(State::new(seed));
+        let state = Arc::new(ProxyState::new(seed));
         let client = Client::builder(TokioExecutor::new()).build_http();
         let forwarder = Arc::new(Forwarder { upstream, client, state: Arc::clone(&state) });
         tasks.spawn(
@@ -97,7 +97,11 @@ impl Proxy {
 }
 
 /// Accepts connections until the group stops.
-async fn accept(listener: TcpListener, tasks: TaskGroup, serve: impl Fn(Socket, &TaskGroup)) {
+async fn accept(
+    listener: TcpListener,
+    tasks: TaskGroup,
+    serve: impl Fn(ResettableSocket, &TaskGroup),
+) {
     let stop = tasks.stop();
     loop {
         let accepted = tokio::select! {
@@ -106,7 +110,7 @@ async fn accept(listener: TcpListener, tasks: TaskGroup, serve: impl Fn(Socket, 
         };
         // Ignore connections that broke before they were accepted.
         if let Ok((stream, _)) = accepted {
-            serve(Socket::from(stream), &tasks);
+            serve(ResettableSocket::from(stream), &tasks);
         }
     }
 }
@@ -124,82 +128,91 @@ fn background_name(uri: &Uri) -> Option<&'static str> {
 struct Forwarder {
     upstream: Authority,
     client: Client<HttpConnector, ProxiedBody>,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 impl Forwarder {
-    async fn serve(self: Arc<Self>, socket: Socket) {
+    async fn serve(self: Arc<Self>, socket: ResettableSocket) {
         let reset = socket.reset_switch();
         if self.state.outage() {
             reset.store(true, Ordering::Relaxed);
             return;
         }
-        let service = service_fn(|request| self.answer(request, &reset));
+        let service = service_fn(|request| self.handle(request, &reset));
         // Connection errors are expected: the proxy causes them.
         let _ended = http1::Builder::new().serve_connection(TokioIo::new(socket), service).await;
     }
 
-    async fn answer(&self, request: Request<Incoming>, reset: &AtomicBool) -> Result<Answer, Cut> {
-        let kind = Kind::of(request.method(), request.uri(), request.headers());
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        reset: &AtomicBool,
+    ) -> Result<ProxyResponse, ConnectionCut> {
+        let kind = S3Operation::of(request.method(), request.uri(), request.headers());
         self.state.count(background_name(request.uri()).unwrap_or(kind.name()), 1);
         let latency = self.state.faults().latency;
         if !latency.is_zero() {
             time::sleep(latency).await;
         }
-        let fate = self.state.fate(kind);
-        if let Some(name) = fate.name() {
+        let treatment = self.state.treatment(kind);
+        if let Some(name) = treatment.name() {
             self.state.count(counted_fault(name), 1);
         }
-        let answer = match fate {
-            Treatment::Outage | Treatment::Meets(Chance::ResetBefore) => Err(Cut),
+        let response = match treatment {
+            Treatment::Outage | Treatment::Inject(RandomFault::ResetBefore) => Err(ConnectionCut),
             Treatment::Full(status) => Ok(s3_error(status, "QuotaExceeded")),
-            Treatment::Meets(Chance::Error) => Ok(s3_error(500, "InternalError")),
-            Treatment::Meets(Chance::SlowDown) => Ok(s3_error(503, "SlowDown")),
-            Treatment::Meets(Chance::LostResponse) => {
+            Treatment::Inject(RandomFault::Error) => Ok(s3_error(500, "InternalError")),
+            Treatment::Inject(RandomFault::SlowDown) => Ok(s3_error(503, "SlowDown")),
+            Treatment::Inject(RandomFault::LostResponse) => {
                 let _lost = self.forward(request).await?.into_body().collect().await;
-                Err(Cut)
+                Err(ConnectionCut)
             }
-            Treatment::Meets(chance @ (Chance::Truncate | Chance::Corrupt)) => {
-                let answer = self.forward(request).await?;
-                Ok(self.damaged(answer, chance))
+            Treatment::Inject(fault @ (RandomFault::Truncate | RandomFault::Corrupt)) => {
+                let response = self.forward(request).await?;
+                Ok(self.damaged(response, fault))
             }
-            Treatment::Pass => self.forward(request).await.map(|answer| answer.map(Either::Left)),
+            Treatment::Pass => {
+                self.forward(request).await.map(|response| response.map(Either::Left))
+            }
         };
-        match &answer {
-            Ok(answer) => self.state.count(counted_status(answer.status()), 1),
-            Err(Cut) => reset.store(true, Ordering::Relaxed),
+        match &response {
+            Ok(response) => self.state.count(counted_status(response.status()), 1),
+            Err(ConnectionCut) => reset.store(true, Ordering::Relaxed),
         }
-        answer
+        response
     }
 
-    async fn forward(&self, request: Request<Incoming>) -> Result<Response<ProxiedBody>, Cut> {
+    async fn forward(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<ProxiedBody>, ConnectionCut> {
         let (mut parts, body) = request.into_parts();
         let uri = Uri::builder()
             .scheme("http")
             .authority(self.upstream.clone())
             .path_and_query(parts.uri.path_and_query().map_or("/", |path| path.as_str()));
-        parts.uri = uri.build().map_err(|_| Cut)?;
+        parts.uri = uri.build().map_err(|_| ConnectionCut)?;
         parts.version = Version::HTTP_11;
         parts.headers.remove(header::CONNECTION);
         let body = ProxiedBody::new(body, "bytes_up", Arc::clone(&self.state));
-        let answer = self.client.request(Request::from_parts(parts, body)).await;
-        let (mut parts, body) = answer.map_err(|_| Cut)?.into_parts();
+        let response = self.client.request(Request::from_parts(parts, body)).await;
+        let (mut parts, body) = response.map_err(|_| ConnectionCut)?.into_parts();
         parts.headers.remove(header::CONNECTION);
         let body = ProxiedBody::new(body, "bytes_down", Arc::clone(&self.state));
         Ok(Response::from_parts(parts, body))
     }
 
     /// Truncates or corrupts the body of a successful response.
-    fn damaged(&self, answer: Response<ProxiedBody>, how: Chance) -> Answer {
-        let length = answer.headers().get(header::CONTENT_LENGTH);
+    fn damaged(&self, response: Response<ProxiedBody>, how: RandomFault) -> ProxyResponse {
+        let length = response.headers().get(header::CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
         let damage = match (how, length) {
-            _ if !answer.status().is_success() => None,
+            _ if !response.status().is_success() => None,
             (_, None | Some(0)) => None,
-            (Chance::Truncate, Some(length)) => Some(Damage::CutAt(length / 2)),
-            (_, Some(length)) => Some(Damage::FlipAt(self.state.below(length))),
+            (RandomFault::Truncate, Some(length)) => Some(Damage::CutAt(length / 2)),
+            (_, Some(length)) => Some(Damage::FlipAt(self.state.random_below(length))),
         };
-        answer.map(|body| Either::Left(body.damaged(damage)))
+        response.map(|body| Either::Left(body.damaged(damage)))
     }
 }
 
@@ -228,30 +241,32 @@ const fn counted_status(status: StatusCode) -> &'static str {
 }
 
 /// An error response in S3's XML format.
-fn s3_error(status: u16, code: &str) -> Answer {
+fn s3_error(status: u16, code: &str) -> ProxyResponse {
     let text = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<Error><Code>{code}</Code><Message>on purpose</Message></Error>"
     );
-    let mut answer = plain(status, text);
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    answer.map(Either::Right)
+    let mut response = plain(status, text);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    response.map(Either::Right)
 }
 
 fn plain(status: u16, text: String) -> Response<Full<Bytes>> {
-    let mut answer = Response::new(Full::new(Bytes::from(text)));
-    *answer.status_mut() =
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() =
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    answer
+    response
 }
 
-async fn serve_control(state: Arc<State>, socket: Socket) {
+async fn serve_control(state: Arc<ProxyState>, socket: ResettableSocket) {
     let service = service_fn(async |request: Request<Incoming>| {
         Ok::<_, Infallible>(control(&state, &request))
     });
     let _ended = http1::Builder::new().serve_connection(TokioIo::new(socket), service).await;
 }
 
-fn control(state: &State, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+fn control(state: &ProxyState, request: &Request<Incoming>) -> Response<Full<Bytes>> {
     match (request.method(), request.uri().path()) {
         (&Method::POST, "/faults") => match Faults::parse(request.uri()) {
             Ok(faults) => {

@@ -9,7 +9,7 @@
 mod client;
 mod command;
 mod cost;
-mod note;
+mod record;
 
 use std::{
     io::Write as _,
@@ -26,11 +26,11 @@ use futures::future;
 use tokio::time;
 use tonic::{Code, Status};
 
-use client::{ActionSpec, Client, Completion, Work, pairs};
+use client::{ActionSpec, ActionWork, Client, Completion, parse_properties};
 
 pub use command::{CommandLine, run};
 pub use cost::{Fault, costs};
-pub use note::Note;
+pub use record::ActionRecord;
 
 /// The server and the actions to run.
 #[derive(clap::Args, Clone, Debug)]
@@ -58,14 +58,14 @@ pub struct Options {
 impl Options {
     fn spec(&self, index: u64) -> anyhow::Result<ActionSpec> {
         let Self { seed, length_ms, output_bytes, .. } = *self;
-        let work = Work::Sleep { seed, index, length_ms, output_bytes };
-        Ok(ActionSpec { work, properties: pairs(&self.properties)? })
+        let work = ActionWork::Sleep { seed, index, length_ms, output_bytes };
+        Ok(ActionSpec { work, properties: parse_properties(&self.properties)? })
     }
 }
 
 /// The size of the load.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Amount {
+pub struct LoadLimits {
     /// Concurrent actions.
     #[arg(long, default_value_t = 3)]
     pub concurrency: u64,
@@ -77,40 +77,41 @@ pub struct Amount {
     pub until: Option<std::path::PathBuf>,
 }
 
-/// Runs actions and prints a [`Note`] as each ends. Returns the total and the number of failures.
+/// Runs actions and prints an [`ActionRecord`] as each ends. Returns the total and the number of
+/// failures.
 ///
 /// # Errors
 /// If a property is malformed or stdout cannot be written.
-pub async fn load(options: &Options, amount: &Amount) -> anyhow::Result<(u64, u64)> {
+pub async fn load(options: &Options, limits: &LoadLimits) -> anyhow::Result<(u64, u64)> {
     let next = AtomicU64::new(0);
     let failed = AtomicU64::new(0);
-    let ending = AtomicBool::new(false);
+    let is_stopping = AtomicBool::new(false);
     options.spec(0)?;
     let mut signals = Signals::listen()?;
     let more = || {
-        let stopping = ending.load(Ordering::Relaxed)
-            || amount.until.as_ref().is_some_and(|file| file.exists());
+        let stopping = is_stopping.load(Ordering::Relaxed)
+            || limits.until.as_ref().is_some_and(|file| file.exists());
         let index = next.fetch_add(1, Ordering::Relaxed);
-        (!stopping && amount.count.is_none_or(|count| index < count)).then_some(index)
+        (!stopping && limits.count.is_none_or(|count| index < count)).then_some(index)
     };
-    let lane = async || {
+    let run_slot = async || {
         let mut ran = 0;
         while let Some(index) = more() {
-            let note = run_action(options, index).await;
+            let record = run_action(options, index).await;
             ran += 1;
-            if !note.is_good() {
+            if !record.is_success() {
                 failed.fetch_add(1, Ordering::Relaxed);
             }
-            writeln!(std::io::stdout(), "{note}")?;
+            writeln!(std::io::stdout(), "{record}")?;
         }
         anyhow::Ok(ran)
     };
-    let lanes = future::try_join_all((0..amount.concurrency).map(|_| lane()));
-    tokio::pin!(lanes);
+    let slots = future::try_join_all((0..limits.concurrency).map(|_| run_slot()));
+    tokio::pin!(slots);
     let ran = loop {
         tokio::select! {
-            ran = &mut lanes => break ran?,
-            _signal = signals.next() => ending.store(true, Ordering::Relaxed),
+            ran = &mut slots => break ran?,
+            _signal = signals.next() => is_stopping.store(true, Ordering::Relaxed),
         }
     };
     Ok((ran.into_iter().sum(), failed.load(Ordering::Relaxed)))
@@ -120,22 +121,22 @@ pub async fn load(options: &Options, amount: &Amount) -> anyhow::Result<(u64, u6
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs one action to completion or its deadline, reconnecting as needed.
-async fn run_action(options: &Options, index: u64) -> Note {
-    let mut note = Note::begin(index);
+async fn run_action(options: &Options, index: u64) -> ActionRecord {
+    let mut record = ActionRecord::begin(index);
     let deadline = Duration::from_secs(options.patience_s);
-    let ended = time::timeout(deadline, execute_with_retries(options, index, &mut note)).await;
+    let ended = time::timeout(deadline, execute_with_retries(options, index, &mut record)).await;
     match ended {
-        Ok(Ok(end)) => note.end(&end),
-        Ok(Err(error)) => note.fail(&format!("{error:#}")),
-        Err(_) => note.fail("timed out"),
+        Ok(Ok(end)) => record.end(&end),
+        Ok(Err(error)) => record.fail(&format!("{error:#}")),
+        Err(_) => record.fail("timed out"),
     }
-    note
+    record
 }
 
 async fn execute_with_retries(
     options: &Options,
     index: u64,
-    note: &mut Note,
+    record: &mut ActionRecord,
 ) -> anyhow::Result<Completion> {
     let spec = options.spec(index)?;
     let mut name = None;
@@ -143,11 +144,11 @@ async fn execute_with_retries(
         let client = Client::new(&options.server)?;
         let ended = match &name {
             None => {
-                note.executed += 1;
+                record.executed += 1;
                 client.execute(&spec, &mut name).await
             }
             Some(known) => {
-                note.waited += 1;
+                record.waited += 1;
                 let known: Arc<str> = Arc::clone(known);
                 client.wait(&known, &mut name).await
             }
@@ -176,8 +177,8 @@ fn is_retryable(status: &Status) -> bool {
 /// If the server rejects the action, or it ends or times out before it is seen executing.
 pub async fn start(options: &Options) -> anyhow::Result<Arc<str>> {
     let client = Client::new(&options.server)?;
-    let patience = Duration::from_secs(options.patience_s);
-    time::timeout(patience, client.begin(&options.spec(0)?)).await.context("no worker took it")?
+    let timeout = Duration::from_secs(options.patience_s);
+    time::timeout(timeout, client.begin(&options.spec(0)?)).await.context("no worker took it")?
 }
 
 /// Waits for an operation and returns a one-line summary.
@@ -187,9 +188,9 @@ pub async fn start(options: &Options) -> anyhow::Result<Arc<str>> {
 pub async fn wait(server: &str, name: &str) -> anyhow::Result<String> {
     let began = Instant::now();
     let end = Client::new(server)?.wait(name, &mut None).await?;
-    let mut note = Note::begin(0);
-    note.end(&end);
-    Ok(format!("{note} after={:.1}", began.elapsed().as_secs_f64()))
+    let mut record = ActionRecord::begin(0);
+    record.end(&end);
+    Ok(format!("{record} after={:.1}", began.elapsed().as_secs_f64()))
 }
 
 /// Cancels an operation.

@@ -17,7 +17,7 @@ pub(crate) struct Cpu {
     /// Time of all threads of the process.
     pub(crate) own: Duration,
     /// Time of live descendants and of the children they reaped.
-    pub(crate) living: Duration,
+    pub(crate) live_descendants: Duration,
     /// Time of the children that the process reaped.
     pub(crate) reaped: Duration,
 }
@@ -29,19 +29,21 @@ impl Cpu {
     /// When `/proc` cannot be read or has no such process.
     pub(crate) fn of_tree(pid: u32) -> io::Result<Self> {
         let root = read_stat(pid)?;
-        let mut cpu = Self { own: root.own, living: Duration::ZERO, reaped: root.reaped };
+        let mut cpu = Self { own: root.own, live_descendants: Duration::ZERO, reaped: root.reaped };
         for stat in descendants(pid)? {
-            cpu.living += stat.own + stat.reaped;
+            cpu.live_descendants += stat.own + stat.reaped;
         }
         Ok(cpu)
     }
 
     /// CPU time used since `earlier`.
     ///
-    /// An exiting child's time moves from `living` to `reaped`, so only their sum is meaningful.
-    /// The sum drops if a child is reparented to init; the difference then saturates at zero.
+    /// An exiting child's time moves from `live_descendants` to `reaped`, so only their sum is
+    /// meaningful. The sum drops if a child is reparented to init; the difference then saturates at
+    /// zero.
     pub(crate) fn since(self, earlier: Self) -> CpuUsed {
-        let children = (self.living + self.reaped).saturating_sub(earlier.living + earlier.reaped);
+        let children = (self.live_descendants + self.reaped)
+            .saturating_sub(earlier.live_descendants + earlier.reaped);
         CpuUsed { own: self.own.saturating_sub(earlier.own), children }
     }
 }
@@ -225,10 +227,10 @@ mod tests {
     #[test]
     fn a_child_that_ends_is_not_counted_twice() {
         let ms = Duration::from_millis;
-        let before = Cpu { own: ms(10), living: ms(500), reaped: ms(100) };
-        let after = Cpu { own: ms(40), living: ms(0), reaped: ms(620) };
+        let before = Cpu { own: ms(10), live_descendants: ms(500), reaped: ms(100) };
+        let after = Cpu { own: ms(40), live_descendants: ms(0), reaped: ms(620) };
         assert_eq!(after.since(before), CpuUsed { own: ms(30), children: ms(20) });
-        let vanished = Cpu { own: ms(40), living: ms(0), reaped: ms(100) };
+        let vanished = Cpu { own: ms(40), live_descendants: ms(0), reaped: ms(100) };
         assert_eq!(vanished.since(before).children, ms(0));
     }
 

@@ -1,28 +1,30 @@
+//! Tests of the load generator's metrics, ratios and table lines, on made-up runs.
+
 use super::*;
 use crate::failure::Failure;
 use crate::measure::CpuUsed;
 
-fn sample(calls: u32, wall_ms: u64, own_ms: u64, children_ms: u64) -> Sample {
+fn sample(calls: u32, wall_ms: u64, own_ms: u64, children_ms: u64) -> RunResult {
     let ms = Duration::from_millis;
-    let mut sample = Sample {
+    let mut sample = RunResult {
         wall: ms(wall_ms),
         bytes: 1000 * u64::from(calls),
         server: Some(CpuUsed { own: ms(own_ms), children: ms(children_ms) }),
         client: ms(100),
         machine: ms(own_ms + children_ms + 100 + 50),
-        ..Sample::default()
+        ..RunResult::default()
     };
     (0..calls).for_each(|_| sample.latency.add(ms(2)));
     sample
 }
 
-fn series(server: &str, runs: Vec<Sample>) -> Series {
+fn series(server: &str, runs: Vec<RunResult>) -> Series {
     Series { name: "some".into(), concurrency: 4, server: server.into(), runs }
 }
 
 #[test]
 fn figures_are_per_call_and_per_second() {
-    let figures = Figures::of(&sample(100, 500, 200, 300));
+    let figures = Metrics::of(&sample(100, 500, 200, 300));
     assert_eq!(figures.per_second, Some(200.0));
     assert_eq!(figures.cpu_ms, Some(5.0));
     assert_eq!(figures.own_cpu_ms, Some(2.0));
@@ -34,7 +36,7 @@ fn figures_are_per_call_and_per_second() {
 
 #[test]
 fn server_metrics_are_absent_without_a_pid() {
-    let figures = Figures::of(&Sample { server: None, ..sample(1, 1, 0, 0) });
+    let figures = Metrics::of(&RunResult { server: None, ..sample(1, 1, 0, 0) });
     assert!(figures.cpu_ms.is_none() && figures.other_busy.is_none());
     assert!(figures.client_ms.is_some());
 }
@@ -44,18 +46,18 @@ fn cpu_of_other_processes_appears_in_remarks() {
     let ms = Duration::from_millis;
     let through = Some(CpuUsed { own: ms(150), children: ms(50) });
     let run =
-        Sample { through, also: Some(ms(100)), machine: ms(1000), ..sample(100, 500, 300, 0) };
-    assert_eq!(Figures::of(&run).all_ms, Some(6.0));
-    assert_eq!(Figures::of(&run).other_busy, Some(0.6));
+        RunResult { through, also: Some(ms(100)), machine: ms(1000), ..sample(100, 500, 300, 0) };
+    assert_eq!(Metrics::of(&run).all_ms, Some(6.0));
+    assert_eq!(Metrics::of(&run).other_busy, Some(0.6));
     let series = series("server", vec![run]);
     assert_eq!(series.remarks(), ["    CPU ms: through 2.00, also 1.00, all 6.00"]);
 }
 
 #[test]
 fn medians_skip_runs_without_successful_calls() {
-    let runs = [sample(100, 500, 200, 300), Sample::default(), sample(100, 500, 400, 300)];
-    assert_eq!(Figures::medians(&runs).own_cpu_ms, Some(3.0));
-    assert_eq!(Figures::medians(&runs[1..2]).per_second, None);
+    let runs = [sample(100, 500, 200, 300), RunResult::default(), sample(100, 500, 400, 300)];
+    assert_eq!(Metrics::medians(&runs).own_cpu_ms, Some(3.0));
+    assert_eq!(Metrics::medians(&runs[1..2]).per_second, None);
 }
 
 #[test]
@@ -91,7 +93,7 @@ fn the_mean_of_ratios_is_geometric() {
 
 #[test]
 fn failures_are_shown_with_their_first_message() {
-    let mut failing = Sample::default();
+    let mut failing = RunResult::default();
     failing.failures.add(&Failure::wrong("story"));
     let series = series("server", vec![failing.clone(), failing]);
     assert!(series.line().ends_with(" 2"));

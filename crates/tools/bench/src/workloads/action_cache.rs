@@ -1,4 +1,4 @@
-//! GetActionResult and UpdateActionResult.
+//! The workloads for GetActionResult (hits and misses) and UpdateActionResult.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Code;
 
-use super::row::{Needs, Row};
+use super::spec::{Requirement, WorkloadSpec};
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
-use crate::payload::{Blob, Source};
+use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
 
 /// The number of distinct results that calls cycle through.
@@ -26,36 +26,44 @@ const OUTPUTS: usize = 3;
 const GET: &str = "/build.bazel.remote.execution.v2.ActionCache/GetActionResult";
 const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult";
 
-pub(super) fn rows(source: &Arc<Source>) -> Vec<Row> {
-    let entries = Arc::new(entries(source, RESULTS));
-    let get = Get(Arc::clone(&entries));
-    let update = Update(entries, Arc::clone(source));
+pub(super) fn specs(source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
+    let action_results = Arc::new(action_results(source, RESULTS));
+    let get = Get(Arc::clone(&action_results));
+    let update = Update(action_results, Arc::clone(source));
     vec![
-        Row::new("get-result", "GetActionResult of a result with 3 files, a hit", get)
-            .needs(Needs::Results)
+        WorkloadSpec::new("get-result", "GetActionResult of a result with 3 files, a hit", get)
+            .needs(Requirement::Results)
             .default_concurrency(&[64]),
-        Row::new("miss-result", "GetActionResult of an unknown action", Miss(Arc::clone(source)))
-            .needs(Needs::Results)
-            .default_concurrency(&[64]),
-        Row::new("update-result", "UpdateActionResult with 3 files that are there", update)
-            .needs(Needs::Results)
-            .default_concurrency(&[64]),
+        WorkloadSpec::new(
+            "miss-result",
+            "GetActionResult of an unknown action",
+            Miss(Arc::clone(source)),
+        )
+        .needs(Requirement::Results)
+        .default_concurrency(&[64]),
+        WorkloadSpec::new(
+            "update-result",
+            "UpdateActionResult with 3 files that are there",
+            update,
+        )
+        .needs(Requirement::Results)
+        .default_concurrency(&[64]),
     ]
 }
 
 /// Actions, their results, and every blob that these need.
-pub(super) struct Entries {
+pub(super) struct ActionResults {
     pub(super) results: Vec<(Digest, ActionResult)>,
     pub(super) blobs: Vec<Blob>,
 }
 
 /// Generates `count` unique actions with results.
-pub(super) fn entries(source: &Source, count: usize) -> Entries {
+pub(super) fn action_results(source: &BlobSource, count: usize) -> ActionResults {
     let function = source.function();
     let command = Command { arguments: vec!["/bin/true".to_owned()], ..Command::default() };
     let command = Blob::whole(function, command.encode_to_vec());
     let root = Blob::whole(function, Directory::default().encode_to_vec());
-    let outputs: Vec<Blob> = (0..OUTPUTS).map(|_| source.fresh_blob()).collect();
+    let outputs: Vec<Blob> = (0..OUTPUTS).map(|_| source.unique_blob()).collect();
     let output_files = outputs.iter().enumerate().map(|(index, blob)| OutputFile {
         path: format!("out/{index}.txt"),
         digest: Some(blob.digest.clone()),
@@ -72,7 +80,7 @@ pub(super) fn entries(source: &Source, count: usize) -> Entries {
     let action = |_| Action {
         command_digest: Some(command.digest.clone()),
         input_root_digest: Some(root.digest.clone()),
-        salt: source.fresh().to_vec(),
+        salt: source.unique_tail().to_vec(),
         ..Action::default()
     };
     let actions: Vec<Blob> = (0..count)
@@ -81,7 +89,7 @@ pub(super) fn entries(source: &Source, count: usize) -> Entries {
         .collect();
     let results = actions.iter().map(|action| (action.digest.clone(), result.clone())).collect();
     let blobs = [command.clone(), root.clone()].into_iter().chain(outputs).chain(actions).collect();
-    Entries { results, blobs }
+    ActionResults { results, blobs }
 }
 
 /// UpdateActionResult; the answer must be the result that was sent, whatever metadata the server adds.
@@ -97,15 +105,15 @@ pub(super) async fn update(
         digest_function: target.request_settings.function.wire(),
         ..reapi::UpdateActionResultRequest::default()
     };
-    let answer: ActionResult = target.client.unary(UPDATE, &request).await?;
-    same_outputs(&answer, result)
+    let reply: ActionResult = target.client.unary(UPDATE, &request).await?;
+    same_outputs(&reply, result)
 }
 
-fn same_outputs(answer: &ActionResult, wanted: &ActionResult) -> Result<(), Failure> {
+fn same_outputs(reply: &ActionResult, wanted: &ActionResult) -> Result<(), Failure> {
     let digests = |result: &ActionResult| -> Vec<Option<Digest>> {
         result.output_files.iter().map(|file| file.digest.clone()).collect()
     };
-    if digests(answer) == digests(wanted) && answer.stdout_raw == wanted.stdout_raw {
+    if digests(reply) == digests(wanted) && reply.stdout_raw == wanted.stdout_raw {
         return Ok(());
     }
     Err(Failure::wrong("the result differs from the one written"))
@@ -128,27 +136,27 @@ pub(super) async fn get(
     request: &Bytes,
     wanted: &ActionResult,
 ) -> Result<(), Failure> {
-    let body = crate::wire::Outgoing::encoded(request)?;
-    let answer = target.client.call(GET, body).await?.only_message().await?;
-    same_outputs(&crate::client::decode(answer)?, wanted)
+    let body = crate::wire::RequestBody::encoded(request)?;
+    let reply = target.client.call(GET, body).await?.only_message().await?;
+    same_outputs(&crate::client::decode(reply)?, wanted)
 }
 
-struct Get(Arc<Entries>);
+struct Get(Arc<ActionResults>);
 
 struct GetCalls {
-    entries: Arc<Entries>,
+    action_results: Arc<ActionResults>,
     requests: Vec<Bytes>,
 }
 
 #[async_trait]
 impl Workload for Get {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         target.upload(&self.0.blobs).await?;
         for (action, result) in &self.0.results {
             update(target, action, result).await?;
         }
         let requests = self.0.results.iter().map(|(action, _)| request(target, action)).collect();
-        Ok(Arc::new(GetCalls { entries: Arc::clone(&self.0), requests }))
+        Ok(Arc::new(GetCalls { action_results: Arc::clone(&self.0), requests }))
     }
 }
 
@@ -156,17 +164,17 @@ impl Workload for Get {
 impl Calls for GetCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let index = index as usize % self.requests.len();
-        get(target, &self.requests[index], &self.entries.results[index].1).await?;
+        get(target, &self.requests[index], &self.action_results.results[index].1).await?;
         Ok(0)
     }
 }
 
 #[derive(Clone)]
-struct Miss(Arc<Source>);
+struct Miss(Arc<BlobSource>);
 
 #[async_trait]
 impl Workload for Miss {
-    async fn prepare(&self, _: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         Ok(Arc::new(self.clone()))
     }
 }
@@ -174,7 +182,7 @@ impl Workload for Miss {
 #[async_trait]
 impl Calls for Miss {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
-        let action = self.0.function().digest(&self.0.fresh());
+        let action = self.0.function().digest(&self.0.unique_tail());
         match get(target, &request(target, &action), &ActionResult::default()).await {
             Err(Failure::Status { code: Code::NotFound, .. }) => Ok(0),
             Err(failure) => Err(failure),
@@ -183,13 +191,13 @@ impl Calls for Miss {
     }
 }
 
-struct Update(Arc<Entries>, Arc<Source>);
+struct Update(Arc<ActionResults>, Arc<BlobSource>);
 
-struct UpdateCalls(Arc<Entries>, Arc<Source>);
+struct UpdateCalls(Arc<ActionResults>, Arc<BlobSource>);
 
 #[async_trait]
 impl Workload for Update {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         target.upload(&self.0.blobs).await?;
         Ok(Arc::new(UpdateCalls(Arc::clone(&self.0), Arc::clone(&self.1))))
     }
@@ -200,7 +208,7 @@ impl Calls for UpdateCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (action, result) = &self.0.results[index as usize % self.0.results.len()];
         // Make each result unique so that the server cannot skip the write.
-        let stdout_raw = self.1.fresh().to_vec();
+        let stdout_raw = self.1.unique_tail().to_vec();
         update(target, action, &ActionResult { stdout_raw, ..result.clone() }).await?;
         Ok(0)
     }

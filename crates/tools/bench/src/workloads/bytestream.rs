@@ -1,14 +1,16 @@
-//! ByteStream writes and reads, plain and compressed.
+//! The workloads for ByteStream writes and reads, plain and compressed.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::row::{Needs, Row};
+use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
-use crate::payload::{Blob, BlobTemplate, Compressibility, Frames, Source, TAIL_BYTES};
+use crate::payload::{
+    Blob, BlobSource, BlobTemplate, Compressibility, FrameCompressor, TAIL_BYTES,
+};
 use crate::target::Target;
 use crate::wire::DataScanner;
 
@@ -22,56 +24,57 @@ const DECOMPRESS_EVERY: u64 = 16;
 const READ_SET_BYTES: usize = 64 << 20;
 const READ_SET_MAX: usize = 256;
 
-pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
+pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let writes = |bytes: usize| (args.write_bytes.0 / bytes).clamp(1, 1_000_000) as u64;
-    let mut rows = Vec::new();
+    let mut specs = Vec::new();
     for &Size(bytes) in &args.sizes {
         let size = Size(bytes);
         let concurrency = default_concurrency(bytes);
         let bytes = bytes.max(TAIL_BYTES);
-        let transfer = |form| Transfer { source: Arc::clone(source), bytes, form };
-        rows.push(
-            Row::new(
+        let transfer = |encoding| Transfer { source: Arc::clone(source), bytes, encoding };
+        specs.push(
+            WorkloadSpec::new(
                 format!("write-{size}"),
                 format!("ByteStream write of {size}, new bytes"),
-                Write(transfer(Form::Identity)),
+                Write(transfer(Encoding::Identity)),
             )
-            .needs(Needs::Bare)
+            .needs(Requirement::GrpcOnly)
             .default_concurrency(concurrency)
             .calls(writes(bytes)),
         );
-        rows.push(
-            Row::new(
+        specs.push(
+            WorkloadSpec::new(
                 format!("read-{size}"),
                 format!("ByteStream read of {size}"),
-                Read(transfer(Form::Identity)),
+                Read(transfer(Encoding::Identity)),
             )
-            .needs(Needs::Bare)
+            .needs(Requirement::GrpcOnly)
             .default_concurrency(concurrency),
         );
     }
     let size = Size(ZSTD_BYTES);
-    let transfer = || Transfer { source: Arc::clone(source), bytes: ZSTD_BYTES, form: Form::Zstd };
-    rows.push(
-        Row::new(
+    let transfer =
+        || Transfer { source: Arc::clone(source), bytes: ZSTD_BYTES, encoding: Encoding::Zstd };
+    specs.push(
+        WorkloadSpec::new(
             format!("write-zstd-{size}"),
             format!("ByteStream write of {size} as zstd, half of it compressible"),
             Write(transfer()),
         )
-        .needs(Needs::Zstd)
+        .needs(Requirement::Zstd)
         .default_concurrency(default_concurrency(ZSTD_BYTES))
         .calls(writes(ZSTD_BYTES)),
     );
-    rows.push(
-        Row::new(
+    specs.push(
+        WorkloadSpec::new(
             format!("read-zstd-{size}"),
             format!("ByteStream read of the same {size} as zstd"),
             Read(transfer()),
         )
-        .needs(Needs::Zstd)
+        .needs(Requirement::Zstd)
         .default_concurrency(default_concurrency(ZSTD_BYTES)),
     );
-    rows
+    specs
 }
 
 /// Default concurrency: high for small blobs, 1 for large ones.
@@ -84,23 +87,23 @@ pub(super) fn default_concurrency(bytes: usize) -> &'static [u16] {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum Encoding {
     Identity,
     Zstd,
 }
 
 #[derive(Clone)]
 struct Transfer {
-    source: Arc<Source>,
+    source: Arc<BlobSource>,
     bytes: usize,
-    form: Form,
+    encoding: Encoding,
 }
 
 impl Transfer {
     fn template(&self) -> BlobTemplate {
-        let compressibility = match self.form {
-            Form::Identity => Compressibility::Random,
-            Form::Zstd => Compressibility::Half,
+        let compressibility = match self.encoding {
+            Encoding::Identity => Compressibility::Random,
+            Encoding::Zstd => Compressibility::Half,
         };
         self.source.template(compressibility, self.bytes)
     }
@@ -111,14 +114,14 @@ struct Write(Transfer);
 struct WriteCalls {
     template: BlobTemplate,
     /// Set when blobs go compressed.
-    frames: Option<Frames>,
+    frames: Option<FrameCompressor>,
 }
 
 #[async_trait]
 impl Workload for Write {
-    async fn prepare(&self, _: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         let template = self.0.template();
-        let frames = (self.0.form == Form::Zstd).then(|| template.frames()).transpose()?;
+        let frames = (self.0.encoding == Encoding::Zstd).then(|| template.frames()).transpose()?;
         Ok(Arc::new(WriteCalls { template, frames }))
     }
 }
@@ -141,17 +144,17 @@ struct Read(Transfer);
 
 struct ReadCalls {
     blobs: Vec<Blob>,
-    form: Form,
+    encoding: Encoding,
 }
 
 #[async_trait]
 impl Workload for Read {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         let template = self.0.template();
         let count = (READ_SET_BYTES / self.0.bytes).clamp(1, READ_SET_MAX);
         let blobs: Vec<Blob> = (0..count).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
-        Ok(Arc::new(ReadCalls { blobs, form: self.0.form }))
+        Ok(Arc::new(ReadCalls { blobs, encoding: self.0.encoding }))
     }
 }
 
@@ -159,9 +162,11 @@ impl Workload for Read {
 impl Calls for ReadCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let blob = &self.blobs[index as usize % self.blobs.len()];
-        match self.form {
-            Form::Identity => read_identity(target, blob).await?,
-            Form::Zstd => read_zstd(target, blob, index.is_multiple_of(DECOMPRESS_EVERY)).await?,
+        match self.encoding {
+            Encoding::Identity => read_identity(target, blob).await?,
+            Encoding::Zstd => {
+                read_zstd(target, blob, index.is_multiple_of(DECOMPRESS_EVERY)).await?;
+            }
         }
         Ok(blob.len() as u64)
     }
@@ -171,7 +176,7 @@ impl Calls for ReadCalls {
 pub(super) async fn read_identity(target: &Target, blob: &Blob) -> Result<(), Failure> {
     let mut offset = 0;
     scan(target, IDENTITY, blob, |run| {
-        if target.stores {
+        if target.has_storage {
             blob.expect_at(offset, run)?;
         }
         offset += run.len();
@@ -213,9 +218,9 @@ async fn scan(
     blob: &Blob,
     mut sink: impl FnMut(&[u8]) -> Result<(), Failure> + Send,
 ) -> Result<(), Failure> {
-    let mut answer = target.read(kind, &blob.digest).await?;
+    let mut reply = target.read(kind, &blob.digest).await?;
     let mut scanner = DataScanner::default();
-    while let Some(piece) = answer.piece().await? {
+    while let Some(piece) = reply.piece().await? {
         scanner.push(&piece, &mut sink)?;
     }
     if scanner.is_whole() { Ok(()) } else { Err(Failure::wrong("ended within a message")) }

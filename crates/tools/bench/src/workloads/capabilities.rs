@@ -1,25 +1,25 @@
-//! GetCapabilities: the smallest call there is.
+//! The workload for GetCapabilities, which measures the cost of the smallest call.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::row::{Needs, Row};
-use crate::drive::{Calls, Plan, Workload};
+use super::spec::{Requirement, WorkloadSpec};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
 use crate::target::Target;
 
 struct GetCapabilities;
 
-pub(super) fn row() -> Row {
-    Row::new("get-capabilities", "GetCapabilities", GetCapabilities)
-        .needs(Needs::Bare)
+pub(super) fn spec() -> WorkloadSpec {
+    WorkloadSpec::new("get-capabilities", "GetCapabilities", GetCapabilities)
+        .needs(Requirement::GrpcOnly)
         .default_concurrency(&[64])
 }
 
 #[async_trait]
 impl Workload for GetCapabilities {
-    async fn prepare(&self, _: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         Ok(Arc::new(Self))
     }
 }

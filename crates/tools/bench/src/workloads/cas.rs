@@ -1,4 +1,4 @@
-//! FindMissingBlobs and the batch calls of the content-addressable storage.
+//! The workloads for FindMissingBlobs, BatchUpdateBlobs and BatchReadBlobs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use bbb_reapi::proto::reapi::{self as reapi, batch_read_blobs_response, compress
 use bytes::Bytes;
 use prost::Message;
 
-use super::row::Row;
+use super::spec::WorkloadSpec;
 use crate::args::Args;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
-use crate::payload::{Blob, Compressibility, Source};
+use crate::payload::{Blob, BlobSource, Compressibility};
 use crate::target::Target;
 
 /// Digests in a FindMissingBlobs.
@@ -31,7 +31,7 @@ const BATCH_BLOB_BYTES: usize = 1 << 10;
 const BATCH_READ: &str =
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
 
-pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
+pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let updates = (args.write_bytes.0 / (BATCH * BATCH_BLOB_BYTES)).max(1) as u64;
     let find = |present| FindMissing {
         present,
@@ -39,31 +39,43 @@ pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
         source: Arc::clone(source),
     };
     vec![
-        Row::new("find-missing-present", "FindMissingBlobs of 10,000 present blobs", find(true))
-            .default_concurrency(&[4]),
-        Row::new("find-missing-absent", "FindMissingBlobs of 10,000 absent blobs", find(false))
-            .default_concurrency(&[4]),
-        Row::new(
+        WorkloadSpec::new(
+            "find-missing-present",
+            "FindMissingBlobs of 10,000 present blobs",
+            find(true),
+        )
+        .default_concurrency(&[4]),
+        WorkloadSpec::new(
+            "find-missing-absent",
+            "FindMissingBlobs of 10,000 absent blobs",
+            find(false),
+        )
+        .default_concurrency(&[4]),
+        WorkloadSpec::new(
             "batch-update",
             "500 new blobs of 1 KiB, in batches",
             BatchUpdate(Arc::clone(source)),
         )
         .default_concurrency(&[4])
         .calls(updates),
-        Row::new("batch-read", "500 blobs of 1 KiB, in batches", BatchRead(Arc::clone(source)))
-            .default_concurrency(&[4]),
+        WorkloadSpec::new(
+            "batch-read",
+            "500 blobs of 1 KiB, in batches",
+            BatchRead(Arc::clone(source)),
+        )
+        .default_concurrency(&[4]),
     ]
 }
 
 /// Unique small blobs for one request.
-fn small_blobs(source: &Source) -> Vec<Blob> {
-    (0..DIGESTS).map(|_| source.fresh_blob()).collect()
+fn small_blobs(source: &BlobSource) -> Vec<Blob> {
+    (0..DIGESTS).map(|_| source.unique_blob()).collect()
 }
 
 struct FindMissing {
     present: bool,
     blobs: Vec<Blob>,
-    source: Arc<Source>,
+    source: Arc<BlobSource>,
 }
 
 struct FindMissingCalls {
@@ -74,7 +86,7 @@ struct FindMissingCalls {
 
 #[async_trait]
 impl Workload for FindMissing {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         target.upload(&self.blobs).await?;
         let sets: Vec<Vec<Digest>> = if self.present {
             vec![self.blobs.iter().map(|blob| blob.digest.clone()).collect()]
@@ -95,23 +107,23 @@ impl Workload for FindMissing {
 impl Calls for FindMissingCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (request, digests) = &self.requests[index as usize % self.requests.len()];
-        let answer = target.find_missing_encoded(request).await?;
+        let reply = target.find_missing_encoded(request).await?;
         if self.present {
-            return match answer.len() {
+            return match reply.len() {
                 0 => Ok(0),
                 _ => Err(Failure::wrong("acknowledged blobs are reported missing")),
             };
         }
         // Checking the encoded size avoids decoding the response.
         let expected: usize = digests.iter().map(entry_bytes).sum();
-        if answer.len() != expected {
+        if reply.len() != expected {
             return Err(Failure::wrong(format!(
                 "{} bytes of digests, not {expected}",
-                answer.len()
+                reply.len()
             )));
         }
         if index.is_multiple_of(COMPARE_EVERY) {
-            compare_missing(decode(answer)?, digests)?;
+            compare_missing(decode(reply)?, digests)?;
         }
         Ok(0)
     }
@@ -124,11 +136,11 @@ fn entry_bytes(digest: &Digest) -> usize {
 }
 
 fn compare_missing(
-    answer: reapi::FindMissingBlobsResponse,
+    reply: reapi::FindMissingBlobsResponse,
     digests: &[Digest],
 ) -> Result<(), Failure> {
     let mut found: Vec<&str> =
-        answer.missing_blob_digests.iter().map(|digest| digest.hash.as_str()).collect();
+        reply.missing_blob_digests.iter().map(|digest| digest.hash.as_str()).collect();
     let mut wanted: Vec<&str> = digests.iter().map(|digest| digest.hash.as_str()).collect();
     found.sort_unstable();
     wanted.sort_unstable();
@@ -139,13 +151,13 @@ fn compare_missing(
     }
 }
 
-struct BatchUpdate(Arc<Source>);
+struct BatchUpdate(Arc<BlobSource>);
 
-struct BatchUpdateCalls(Arc<Source>);
+struct BatchUpdateCalls(Arc<BlobSource>);
 
 #[async_trait]
 impl Workload for BatchUpdate {
-    async fn prepare(&self, _: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, _: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         Ok(Arc::new(BatchUpdateCalls(Arc::clone(&self.0))))
     }
 }
@@ -163,7 +175,7 @@ impl Calls for BatchUpdateCalls {
     }
 }
 
-struct BatchRead(Arc<Source>);
+struct BatchRead(Arc<BlobSource>);
 
 struct BatchReadCalls {
     /// Encoded requests that together ask for all blobs.
@@ -173,7 +185,7 @@ struct BatchReadCalls {
 
 #[async_trait]
 impl Workload for BatchRead {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
         let blobs: Vec<Blob> = (0..BATCH).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
@@ -196,13 +208,13 @@ impl Calls for BatchReadCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let mut seen = 0;
         for request in &self.requests {
-            let body = crate::wire::Outgoing::encoded(request)?;
-            let answer = target.client.call(BATCH_READ, body).await?.only_message().await?;
-            let answer: reapi::BatchReadBlobsResponse = decode(answer)?;
-            for response in &answer.responses {
+            let body = crate::wire::RequestBody::encoded(request)?;
+            let reply = target.client.call(BATCH_READ, body).await?.only_message().await?;
+            let reply: reapi::BatchReadBlobsResponse = decode(reply)?;
+            for response in &reply.responses {
                 self.check(response)?;
             }
-            seen += answer.responses.len();
+            seen += reply.responses.len();
         }
         match seen {
             BATCH => Ok((BATCH * BATCH_BLOB_BYTES) as u64),

@@ -10,63 +10,66 @@ use std::sync::Arc;
 
 use bbb_reapi::proto::reapi::{Platform, platform::Property};
 
-use super::row::{Needs, Row};
+use super::spec::{Requirement, WorkloadSpec};
 use crate::args::Args;
-use crate::payload::Source;
+use crate::payload::BlobSource;
 use action::ActionFactory;
 
-pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
+pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let factory = ActionFactory { source: Arc::clone(source), platform: platform(args) };
-    let noop = Row::new(
+    let noop = WorkloadSpec::new(
         "execute-noop",
         "new action that does nothing, executed",
         noop::Noop(factory.clone()),
     );
-    let mut rows = vec![
-        Row::new(
+    let mut specs = vec![
+        WorkloadSpec::new(
             "execute-cached",
             "action answered from the cache by Execute",
             noop::Cached(factory.clone()),
         )
         .default_concurrency(&[64]),
-        Row::new(
+        WorkloadSpec::new(
             "execute-inputs-1000",
             "action with 1,000 input files, one of them changed",
             inputs::Inputs::new(&factory, 1_000, 0),
         )
         .calls(300),
-        Row::new(
+        WorkloadSpec::new(
             "execute-inputs-10000",
             "action with 10,000 input files, one of them changed",
             inputs::Inputs::new(&factory, 10_000, 0),
         )
         .calls(100),
-        Row::new(
+        WorkloadSpec::new(
             "execute-outputs-1000",
             "as execute-inputs-1000, and writes 201 new files",
             inputs::Inputs::new(&factory, 1_000, 201),
         )
         .calls(100),
-        Row::new(
+        WorkloadSpec::new(
             "execute-outputs-10000",
             "as execute-inputs-10000, and writes 201 new files",
             inputs::Inputs::new(&factory, 10_000, 201),
         )
         .calls(100),
-        Row::new(
+        WorkloadSpec::new(
             "build-like",
             "FindMissing, 3 uploads, 20 ms of work, 1 download",
             build::Build(factory.clone()),
         )
         .default_concurrency(&[8])
         .calls(4_000),
-        Row::new("merge", "equal actions at once, 50 ms of work", merge::Merge(factory))
+        WorkloadSpec::new("merge", "equal actions at once, 50 ms of work", merge::Merge(factory))
             .default_concurrency(&[64])
             .calls(64 * 20),
     ];
-    rows = rows.into_iter().map(|row| row.needs(Needs::Execution)).collect();
-    rows.insert(0, noop.needs(Needs::Spawn).default_concurrency(&[1, 8, 64, 256]).calls(4_000));
-    rows
+    specs = specs.into_iter().map(|spec| spec.needs(Requirement::Execution)).collect();
+    specs.insert(
+        0,
+        noop.needs(Requirement::Spawn).default_concurrency(&[1, 8, 64, 256]).calls(4_000),
+    );
+    specs
 }
 
 /// The `--platform` properties, sorted as the specification requires.

@@ -1,4 +1,4 @@
-//! Cold reads across a cluster.
+//! The workloads that read through another node of the cluster, whose cache is cold.
 //!
 //! Data is written to the server before the run. Each item is then requested exactly once from the
 //! `--through` node.
@@ -9,13 +9,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
 
-use super::action_cache::{self, Entries};
+use super::action_cache::{self, ActionResults};
 use super::bytestream::{default_concurrency, read_identity};
-use super::row::{Needs, Row};
+use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
-use crate::payload::{Blob, Compressibility, Source, TAIL_BYTES};
+use crate::payload::{Blob, BlobSource, Compressibility, TAIL_BYTES};
 use crate::target::Target;
 
 /// Runs are short because all their data must be written first.
@@ -25,39 +25,39 @@ const FINDS: u64 = 4;
 /// Digests in a FindMissingBlobs.
 const DIGESTS: usize = 10_000;
 
-pub(super) fn rows(args: &Args, source: &Arc<Source>) -> Vec<Row> {
-    let mut rows = Vec::new();
+pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
+    let mut specs = Vec::new();
     for &size in &args.sizes {
         let bytes = size.0.max(TAIL_BYTES);
-        let row = Row::new(
+        let spec = WorkloadSpec::new(
             format!("through-read-{size}"),
             format!("ByteStream read of {size} written to another node (--through)"),
             Read { source: Arc::clone(source), size },
         );
         let reads = (args.write_bytes.0 / bytes) as u64;
-        rows.push(
-            row.needs(Needs::Through)
+        specs.push(
+            spec.needs(Requirement::Through)
                 .default_concurrency(default_concurrency(bytes))
                 .calls(reads.clamp(1, READS)),
         );
     }
-    let find = Row::new(
+    let find = WorkloadSpec::new(
         "through-find-missing",
         "FindMissingBlobs of 10,000 written to another node (--through)",
         FindMissing(Arc::clone(source)),
     );
-    let get = Row::new(
+    let get = WorkloadSpec::new(
         "through-get-result",
         "GetActionResult of a result with 3 files written to another node (--through)",
         Get(Arc::clone(source)),
     );
-    rows.push(find.needs(Needs::Through).calls(FINDS));
-    rows.push(get.needs(Needs::ThroughResults).default_concurrency(&[64]).calls(RESULTS));
-    rows
+    specs.push(find.needs(Requirement::Through).calls(FINDS));
+    specs.push(get.needs(Requirement::ThroughResults).default_concurrency(&[64]).calls(RESULTS));
+    specs
 }
 
 struct Read {
-    source: Arc<Source>,
+    source: Arc<BlobSource>,
     size: Size,
 }
 
@@ -65,9 +65,13 @@ struct ReadCalls(Vec<Blob>);
 
 #[async_trait]
 impl Workload for Read {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
         let template = self.source.template(Compressibility::Random, self.size.0);
-        let blobs: Vec<Blob> = (0..plan.calls).map(|_| template.blob()).collect();
+        let blobs: Vec<Blob> = (0..limits.calls).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
         Ok(Arc::new(ReadCalls(blobs)))
     }
@@ -82,17 +86,21 @@ impl Calls for ReadCalls {
     }
 }
 
-struct FindMissing(Arc<Source>);
+struct FindMissing(Arc<BlobSource>);
 
 /// Encoded requests.
 struct FindMissingCalls(Vec<Bytes>);
 
 #[async_trait]
 impl Workload for FindMissing {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
         let mut requests = Vec::new();
-        for _ in 0..plan.calls {
-            let blobs: Vec<Blob> = (0..DIGESTS).map(|_| self.0.fresh_blob()).collect();
+        for _ in 0..limits.calls {
+            let blobs: Vec<Blob> = (0..DIGESTS).map(|_| self.0.unique_blob()).collect();
             target.upload(&blobs).await?;
             let digests = blobs.into_iter().map(|blob| blob.digest).collect();
             requests.push(target.find_missing_request(digests).encode_to_vec().into());
@@ -112,19 +120,23 @@ impl Calls for FindMissingCalls {
     }
 }
 
-struct Get(Arc<Source>);
+struct Get(Arc<BlobSource>);
 
-struct GetCalls(Entries);
+struct GetCalls(ActionResults);
 
 #[async_trait]
 impl Workload for Get {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
-        let entries = action_cache::entries(&self.0, plan.calls as usize);
-        target.upload(&entries.blobs).await?;
-        for (action, result) in &entries.results {
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
+        let action_results = action_cache::action_results(&self.0, limits.calls as usize);
+        target.upload(&action_results.blobs).await?;
+        for (action, result) in &action_results.results {
             action_cache::update(target, action, result).await?;
         }
-        Ok(Arc::new(GetCalls(entries)))
+        Ok(Arc::new(GetCalls(action_results)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! GetTree of a large tree.
+//! The workload for GetTree, on a tree of 2,000 directories.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use bbb_reapi::proto::reapi::{self as reapi, Directory, DirectoryNode, FileNode}
 use bytes::Bytes;
 use prost::Message;
 
-use super::row::Row;
+use super::spec::WorkloadSpec;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
-use crate::payload::{Blob, Source};
+use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
-use crate::wire::{Messages, Outgoing};
+use crate::wire::{MessageBuffer, RequestBody};
 
 const DIRECTORIES: usize = 2_000;
 const FILES_EACH: usize = 10;
@@ -40,19 +40,19 @@ struct GetTree {
     blobs: Arc<Vec<Blob>>,
 }
 
-pub(super) fn rows(source: &Arc<Source>) -> Vec<Row> {
+pub(super) fn specs(source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
     let workload = GetTree { blobs: Arc::new(directories(source)) };
-    vec![Row::new("get-tree", "GetTree of 2,000 directories, 20,000 files", workload)]
+    vec![WorkloadSpec::new("get-tree", "GetTree of 2,000 directories, 20,000 files", workload)]
 }
 
 /// The directories, root first. File contents are not uploaded, because GetTree does not read them.
-fn directories(source: &Source) -> Vec<Blob> {
+fn directories(source: &BlobSource) -> Vec<Blob> {
     let mut digests: Vec<Option<Digest>> = vec![None; DIRECTORIES];
     let mut blobs = Vec::with_capacity(DIRECTORIES);
     for number in (0..DIRECTORIES).rev() {
         let file = |index| FileNode {
             name: format!("file-{index:02}.txt"),
-            digest: Some(source.fresh_blob().digest),
+            digest: Some(source.unique_blob().digest),
             ..FileNode::default()
         };
         let first = number * FAN_OUT + 1;
@@ -77,7 +77,7 @@ fn directories(source: &Source) -> Vec<Blob> {
 
 #[async_trait]
 impl Workload for GetTree {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         target.upload(&self.blobs).await?;
         Ok(Arc::new(Self { blobs: Arc::clone(&self.blobs) }))
     }
@@ -95,10 +95,10 @@ impl Calls for GetTree {
         };
         let mut found = Vec::with_capacity(DIRECTORIES);
         loop {
-            let mut answer = target.client.call(GET_TREE, Outgoing::message(&request)?).await?;
-            let mut messages = Messages::default();
+            let mut reply = target.client.call(GET_TREE, RequestBody::message(&request)?).await?;
+            let mut messages = MessageBuffer::default();
             let mut token = String::new();
-            while let Some(message) = answer.message(&mut messages).await? {
+            while let Some(message) = reply.message(&mut messages).await? {
                 let page: EncodedTree = decode(message)?;
                 found.extend(page.directories);
                 token = page.next_page_token;
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn the_tree_is_whole() {
-        let blobs = directories(&Source::new(Function::Sha256));
+        let blobs = directories(&BlobSource::new(Function::Sha256));
         let mut named = 0;
         let known: HashSet<&str> = blobs.iter().map(|blob| blob.digest.hash.as_str()).collect();
         for blob in &blobs {

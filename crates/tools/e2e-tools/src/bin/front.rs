@@ -1,4 +1,4 @@
-//! Command line for `bbb_e2e_tools::front`.
+//! The `front` program: a TCP load balancer for end-to-end tests. See `bbb_e2e_tools::front`.
 
 use std::{
     io::Write as _,
@@ -33,10 +33,11 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let tasks = TaskGroup::new("front");
     let mut signals = Signals::listen()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let on_event = move |event: Event| {
         // A closed stdout must not stop the load balancer.
-        let _told = writeln!(std::io::stdout(), "{:8.2} {event}", began.elapsed().as_secs_f64());
+        let _written =
+            writeln!(std::io::stdout(), "{:8.2} {event}", started.elapsed().as_secs_f64());
     };
     let dead_after = Duration::from_millis(args.dead_after_ms);
     let front =

@@ -1,8 +1,8 @@
-//! Command line for `bbb_e2e_tools::ledger`.
+//! The `ledger` program: a durability checker for end-to-end tests. See `bbb_e2e_tools::ledger`.
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
-use bbb_e2e_tools::ledger::{self, Amount, Options};
+use bbb_e2e_tools::ledger::{self, Options, WriteLimits};
 use clap::Parser;
 
 /// Records the writes that a node acknowledged and verifies them against any node on the same
@@ -12,14 +12,14 @@ enum Args {
     /// Store blobs and results, and record the acknowledged ones.
     Write {
         #[command(flatten)]
-        asked: Options,
+        options: Options,
         #[command(flatten)]
-        amount: Amount,
+        limits: WriteLimits,
     },
     /// Read back every ledger entry; fails if any is missing or wrong.
     Verify {
         #[command(flatten)]
-        asked: Options,
+        options: Options,
     },
     /// Check a listing of the bucket's keys; fails if a recorded result exists without all its
     /// blobs.
@@ -38,11 +38,11 @@ async fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     // Writes to a killed or full node are expected to fail. The caller evaluates the totals.
     let may_fail = matches!(args, Args::Write { .. });
-    let sums = match args {
-        Args::Write { asked, amount } => ledger::write(&asked, &amount).await?,
-        Args::Verify { asked } => ledger::verify(&asked).await?,
+    let totals = match args {
+        Args::Write { options, limits } => ledger::write(&options, &limits).await?,
+        Args::Verify { options } => ledger::verify(&options).await?,
         Args::Audit { ledger, keys } => ledger::audit(&ledger, &keys)?,
     };
-    writeln!(std::io::stdout(), "{sums}")?;
-    Ok(if may_fail || sums.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    writeln!(std::io::stdout(), "{totals}")?;
+    Ok(if may_fail || totals.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

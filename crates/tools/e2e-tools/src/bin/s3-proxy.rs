@@ -1,4 +1,5 @@
-//! Command line for `bbb_e2e_tools::proxy`.
+//! The `s3-proxy` program: injects faults between a node and an S3 server in end-to-end tests. See
+//! `bbb_e2e_tools::proxy`.
 
 use std::{io::Write as _, time::Duration};
 

@@ -1,9 +1,10 @@
-//! Command line for `bbb_e2e_tools::stopwatch`.
+//! The `stopwatch` program: measures how faults delay actions in end-to-end tests. See
+//! `bbb_e2e_tools::stopwatch`.
 
 use std::{fs, io::Write as _, path::PathBuf, process::ExitCode, str::FromStr};
 
 use anyhow::Context as _;
-use bbb_e2e_tools::stopwatch::{self, Amount, CommandLine, Fault, Note, Options};
+use bbb_e2e_tools::stopwatch::{self, ActionRecord, CommandLine, Fault, LoadLimits, Options};
 use clap::Parser;
 
 /// Runs actions of known duration and measures the extra time each takes.
@@ -12,9 +13,9 @@ enum Args {
     /// Run actions continuously; prints a line for each, then totals.
     Load {
         #[command(flatten)]
-        asked: Options,
+        options: Options,
         #[command(flatten)]
-        amount: Amount,
+        limits: LoadLimits,
     },
     /// Print the delay caused by each fault.
     Cost {
@@ -31,20 +32,20 @@ enum Args {
     /// Execute an action, and print its operation's name once a worker has it.
     Start {
         #[command(flatten)]
-        asked: Options,
+        options: Options,
     },
     /// Run a command and print its status and resource usage.
     Run(CommandLine),
     /// Wait for an operation's end.
-    Wait(Named),
+    Wait(OperationArgs),
     /// Cancel an operation.
-    Cancel(Named),
+    Cancel(OperationArgs),
     /// Print an operation's stage.
-    Stage(Named),
+    Stage(OperationArgs),
 }
 
 #[derive(clap::Args, Debug)]
-struct Named {
+struct OperationArgs {
     /// A node, as grpc://127.0.0.1:1234.
     #[arg(long)]
     server: String,
@@ -56,32 +57,32 @@ struct Named {
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let output = match Args::parse() {
-        Args::Load { asked, amount } => {
-            let (ran, failed) = stopwatch::load(&asked, &amount).await?;
+        Args::Load { options, limits } => {
+            let (ran, failed) = stopwatch::load(&options, &limits).await?;
             writeln!(std::io::stdout(), "actions={ran} failures={failed}")?;
             return Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Args::Cost { notes, faults, length_ms } => {
-            let notes: Vec<Note> = lines(&notes, "action=")?;
+            let notes: Vec<ActionRecord> = lines(&notes, "action=")?;
             let costs = stopwatch::costs(&notes, &lines::<Fault>(&faults, "")?, length_ms);
             costs.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         }
-        Args::Start { asked } => stopwatch::start(&asked).await?.to_string(),
-        Args::Run(words) => stopwatch::run(&words).await?,
-        Args::Wait(named) => stopwatch::wait(&named.server, &named.name).await?,
-        Args::Cancel(named) => {
-            stopwatch::cancel(&named.server, &named.name).await?;
+        Args::Start { options } => stopwatch::start(&options).await?.to_string(),
+        Args::Run(command_line) => stopwatch::run(&command_line).await?,
+        Args::Wait(operation) => stopwatch::wait(&operation.server, &operation.name).await?,
+        Args::Cancel(operation) => {
+            stopwatch::cancel(&operation.server, &operation.name).await?;
             return Ok(ExitCode::SUCCESS);
         }
-        Args::Stage(named) => stopwatch::stage(&named.server, &named.name).await?,
+        Args::Stage(operation) => stopwatch::stage(&operation.server, &operation.name).await?,
     };
     writeln!(std::io::stdout(), "{output}")?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Parses the lines of `file` that start with `begin`.
-fn lines<T: FromStr<Err = anyhow::Error>>(file: &PathBuf, begin: &str) -> anyhow::Result<Vec<T>> {
+/// Parses the lines of `file` that start with `prefix`.
+fn lines<T: FromStr<Err = anyhow::Error>>(file: &PathBuf, prefix: &str) -> anyhow::Result<Vec<T>> {
     let text =
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    text.lines().filter(|line| line.starts_with(begin)).map(str::parse).collect()
+    text.lines().filter(|line| line.starts_with(prefix)).map(str::parse).collect()
 }

@@ -1,4 +1,4 @@
-//! The events of the load balancer.
+//! The events that the test load balancer (`front`) prints, and that end-to-end suites read.
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -10,38 +10,38 @@ pub type OnEvent = Arc<dyn Fn(Event) + Send + Sync>;
 pub enum Event {
     /// A client's connection goes to a node.
     Forwarded {
-        /// The client's address.
+        /// The IP address and port from which the client connected.
         client: SocketAddr,
-        /// The node's name.
+        /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
     },
     /// A node was skipped because its health check timed out.
     Skipped {
-        /// The node's name.
+        /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
     },
     /// No node answers: a client's connection was closed.
     NoNode {
-        /// The client's address.
+        /// The IP address and port from which the client connected.
         client: SocketAddr,
     },
     /// A connection was closed because its node is unresponsive.
     Closed {
-        /// The client's address.
+        /// The IP address and port from which the client connected.
         client: SocketAddr,
-        /// The node's name.
+        /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
     },
     /// A node does not answer any more.
     Down {
-        /// The node's name.
+        /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
         /// The time since its last answer.
         silent: Duration,
     },
     /// A node answers again, or for the first time.
     Up {
-        /// The node's name.
+        /// The `NAME` of the node's `NAME=ADDRESS:PORT` argument.
         node: Arc<str>,
     },
 }

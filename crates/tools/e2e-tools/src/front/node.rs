@@ -1,4 +1,4 @@
-//! Health checks of one node.
+//! How the test load balancer (`front`) checks the health of one node, by `/healthz`.
 
 use std::{net::SocketAddr, str::FromStr, sync::Arc, time::Duration};
 
@@ -14,11 +14,11 @@ use tokio::{
 use super::{Event, OnEvent};
 
 /// The interval of health checks.
-const ASKED_EVERY: Duration = Duration::from_millis(300);
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a watched node may take to answer: one that is merely busy is not dead.
-const BUSY_FOR_AT_MOST: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The health check, and how the response of a ready node begins.
-const QUESTION: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: front\r\nConnection: close\r\n\r\n";
+const HEALTH_REQUEST: &[u8] = b"GET /healthz HTTP/1.1\r\nHost: front\r\nConnection: close\r\n\r\n";
 const READY: &[u8; 12] = b"HTTP/1.1 200";
 
 /// The result of a health check.
@@ -42,19 +42,19 @@ pub struct Backend {
 impl FromStr for Backend {
     type Err = anyhow::Error;
 
-    fn from_str(word: &str) -> anyhow::Result<Self> {
-        let (name, address) = word.split_once('=').context("a node is NAME=ADDRESS:PORT")?;
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let (name, address) = text.split_once('=').context("a node is NAME=ADDRESS:PORT")?;
         Ok(Self { name: name.into(), address: address.parse()? })
     }
 }
 
 /// A node and its health.
-pub(super) struct Node {
+pub(super) struct MonitoredNode {
     backend: Backend,
     up: watch::Sender<bool>,
 }
 
-impl Node {
+impl MonitoredNode {
     pub(super) fn new(backend: Backend) -> Self {
         Self { backend, up: watch::Sender::new(false) }
     }
@@ -68,29 +68,29 @@ impl Node {
     }
 
     /// Returns once the node is down. A node that just recovered gets time to be marked up first.
-    pub(super) async fn lost(&self) {
+    pub(super) async fn wait_until_down(&self) {
         let mut up = self.up.subscribe();
         // `self` owns the sender, so the channel stays open.
-        let _known = time::timeout(2 * BUSY_FOR_AT_MOST, up.wait_for(|up| *up)).await.is_ok();
+        let _known = time::timeout(2 * CHECK_TIMEOUT, up.wait_for(|up| *up)).await.is_ok();
         let _down = up.wait_for(|up| !*up).await.is_ok();
     }
 
-    pub(super) async fn connect(&self, within: Duration) -> Option<TcpStream> {
-        time::timeout(within, TcpStream::connect(self.backend.address)).await.ok()?.ok()
+    pub(super) async fn connect(&self, timeout: Duration) -> Option<TcpStream> {
+        time::timeout(timeout, TcpStream::connect(self.backend.address)).await.ok()?.ok()
     }
 
-    /// Checks the node's health, waiting at most `within`.
-    pub(super) async fn check(&self, within: Duration) -> Health {
-        let asked = async {
+    /// Checks the node's health, waiting at most `timeout`.
+    pub(super) async fn check(&self, timeout: Duration) -> Health {
+        let request = async {
             let mut stream = TcpStream::connect(self.backend.address).await?;
-            stream.write_all(QUESTION).await?;
-            let mut begin = [0; READY.len()];
-            stream.read_exact(&mut begin).await?;
-            Ok::<_, std::io::Error>(begin)
+            stream.write_all(HEALTH_REQUEST).await?;
+            let mut status_line = [0; READY.len()];
+            stream.read_exact(&mut status_line).await?;
+            Ok::<_, std::io::Error>(status_line)
         };
-        match time::timeout(within, asked).await {
-            Ok(Ok(begin)) if begin == *READY => Health::Ready,
-            Ok(Ok(begin)) if begin.starts_with(b"HTTP/") => Health::NotReady,
+        match time::timeout(timeout, request).await {
+            Ok(Ok(status_line)) if status_line == *READY => Health::Ready,
+            Ok(Ok(status_line)) if status_line.starts_with(b"HTTP/") => Health::NotReady,
             _ => Health::Silent,
         }
     }
@@ -103,24 +103,24 @@ impl Node {
         on_event: OnEvent,
         stop: Stop,
     ) {
-        let mut heard = Instant::now();
+        let mut last_answer = Instant::now();
         loop {
-            let asked = Instant::now();
+            let check_started = Instant::now();
             let answers = tokio::select! {
-                health = self.check(BUSY_FOR_AT_MOST.min(dead_after)) => health != Health::Silent,
+                health = self.check(CHECK_TIMEOUT.min(dead_after)) => health != Health::Silent,
                 () = stop.requested() => return,
             };
             if answers {
-                heard = Instant::now();
+                last_answer = Instant::now();
             }
-            let silent = heard.elapsed();
+            let silent = last_answer.elapsed();
             if answers && !self.up.send_replace(true) {
                 on_event(Event::Up { node: self.name() });
             } else if silent >= dead_after && self.up.send_replace(false) {
                 on_event(Event::Down { node: self.name(), silent });
             }
             tokio::select! {
-                () = time::sleep_until(asked + ASKED_EVERY) => {}
+                () = time::sleep_until(check_started + CHECK_INTERVAL) => {}
                 () = stop.requested() => return,
             }
         }

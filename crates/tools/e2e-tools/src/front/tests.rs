@@ -1,3 +1,5 @@
+//! Tests of the load balancer (`front`) against fake nodes on loopback.
+
 use std::net::Ipv4Addr;
 
 use tokio::{
@@ -60,13 +62,13 @@ impl Server {
     }
 }
 
-struct Trial {
+struct Fixture {
     front: Front,
     events: mpsc::UnboundedReceiver<Event>,
     tasks: TaskGroup,
 }
 
-impl Trial {
+impl Fixture {
     async fn start(servers: &[&Server]) -> Self {
         let (sender, events) = mpsc::unbounded_channel();
         let tasks = TaskGroup::new("front");
@@ -74,11 +76,11 @@ impl Trial {
         let on_event = Arc::new(move |event| sender.send(event).unwrap_or(()));
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let front = Front::start(listen, backends, DEAD_AFTER, on_event, &tasks).await.unwrap();
-        let mut trial = Self { front, events, tasks };
+        let mut fixture = Self { front, events, tasks };
         for _ in servers {
-            trial.until(|event| matches!(event, Event::Up { .. })).await;
+            fixture.until(|event| matches!(event, Event::Up { .. })).await;
         }
-        trial
+        fixture
     }
 
     async fn until(&mut self, wanted: impl Fn(&Event) -> bool) {
@@ -94,7 +96,7 @@ struct Client(TcpStream);
 
 impl Client {
     /// The name of the server at the other end; empty when there is none.
-    async fn asks(&mut self) -> String {
+    async fn server_name(&mut self) -> String {
         let _sent = self.0.write_all(b"?").await;
         let mut name = [0; 3];
         let read = self.0.read_exact(&mut name).await;
@@ -111,39 +113,40 @@ impl Client {
 async fn balances_round_robin_and_skips_dead_nodes() {
     let one = Server::start("one").await;
     let two = Server::start("two").await;
-    let trial = Trial::start(&[&one, &two]).await;
-    let mut clients = [trial.client().await, trial.client().await];
-    let mut names = [clients[0].asks().await, clients[1].asks().await];
+    let fixture = Fixture::start(&[&one, &two]).await;
+    let mut clients = [fixture.client().await, fixture.client().await];
+    let mut names = [clients[0].server_name().await, clients[1].server_name().await];
     names.sort();
     assert_eq!(names, ["one", "two"]);
     one.end().await;
     for _ in 0..3 {
-        assert_eq!(trial.client().await.asks().await, "two");
+        assert_eq!(fixture.client().await.server_name().await, "two");
     }
     two.end().await;
-    assert_eq!(trial.client().await.asks().await, "");
-    trial.tasks.shut_down(Duration::from_secs(5)).await;
+    assert_eq!(fixture.client().await.server_name().await, "");
+    fixture.tasks.shut_down(Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
 async fn a_silent_node_gets_no_connection_and_loses_those_that_it_has() {
     let one = Server::start("one").await;
     let two = Server::start("two").await;
-    let mut trial = Trial::start(&[&one, &two]).await;
-    let mut clients = [trial.client().await, trial.client().await];
-    assert_ne!(clients[0].asks().await, clients[1].asks().await);
-    let silent = if clients[0].asks().await == "one" { 0 } else { 1 };
+    let mut fixture = Fixture::start(&[&one, &two]).await;
+    let mut clients = [fixture.client().await, fixture.client().await];
+    assert_ne!(clients[0].server_name().await, clients[1].server_name().await);
+    let silent = if clients[0].server_name().await == "one" { 0 } else { 1 };
     one.silent.send_replace(true);
     // Even before it is known to be down.
-    assert_eq!(trial.client().await.asks().await, "two");
-    assert_eq!(trial.client().await.asks().await, "two");
+    assert_eq!(fixture.client().await.server_name().await, "two");
+    assert_eq!(fixture.client().await.server_name().await, "two");
     assert!(clients[silent].is_closed().await);
-    assert_eq!(clients[1 - silent].asks().await, "two");
+    assert_eq!(clients[1 - silent].server_name().await, "two");
     one.silent.send_replace(false);
-    trial.until(|event| matches!(event, Event::Up { node } if &**node == "one")).await;
-    let again = [trial.client().await.asks().await, trial.client().await.asks().await];
+    fixture.until(|event| matches!(event, Event::Up { node } if &**node == "one")).await;
+    let again =
+        [fixture.client().await.server_name().await, fixture.client().await.server_name().await];
     assert!(again.contains(&"one".to_owned()), "it came back: {again:?}");
-    trial.tasks.shut_down(Duration::from_secs(5)).await;
+    fixture.tasks.shut_down(Duration::from_secs(5)).await;
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The ledger's gRPC client. Calls have a deadline.
+//! The gRPC client with which the durability checker (`ledger`) writes and reads blobs and action
+//! results. Calls have a deadline.
 
 use std::time::Duration;
 
@@ -78,8 +79,8 @@ impl Client {
             blob_digests: digests.iter().map(Digest::to_proto).collect(),
             ..FindMissingBlobsRequest::default()
         };
-        let answer = self.cas().find_missing_blobs(request).await?.into_inner();
-        Ok(answer.missing_blob_digests.into_iter().map(|digest| digest.hash).collect())
+        let reply = self.cas().find_missing_blobs(request).await?.into_inner();
+        Ok(reply.missing_blob_digests.into_iter().map(|digest| digest.hash).collect())
     }
 
     /// Uploads blobs and returns the result for each.
@@ -112,10 +113,10 @@ impl Client {
             requests: blobs.iter().map(request).collect(),
             ..BatchUpdateBlobsRequest::default()
         };
-        let answer = self.cas().batch_update_blobs(request).await?.into_inner();
+        let reply = self.cas().batch_update_blobs(request).await?.into_inner();
         let result_of = |(digest, _): &(Digest, Bytes)| {
             let hash = digest.hex();
-            let matching = answer.responses.iter().find(|response| {
+            let matching = reply.responses.iter().find(|response| {
                 response.digest.as_ref().is_some_and(|digest| digest.hash == hash.as_str())
             });
             match matching.map(|response| response.status.as_ref()) {
@@ -156,9 +157,13 @@ impl Client {
         self.bytestream().write(requests).await.map(|_| ())
     }
 
-    /// The bytes of a blob, from where `reading` begins.
-    pub(super) async fn read(&self, digest: &Digest, reading: ReadMode) -> Result<Vec<u8>, Status> {
-        let (kind, offset) = match reading {
+    /// The bytes of a blob, from where `read_mode` begins.
+    pub(super) async fn read(
+        &self,
+        digest: &Digest,
+        read_mode: ReadMode,
+    ) -> Result<Vec<u8>, Status> {
+        let (kind, offset) = match read_mode {
             ReadMode::Batch => return self.read_batch(digest).await,
             ReadMode::From(offset) => ("blobs", offset),
             ReadMode::Frames => ("compressed-blobs/zstd", 0),
@@ -169,12 +174,12 @@ impl Client {
             read_offset: i64::try_from(offset).unwrap_or(i64::MAX),
             read_limit: 0,
         };
-        let mut answers = self.bytestream().read(request).await?.into_inner();
+        let mut replies = self.bytestream().read(request).await?.into_inner();
         let mut data = Vec::new();
-        while let Some(answer) = answers.message().await? {
-            data.extend_from_slice(&answer.data);
+        while let Some(reply) = replies.message().await? {
+            data.extend_from_slice(&reply.data);
         }
-        if reading == ReadMode::Frames {
+        if read_mode == ReadMode::Frames {
             data =
                 zstd::decode_all(&*data).map_err(|error| Status::data_loss(error.to_string()))?;
         }
@@ -188,8 +193,8 @@ impl Client {
             acceptable_compressors: vec![compressor::Value::Identity as i32],
             ..BatchReadBlobsRequest::default()
         };
-        let answer = self.cas().batch_read_blobs(request).await?.into_inner();
-        let response = answer.responses.into_iter().next();
+        let reply = self.cas().batch_read_blobs(request).await?.into_inner();
+        let response = reply.responses.into_iter().next();
         let response = response.ok_or_else(|| Status::internal("the response is empty"))?;
         match response.status {
             Some(status) if status.code != 0 => {

@@ -1,4 +1,6 @@
-//! Test data generated from a seed and a step number, so that the ledger need not store it.
+//! The data that the durability checker (`ledger`) writes. A *step* is some blobs and perhaps a
+//! result, generated from a seed and the step's number, so that the ledger file need not store
+//! them.
 
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{

@@ -1,4 +1,4 @@
-//! An HTTP body that counts the bytes it forwards and can corrupt them.
+//! The HTTP body that the S3 proxy forwards. It counts its bytes, and can corrupt or truncate them.
 
 use std::{
     pin::Pin,
@@ -10,19 +10,19 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 
-use super::state::State;
+use super::state::ProxyState;
 
 /// The error that aborts a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cut;
+pub(super) struct ConnectionCut;
 
-impl std::fmt::Display for Cut {
+impl std::fmt::Display for ConnectionCut {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("the connection was cut on purpose")
     }
 }
 
-impl std::error::Error for Cut {}
+impl std::error::Error for ConnectionCut {}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Damage {
@@ -37,37 +37,42 @@ pub(super) struct ProxiedBody {
     body: Incoming,
     position: u64,
     damage: Option<Damage>,
-    half_is_sent: bool,
+    has_flushed: bool,
     /// The name of the byte counter.
     counted_as: &'static str,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 impl ProxiedBody {
-    pub(super) const fn new(body: Incoming, counted_as: &'static str, state: Arc<State>) -> Self {
-        Self { body, position: 0, damage: None, half_is_sent: false, counted_as, state }
+    pub(super) const fn new(
+        body: Incoming,
+        counted_as: &'static str,
+        state: Arc<ProxyState>,
+    ) -> Self {
+        Self { body, position: 0, damage: None, has_flushed: false, counted_as, state }
     }
 
     pub(super) fn damaged(self, damage: Option<Damage>) -> Self {
         Self { damage, ..self }
     }
 
-    fn pass(&mut self, data: Bytes) -> Result<Bytes, Cut> {
+    fn pass(&mut self, data: Bytes) -> Result<Bytes, ConnectionCut> {
         if self.state.outage() {
-            return Err(Cut);
+            return Err(ConnectionCut);
         }
         let begin = self.position;
         self.position += data.len() as u64;
-        let shared = |at: u64| (at >= begin && at < self.position).then(|| (at - begin) as usize);
+        let index_in_chunk =
+            |at: u64| (at >= begin && at < self.position).then(|| (at - begin) as usize);
         let data = match self.damage {
-            Some(Damage::FlipAt(at)) if let Some(index) = shared(at) => {
+            Some(Damage::FlipAt(at)) if let Some(index) = index_in_chunk(at) => {
                 let mut bytes = data.to_vec();
                 bytes[index] ^= 1;
                 bytes.into()
             }
-            Some(Damage::CutAt(at)) if at == begin => return Err(Cut),
+            Some(Damage::CutAt(at)) if at == begin => return Err(ConnectionCut),
             // Send the bytes before the cut. A later poll aborts the connection.
-            Some(Damage::CutAt(at)) if let Some(index) = shared(at) => {
+            Some(Damage::CutAt(at)) if let Some(index) = index_in_chunk(at) => {
                 self.position = at;
                 data.slice(..index)
             }
@@ -80,15 +85,15 @@ impl ProxiedBody {
 
 impl Body for ProxiedBody {
     type Data = Bytes;
-    type Error = Cut;
+    type Error = ConnectionCut;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, ConnectionCut>>> {
         if self.position > 0 && self.damage == Some(Damage::CutAt(self.position)) {
-            if std::mem::replace(&mut self.half_is_sent, true) {
-                return Poll::Ready(Some(Err(Cut)));
+            if std::mem::replace(&mut self.has_flushed, true) {
+                return Poll::Ready(Some(Err(ConnectionCut)));
             }
             // Yield once, so that hyper flushes the bytes before the cut.
             context.waker().wake_by_ref();
@@ -100,7 +105,7 @@ impl Body for ProxiedBody {
                     Ok(data) => self.pass(data).map(Frame::data),
                     Err(trailers) => Ok(trailers),
                 },
-                Err(_) => Err(Cut),
+                Err(_) => Err(ConnectionCut),
             })
         })
     }

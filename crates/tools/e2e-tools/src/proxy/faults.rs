@@ -1,32 +1,32 @@
-//! The fault configuration and its effect on a request. Pure: the caller supplies randomness and
-//! time.
+//! The faults that the S3 proxy is set to inject, and their effect on a request. Pure: the caller
+//! supplies randomness and time.
 
 use std::{fmt, time::Duration};
 
 use http::Uri;
 
-use super::kind::{Kind, parameters};
+use super::operation::{S3Operation, parameters};
 
 /// The active faults. The default is none.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Faults {
     /// Every request waits this long first.
     pub latency: Duration,
-    /// The percentage of requests for each random fault, in the order of [`Chance::ALL`].
-    pub chances: [f64; Chance::ALL.len()],
+    /// The percentage of requests for each random fault, in the order of [`RandomFault::ALL`].
+    pub percentages: [f64; RandomFault::ALL.len()],
     /// Resets every connection, including transfers in progress.
     pub outage: bool,
     /// Rejects writes with this status: 507 like MinIO, or 403 like Ceph.
     pub full: Option<u16>,
     /// Limits random faults to these request kinds. Empty means all.
-    pub only: Vec<Kind>,
+    pub only: Vec<S3Operation>,
     /// The faults expire after this time.
-    pub lasting: Option<Duration>,
+    pub duration: Option<Duration>,
 }
 
 /// A fault that hits random requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Chance {
+pub enum RandomFault {
     /// 500 InternalError, without the server having seen the request.
     Error,
     /// 503 SlowDown, likewise.
@@ -41,8 +41,8 @@ pub enum Chance {
     Corrupt,
 }
 
-impl Chance {
-    /// All of them.
+impl RandomFault {
+    /// Every random fault, in the order of [`Faults::percentages`].
     pub const ALL: [Self; 6] = [
         Self::Error,
         Self::SlowDown,
@@ -71,7 +71,7 @@ pub enum Treatment {
     /// Forwards it unchanged.
     Pass,
     /// Applies a random fault.
-    Meets(Chance),
+    Inject(RandomFault),
     /// Rejects it with this status, as a full bucket would.
     Full(u16),
     /// Resets the connection.
@@ -83,7 +83,7 @@ impl Treatment {
     pub const fn name(self) -> Option<&'static str> {
         match self {
             Self::Pass => None,
-            Self::Meets(chance) => Some(chance.name()),
+            Self::Inject(fault) => Some(fault.name()),
             Self::Full(_) => Some("full"),
             Self::Outage => Some("outage"),
         }
@@ -106,26 +106,26 @@ impl Faults {
                 }
                 "for_s" => {
                     let seconds = value.parse().map_err(|_| wrong("seconds"))?;
-                    faults.lasting = Some(Duration::from_secs(seconds));
+                    faults.duration = Some(Duration::from_secs(seconds));
                 }
                 "outage" => faults.outage = value.parse().map_err(|_| wrong("true or false"))?,
                 "full" if ["507", "403"].contains(&value) => faults.full = value.parse().ok(),
                 "full" => return Err(wrong("507 or 403")),
                 "only" => {
-                    let kinds = value.split(',').map(Kind::named).collect::<Option<_>>();
+                    let kinds = value.split(',').map(S3Operation::named).collect::<Option<_>>();
                     faults.only =
                         kinds.ok_or_else(|| wrong("kinds of requests, as in 'put,part'"))?;
                 }
                 _ => {
-                    let chance = Chance::ALL.into_iter().position(|chance| chance.name() == name);
-                    let chance = chance.ok_or_else(|| format!("unknown fault '{name}'"))?;
+                    let fault = RandomFault::ALL.into_iter().position(|fault| fault.name() == name);
+                    let fault = fault.ok_or_else(|| format!("unknown fault '{name}'"))?;
                     let percent =
                         value.parse().ok().filter(|percent| (0.0..=100.0).contains(percent));
-                    faults.chances[chance] = percent.ok_or_else(|| wrong("0 to 100"))?;
+                    faults.percentages[fault] = percent.ok_or_else(|| wrong("0 to 100"))?;
                 }
             }
         }
-        let sum: f64 = faults.chances.iter().sum();
+        let sum: f64 = faults.percentages.iter().sum();
         if sum > 100.0 {
             return Err(format!("fault percentages add up to {sum}, more than 100"));
         }
@@ -133,25 +133,25 @@ impl Faults {
     }
 
     /// Decides what happens to a request, given a random `roll` in `0.0..100.0`.
-    pub fn fate(&self, kind: Kind, roll: f64) -> Treatment {
+    pub fn treatment(&self, kind: S3Operation, roll: f64) -> Treatment {
         if self.outage {
             return Treatment::Outage;
         }
-        if let Some(status) = self.full.filter(|_| kind.adds()) {
+        if let Some(status) = self.full.filter(|_| kind.uses_space()) {
             return Treatment::Full(status);
         }
         if !self.only.is_empty() && !self.only.contains(&kind) {
             return Treatment::Pass;
         }
         let mut below = 0.0;
-        for (chance, percent) in Chance::ALL.into_iter().zip(self.chances) {
+        for (fault, percent) in RandomFault::ALL.into_iter().zip(self.percentages) {
             below += percent;
             if roll < below {
-                let of_reads = matches!(chance, Chance::Truncate | Chance::Corrupt);
-                return if of_reads && kind != Kind::Get {
+                let of_reads = matches!(fault, RandomFault::Truncate | RandomFault::Corrupt);
+                return if of_reads && kind != S3Operation::Get {
                     Treatment::Pass
                 } else {
-                    Treatment::Meets(chance)
+                    Treatment::Inject(fault)
                 };
             }
         }
@@ -165,8 +165,8 @@ impl fmt::Display for Faults {
             return f.write_str("none");
         }
         write!(f, "latency_ms={} outage={}", self.latency.as_millis(), self.outage)?;
-        for (chance, percent) in Chance::ALL.into_iter().zip(self.chances) {
-            write!(f, " {}={percent}", chance.name())?;
+        for (fault, percent) in RandomFault::ALL.into_iter().zip(self.percentages) {
+            write!(f, " {}={percent}", fault.name())?;
         }
         if let Some(status) = self.full {
             write!(f, " full={status}")?;
@@ -174,7 +174,7 @@ impl fmt::Display for Faults {
         for (index, kind) in self.only.iter().enumerate() {
             write!(f, "{}{kind}", if index == 0 { " only=" } else { "," })?;
         }
-        self.lasting.map_or(Ok(()), |lasting| write!(f, " for_s={}", lasting.as_secs()))
+        self.duration.map_or(Ok(()), |duration| write!(f, " for_s={}", duration.as_secs()))
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
             parse("/faults?latency_ms=100&error=5&corrupt=0.5&only=get,part&full=507&for_s=60")
                 .unwrap();
         assert_eq!(faults.latency, Duration::from_millis(100));
-        assert_eq!(faults.lasting, Some(Duration::from_secs(60)));
+        assert_eq!(faults.duration, Some(Duration::from_secs(60)));
         assert_eq!(
             faults.to_string(),
             "latency_ms=100 outage=false error=5 slow_down=0 reset_before=0 lost_response=0 \
@@ -218,33 +218,36 @@ mod tests {
     #[test]
     fn each_chance_gets_its_share() {
         let faults = parse("/?error=10&slow_down=20&lost_response=30").unwrap();
-        let at = |roll| faults.fate(Kind::Put, roll);
-        assert_eq!(at(9.9), Treatment::Meets(Chance::Error));
-        assert_eq!(at(10.0), Treatment::Meets(Chance::SlowDown));
-        assert_eq!(at(59.9), Treatment::Meets(Chance::LostResponse));
+        let at = |roll| faults.treatment(S3Operation::Put, roll);
+        assert_eq!(at(9.9), Treatment::Inject(RandomFault::Error));
+        assert_eq!(at(10.0), Treatment::Inject(RandomFault::SlowDown));
+        assert_eq!(at(59.9), Treatment::Inject(RandomFault::LostResponse));
         assert_eq!(at(60.0), Treatment::Pass);
     }
 
     #[test]
     fn only_reads_are_corrupted() {
         let faults = parse("/?corrupt=100").unwrap();
-        assert_eq!(faults.fate(Kind::Get, 50.0), Treatment::Meets(Chance::Corrupt));
-        assert_eq!(faults.fate(Kind::Put, 50.0), Treatment::Pass);
+        assert_eq!(
+            faults.treatment(S3Operation::Get, 50.0),
+            Treatment::Inject(RandomFault::Corrupt)
+        );
+        assert_eq!(faults.treatment(S3Operation::Put, 50.0), Treatment::Pass);
     }
 
     #[test]
     fn a_full_bucket_can_be_read() {
         let faults = parse("/?full=507").unwrap();
-        assert_eq!(faults.fate(Kind::Put, 50.0), Treatment::Full(507));
-        assert_eq!(faults.fate(Kind::Part, 50.0), Treatment::Full(507));
-        assert_eq!(faults.fate(Kind::Get, 50.0), Treatment::Pass);
-        assert_eq!(faults.fate(Kind::Delete, 50.0), Treatment::Pass);
+        assert_eq!(faults.treatment(S3Operation::Put, 50.0), Treatment::Full(507));
+        assert_eq!(faults.treatment(S3Operation::Part, 50.0), Treatment::Full(507));
+        assert_eq!(faults.treatment(S3Operation::Get, 50.0), Treatment::Pass);
+        assert_eq!(faults.treatment(S3Operation::Delete, 50.0), Treatment::Pass);
     }
 
     #[test]
     fn other_kinds_are_left_alone() {
         let faults = parse("/?error=100&only=put").unwrap();
-        assert_eq!(faults.fate(Kind::Put, 0.0), Treatment::Meets(Chance::Error));
-        assert_eq!(faults.fate(Kind::Get, 0.0), Treatment::Pass);
+        assert_eq!(faults.treatment(S3Operation::Put, 0.0), Treatment::Inject(RandomFault::Error));
+        assert_eq!(faults.treatment(S3Operation::Get, 0.0), Treatment::Pass);
     }
 }

@@ -1,4 +1,4 @@
-//! A socket that can close with RST instead of FIN.
+//! A socket that can close with RST instead of FIN, so that the S3 proxy can reset a connection.
 
 use std::{
     io,
@@ -16,19 +16,19 @@ use tokio::{
 };
 
 #[derive(Debug)]
-pub(super) struct Socket {
+pub(super) struct ResettableSocket {
     stream: TcpStream,
     reset: Arc<AtomicBool>,
 }
 
-impl Socket {
+impl ResettableSocket {
     /// Setting the returned flag makes the socket close with RST.
     pub(super) fn reset_switch(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.reset)
     }
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for ResettableSocket {
     fn from(stream: TcpStream) -> Self {
         // Nagle's algorithm would delay small responses.
         let _ = stream.set_nodelay(true);
@@ -36,7 +36,7 @@ impl From<TcpStream> for Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for ResettableSocket {
     fn drop(&mut self) {
         if self.reset.load(Ordering::Relaxed) {
             // If this fails the socket closes with FIN, which also fails the request.
@@ -45,7 +45,7 @@ impl Drop for Socket {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for ResettableSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -55,7 +55,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for ResettableSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

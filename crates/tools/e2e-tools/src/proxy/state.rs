@@ -11,33 +11,33 @@ use tokio::time::Instant;
 
 use super::{
     faults::{Faults, Treatment},
-    kind::Kind,
+    operation::S3Operation,
 };
 
 #[derive(Debug)]
-pub(super) struct State(Mutex<Shared>);
+pub(super) struct ProxyState(Mutex<FaultsAndCounts>);
 
 #[derive(Debug)]
-struct Shared {
+struct FaultsAndCounts {
     faults: Faults,
     since: Instant,
     rng: StdRng,
     counts: BTreeMap<&'static str, u64>,
 }
 
-impl Shared {
+impl FaultsAndCounts {
     /// The active faults, cleared first if they have expired.
     fn faults(&mut self) -> &Faults {
-        if self.faults.lasting.is_some_and(|lasting| self.since.elapsed() >= lasting) {
+        if self.faults.duration.is_some_and(|duration| self.since.elapsed() >= duration) {
             self.faults = Faults::default();
         }
         &self.faults
     }
 }
 
-impl State {
+impl ProxyState {
     pub(super) fn new(seed: u64) -> Self {
-        Self(Mutex::new(Shared {
+        Self(Mutex::new(FaultsAndCounts {
             faults: Faults::default(),
             since: Instant::now(),
             rng: StdRng::seed_from_u64(seed),
@@ -45,45 +45,46 @@ impl State {
         }))
     }
 
-    fn shared(&self) -> MutexGuard<'_, Shared> {
+    fn locked(&self) -> MutexGuard<'_, FaultsAndCounts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn faults(&self) -> Faults {
-        self.shared().faults().clone()
+        self.locked().faults().clone()
     }
 
     pub(super) fn set_faults(&self, faults: Faults) {
-        let mut shared = self.shared();
-        shared.faults = faults;
-        shared.since = Instant::now();
+        let mut locked = self.locked();
+        locked.faults = faults;
+        locked.since = Instant::now();
     }
 
     pub(super) fn outage(&self) -> bool {
-        self.shared().faults().outage
+        self.locked().faults().outage
     }
 
     /// Randomly decides what happens to a request.
-    pub(super) fn fate(&self, kind: Kind) -> Treatment {
-        let mut shared = self.shared();
-        let roll = shared.rng.random_range(0.0..100.0);
-        shared.faults().fate(kind, roll)
+    pub(super) fn treatment(&self, kind: S3Operation) -> Treatment {
+        let mut locked = self.locked();
+        let roll = locked.rng.random_range(0.0..100.0);
+        locked.faults().treatment(kind, roll)
     }
 
     /// A random number in `0..end`. `end` must not be 0.
-    pub(super) fn below(&self, end: u64) -> u64 {
-        self.shared().rng.random_range(0..end)
+    pub(super) fn random_below(&self, end: u64) -> u64 {
+        self.locked().rng.random_range(0..end)
     }
 
     pub(super) fn count(&self, name: &'static str, more: u64) {
-        *self.shared().counts.entry(name).or_default() += more;
+        *self.locked().counts.entry(name).or_default() += more;
     }
 
     /// The counters as `name value` lines. Request counters appear even when 0.
     pub(super) fn counts(&self) -> String {
-        let shared = self.shared();
-        let mut all: BTreeMap<_, _> = Kind::ALL.into_iter().map(|kind| (kind.name(), 0)).collect();
-        all.extend(shared.counts.iter().map(|(name, count)| (*name, *count)));
+        let locked = self.locked();
+        let mut all: BTreeMap<_, _> =
+            S3Operation::ALL.into_iter().map(|kind| (kind.name(), 0)).collect();
+        all.extend(locked.counts.iter().map(|(name, count)| (*name, *count)));
         let mut text = String::new();
         for (name, count) in all {
             // Writing to a string cannot fail.
@@ -93,6 +94,6 @@ impl State {
     }
 
     pub(super) fn reset_counts(&self) {
-        self.shared().counts.clear();
+        self.locked().counts.clear();
     }
 }

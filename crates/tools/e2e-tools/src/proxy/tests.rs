@@ -1,3 +1,5 @@
+//! Tests of the fault-injecting S3 proxy, in front of a fake server on loopback.
+
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -6,8 +8,8 @@ use super::*;
 
 /// The result of a request as the client sees it.
 #[derive(PartialEq, Debug)]
-enum Seen {
-    Answer(u16, Vec<u8>),
+enum ClientOutcome {
+    Response(u16, Vec<u8>),
     /// The response body was cut off.
     Truncated,
     /// No answer.
@@ -55,13 +57,13 @@ impl Fixture {
         Self { proxy, arrived, tasks }
     }
 
-    async fn ask(&self, method: Method, path: &str, body: &'static [u8]) -> Seen {
+    async fn request(&self, method: Method, path: &str, body: &'static [u8]) -> ClientOutcome {
         send(self.proxy.address, method, path, body).await
     }
 
     async fn control(&self, method: Method, path: &str) -> String {
         match send(self.proxy.control, method, path, b"").await {
-            Seen::Answer(200, text) => String::from_utf8(text).unwrap(),
+            ClientOutcome::Response(200, text) => String::from_utf8(text).unwrap(),
             other => panic!("{path}: {other:?}"),
         }
     }
@@ -82,15 +84,15 @@ impl Fixture {
     }
 }
 
-async fn send(to: SocketAddr, method: Method, path: &str, body: &'static [u8]) -> Seen {
+async fn send(to: SocketAddr, method: Method, path: &str, body: &'static [u8]) -> ClientOutcome {
     let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
     let request = Request::builder().method(method).uri(format!("http://{to}{path}"));
     let request = request.header("host", "bucket.example").body(Full::from(body)).unwrap();
-    let Ok(answer) = client.request(request).await else { return Seen::Reset };
-    let status = answer.status().as_u16();
-    match answer.into_body().collect().await {
-        Ok(body) => Seen::Answer(status, body.to_bytes().to_vec()),
-        Err(_) => Seen::Truncated,
+    let Ok(response) = client.request(request).await else { return ClientOutcome::Reset };
+    let status = response.status().as_u16();
+    match response.into_body().collect().await {
+        Ok(body) => ClientOutcome::Response(status, body.to_bytes().to_vec()),
+        Err(_) => ClientOutcome::Truncated,
     }
 }
 
@@ -98,7 +100,7 @@ async fn send(to: SocketAddr, method: Method, path: &str, body: &'static [u8]) -
 async fn counts_background_requests_apart() {
     let fixture = Fixture::start().await;
     for path in ["/b/v1/meta/VERSION", "/b?prefix=p%2Fv1%2Fmeta%2Fexpiry", "/b/insight/v1/rows"] {
-        fixture.ask(Method::GET, path, b"").await;
+        fixture.request(Method::GET, path, b"").await;
     }
     assert_eq!(fixture.count("meta").await, 2);
     assert_eq!(fixture.count("insight").await, 1);
@@ -110,11 +112,14 @@ async fn counts_background_requests_apart() {
 async fn forwards_and_counts_requests_without_faults() {
     let mut fixture = Fixture::start().await;
     assert_eq!(
-        fixture.ask(Method::PUT, "/b/k%20k?a=b", b"some bytes").await,
-        Seen::Answer(200, b"some bytes".into())
+        fixture.request(Method::PUT, "/b/k%20k?a=b", b"some bytes").await,
+        ClientOutcome::Response(200, b"some bytes".into())
     );
     assert_eq!(fixture.arrived.recv().await.unwrap(), "PUT /b/k%20k?a=b bucket.example");
-    assert_eq!(fixture.ask(Method::GET, "/b/k", b"").await, Seen::Answer(200, stored()));
+    assert_eq!(
+        fixture.request(Method::GET, "/b/k", b"").await,
+        ClientOutcome::Response(200, stored())
+    );
     assert_eq!(fixture.count("put").await, 1);
     assert_eq!(fixture.count("get").await, 1);
     assert_eq!(fixture.count("status_2xx").await, 2);
@@ -129,10 +134,10 @@ async fn forwards_and_counts_requests_without_faults() {
 async fn lost_response_reaches_the_server_but_reset_before_does_not() {
     let mut fixture = Fixture::start().await;
     fixture.faults("lost_response=100").await;
-    assert_eq!(fixture.ask(Method::PUT, "/b/k", b"some bytes").await, Seen::Reset);
+    assert_eq!(fixture.request(Method::PUT, "/b/k", b"some bytes").await, ClientOutcome::Reset);
     assert!(fixture.arrived.recv().await.unwrap().starts_with("PUT"));
     fixture.faults("reset_before=100").await;
-    assert_eq!(fixture.ask(Method::PUT, "/b/k", b"some bytes").await, Seen::Reset);
+    assert_eq!(fixture.request(Method::PUT, "/b/k", b"some bytes").await, ClientOutcome::Reset);
     assert!(fixture.arrived.try_recv().is_err(), "the server was not to see it");
     assert_eq!(fixture.count("fault_lost_response").await, 1);
     assert_eq!(fixture.count("fault_reset_before").await, 1);
@@ -148,13 +153,18 @@ async fn errors_use_the_s3_format() {
         ("full=507", 507, "QuotaExceeded"),
     ] {
         fixture.faults(faults).await;
-        let Seen::Answer(got, text) = fixture.ask(Method::PUT, "/b/k", b"some bytes").await else {
+        let ClientOutcome::Response(got, text) =
+            fixture.request(Method::PUT, "/b/k", b"some bytes").await
+        else {
             panic!("{faults}: no answer");
         };
         assert_eq!(got, status);
         assert!(String::from_utf8(text).unwrap().contains(&format!("<Code>{code}</Code>")));
     }
-    assert_eq!(fixture.ask(Method::GET, "/b/k", b"").await, Seen::Answer(200, stored()));
+    assert_eq!(
+        fixture.request(Method::GET, "/b/k", b"").await,
+        ClientOutcome::Response(200, stored())
+    );
     fixture.end().await;
 }
 
@@ -162,13 +172,13 @@ async fn errors_use_the_s3_format() {
 async fn corrupts_one_bit_or_truncates_the_body() {
     let fixture = Fixture::start().await;
     fixture.faults("corrupt=100").await;
-    let Seen::Answer(200, got) = fixture.ask(Method::GET, "/b/k", b"").await else {
+    let ClientOutcome::Response(200, got) = fixture.request(Method::GET, "/b/k", b"").await else {
         panic!("no answer")
     };
     let differs = got.iter().zip(stored()).filter(|(got, sent)| *got != sent).count();
     assert_eq!((got.len(), differs), (200_000, 1));
     fixture.faults("truncate=100").await;
-    assert_eq!(fixture.ask(Method::GET, "/b/k", b"").await, Seen::Truncated);
+    assert_eq!(fixture.request(Method::GET, "/b/k", b"").await, ClientOutcome::Truncated);
     fixture.end().await;
 }
 
@@ -176,10 +186,13 @@ async fn corrupts_one_bit_or_truncates_the_body() {
 async fn outage_resets_connections_until_it_expires() {
     let fixture = Fixture::start().await;
     fixture.faults("outage=true").await;
-    assert_eq!(fixture.ask(Method::GET, "/b/k", b"").await, Seen::Reset);
+    assert_eq!(fixture.request(Method::GET, "/b/k", b"").await, ClientOutcome::Reset);
     // Expires immediately.
     fixture.faults("outage=true&for_s=0").await;
-    assert_eq!(fixture.ask(Method::GET, "/b/k", b"").await, Seen::Answer(200, stored()));
+    assert_eq!(
+        fixture.request(Method::GET, "/b/k", b"").await,
+        ClientOutcome::Response(200, stored())
+    );
     assert_eq!(fixture.control(Method::GET, "/faults").await, "none\n");
     fixture.end().await;
 }

@@ -1,4 +1,5 @@
-//! The stopwatch's gRPC client.
+//! The gRPC client with which `stopwatch`, the tool that times actions in end-to-end tests, uploads
+//! and executes actions and follows their operations.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,16 +33,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An action with its platform properties.
 pub(super) struct ActionSpec {
-    pub(super) work: Work,
+    pub(super) work: ActionWork,
     pub(super) properties: Vec<(String, String)>,
 }
 
 /// What an action does.
-pub(super) enum Work {
+pub(super) enum ActionWork {
     /// Writes some bytes, then sleeps.
     Sleep { seed: u64, index: u64, length_ms: u64, output_bytes: u64 },
     /// Runs this command line, uncached.
-    CommandLine { words: Vec<String>, timeout_ms: Option<u64> },
+    CommandLine { arguments: Vec<String>, timeout_ms: Option<u64> },
 }
 
 /// The result of an operation.
@@ -88,7 +89,7 @@ impl ActionSpec {
         let properties: Vec<_> = properties.into_iter().map(property).collect();
         let platform = (!properties.is_empty()).then_some(Platform { properties });
         let command = blob(&Command {
-            arguments: self.work.words(),
+            arguments: self.work.arguments(),
             output_paths: vec!["output".to_owned()],
             output_files: vec!["output".to_owned()],
             platform: platform.clone(),
@@ -100,15 +101,15 @@ impl ActionSpec {
             input_root_digest: Some(root.0.to_proto()),
             platform,
             timeout: self.work.timeout(),
-            do_not_cache: matches!(self.work, Work::CommandLine { .. }),
+            do_not_cache: matches!(self.work, ActionWork::CommandLine { .. }),
             ..Action::default()
         });
         (action.0, vec![command, root, action])
     }
 }
 
-impl Work {
-    fn words(&self) -> Vec<String> {
+impl ActionWork {
+    fn arguments(&self) -> Vec<String> {
         match self {
             // `exec` leaves one process per run, so a process list reveals duplicate runs.
             Self::Sleep { seed, index, length_ms, output_bytes } => {
@@ -118,7 +119,7 @@ impl Work {
                 );
                 vec!["/bin/sh".to_owned(), "-c".to_owned(), script]
             }
-            Self::CommandLine { words, .. } => words.clone(),
+            Self::CommandLine { arguments, .. } => arguments.clone(),
         }
     }
 
@@ -147,8 +148,8 @@ impl Client {
         let requests = blobs.into_iter().map(request).collect();
         let request = BatchUpdateBlobsRequest { requests, ..Default::default() };
         let mut cas = ContentAddressableStorageClient::new(self.0.clone());
-        let answer = cas.batch_update_blobs(request).await?.into_inner();
-        let bad = answer.responses.into_iter().filter_map(|response| response.status);
+        let reply = cas.batch_update_blobs(request).await?.into_inner();
+        let bad = reply.responses.into_iter().filter_map(|response| response.status);
         match bad.into_iter().find(|status| status.code != 0) {
             Some(status) => Err(Status::new(Code::from(status.code), status.message)),
             None => Ok(()),
@@ -251,10 +252,10 @@ async fn follow(
 }
 
 /// Parses `NAME=VALUE` platform properties.
-pub(super) fn pairs(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
+pub(super) fn parse_properties(arguments: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     let pair = |word: &String| {
         let (name, value) = word.split_once('=').context("a property must be NAME=VALUE")?;
         Ok((name.to_owned(), value.to_owned()))
     };
-    words.iter().map(pair).collect()
+    arguments.iter().map(pair).collect()
 }

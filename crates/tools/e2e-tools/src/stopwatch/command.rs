@@ -1,4 +1,5 @@
-//! Runs any command once and reports its status and resource usage.
+//! `stopwatch run`: executes any command once as an action, and reports its status and resource
+//! usage.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use prost::Message as _;
 use prost_types::{Struct, value::Kind};
 use tokio::time;
 
-use super::client::{ActionSpec, Client, Completion, Work, pairs};
+use super::client::{ActionSpec, ActionWork, Client, Completion, parse_properties};
 
 /// A command.
 #[derive(clap::Args, Clone, Debug)]
@@ -35,12 +36,15 @@ pub struct CommandLine {
 /// If the server rejects the action, the wait times out or the connection breaks.
 pub async fn run(options: &CommandLine) -> anyhow::Result<String> {
     let spec = ActionSpec {
-        work: Work::CommandLine { words: options.words.clone(), timeout_ms: options.timeout_ms },
-        properties: pairs(&options.properties)?,
+        work: ActionWork::CommandLine {
+            arguments: options.words.clone(),
+            timeout_ms: options.timeout_ms,
+        },
+        properties: parse_properties(&options.properties)?,
     };
     let client = Client::new(&options.server)?;
-    let patience = Duration::from_secs(options.patience_s);
-    let ended = time::timeout(patience, client.execute(&spec, &mut None)).await;
+    let timeout = Duration::from_secs(options.patience_s);
+    let ended = time::timeout(timeout, client.execute(&spec, &mut None)).await;
     Ok(summary(&ended.context("timed out")??))
 }
 

@@ -10,9 +10,9 @@ use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
 use crate::failure::Failure;
-use crate::payload::{Blob, Source};
+use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
-use crate::wire::{Messages, Outgoing};
+use crate::wire::{MessageBuffer, RequestBody};
 
 const EXECUTE: &str = "/build.bazel.remote.execution.v2.Execution/Execute";
 
@@ -21,7 +21,7 @@ const EXECUTE_RESPONSE: &str = "build.bazel.remote.execution.v2.ExecuteResponse"
 /// Makes commands and actions.
 #[derive(Clone)]
 pub(super) struct ActionFactory {
-    pub(super) source: Arc<Source>,
+    pub(super) source: Arc<BlobSource>,
     pub(super) platform: Option<Platform>,
 }
 
@@ -48,7 +48,7 @@ impl ActionFactory {
         self.blob(&Action {
             command_digest: Some(command.digest.clone()),
             input_root_digest: Some(root.clone()),
-            salt: self.source.fresh().to_vec(),
+            salt: self.source.unique_tail().to_vec(),
             platform: self.platform.clone(),
             ..Action::default()
         })
@@ -67,10 +67,10 @@ pub(super) async fn execute(target: &Target, action: &Digest) -> Result<ExecuteR
         digest_function: target.request_settings.function.wire(),
         ..reapi::ExecuteRequest::default()
     };
-    let mut answer = target.client.call(EXECUTE, Outgoing::message(&request)?).await?;
-    let mut messages = Messages::default();
+    let mut reply = target.client.call(EXECUTE, RequestBody::message(&request)?).await?;
+    let mut messages = MessageBuffer::default();
     let mut last = None;
-    while let Some(message) = answer.message(&mut messages).await? {
+    while let Some(message) = reply.message(&mut messages).await? {
         last = Some(message);
     }
     let last = last.ok_or_else(|| Failure::wrong("no operation"))?;

@@ -1,4 +1,4 @@
-//! Imitates a build's cache miss: FindMissingBlobs, upload, execute, download.
+//! The workload that imitates a build's cache miss: FindMissingBlobs, upload, execute, download.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_reapi::proto::reapi::{Directory, FileNode};
 
 use super::action::{ActionFactory, execute};
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobTemplate, Compressibility};
 use crate::target::Target;
@@ -31,10 +31,10 @@ struct BuildCalls {
 
 #[async_trait]
 impl Workload for Build {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         let path = format!("export PATH=/usr/bin:/bin; {SCRIPT}");
         let command = self.0.command(&["/bin/sh", "-c", &path], &["output"]);
-        let headers: Vec<Blob> = (0..HEADERS).map(|_| self.0.source.fresh_blob()).collect();
+        let headers: Vec<Blob> = (0..HEADERS).map(|_| self.0.source.unique_blob()).collect();
         target.upload(&headers).await?;
         target.upload(std::slice::from_ref(&command)).await?;
         let template = self.0.source.template(Compressibility::Half, SOURCE_BYTES);
@@ -63,8 +63,8 @@ impl Calls for BuildCalls {
 
         let new = [&source, &root, &action];
         let present = self.headers.iter().chain([&self.command]);
-        let asked = new.into_iter().chain(present).map(|blob| blob.digest.clone()).collect();
-        let missing = target.find_missing(asked).await?;
+        let digests = new.into_iter().chain(present).map(|blob| blob.digest.clone()).collect();
+        let missing = target.find_missing(digests).await?;
         if missing.len() != new.len() {
             return Err(Failure::wrong(format!("{} blobs missing, not 3", missing.len())));
         }
@@ -80,7 +80,7 @@ impl Calls for BuildCalls {
             return Err(Failure::wrong("the output is not a copy of the source"));
         }
         read_identity(target, &source).await?;
-        let moved: usize = new.iter().map(|blob| blob.len()).sum::<usize>() + SOURCE_BYTES;
-        Ok(moved as u64)
+        let transferred: usize = new.iter().map(|blob| blob.len()).sum::<usize>() + SOURCE_BYTES;
+        Ok(transferred as u64)
     }
 }

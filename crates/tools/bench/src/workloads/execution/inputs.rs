@@ -11,7 +11,7 @@ use tokio::sync::OnceCell;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, Compressibility};
 use crate::target::Target;
@@ -27,11 +27,11 @@ pub(super) struct Inputs {
     factory: ActionFactory,
     files: usize,
     outputs: usize,
-    base: OnceCell<Base>,
+    base: OnceCell<BaseTree>,
 }
 
 /// The tree that all actions share, and its directories on the way to the file that changes.
-struct Base {
+struct BaseTree {
     blobs: Vec<Blob>,
     root: Directory,
     parent: Directory,
@@ -56,7 +56,7 @@ impl Inputs {
         self.factory.command(&[&["/bin/sh", "-c", &script, "sh"], &paths[..]].concat(), &paths)
     }
 
-    fn base(&self) -> Base {
+    fn base(&self) -> BaseTree {
         let template = self.factory.source.template(Compressibility::Random, FILE_BYTES);
         let mut blobs = Vec::new();
         let mut leaves = Vec::new();
@@ -76,7 +76,7 @@ impl Inputs {
         let root = self.directory("parent", &parents, &mut blobs);
         blobs.push(self.factory.blob(&root));
         let first = |directories: &[Directory]| directories.first().cloned().unwrap_or_default();
-        Base { blobs, root, parent: first(&parents), leaf: first(&leaves) }
+        BaseTree { blobs, root, parent: first(&parents), leaf: first(&leaves) }
     }
 
     /// The directory that holds `children`, whose blobs are added to `blobs`.
@@ -92,8 +92,8 @@ impl Inputs {
     }
 
     /// The new blobs of a variant: the action, the changed file and its three directories.
-    fn changed(&self, base: &Base, command: &Blob) -> [Blob; 5] {
-        let content = self.factory.source.fresh_blob();
+    fn changed(&self, base: &BaseTree, command: &Blob) -> [Blob; 5] {
+        let content = self.factory.source.unique_blob();
         let mut leaf = base.leaf.clone();
         leaf.files[0].digest = Some(content.digest.clone());
         let leaf = self.factory.blob(&leaf);
@@ -124,14 +124,18 @@ struct InputsCalls {
 
 #[async_trait]
 impl Workload for Inputs {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
         let base = self.base.get_or_init(async || self.base()).await;
         let command = self.command();
         target.upload(&base.blobs).await?;
         target.upload(std::slice::from_ref(&command)).await?;
         let mut actions = Vec::new();
         let mut blobs = Vec::new();
-        for _ in 0..plan.calls {
+        for _ in 0..limits.calls {
             let changed = self.changed(base, &command);
             actions.push((changed[0].digest.clone(), changed[1].digest.clone()));
             blobs.extend(changed);
@@ -160,12 +164,12 @@ impl Calls for InputsCalls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::payload::Source;
+    use crate::payload::BlobSource;
     use bbb_digest::Function;
 
     #[test]
     fn a_change_touches_one_path_only() {
-        let source = Arc::new(Source::new(Function::Sha256));
+        let source = Arc::new(BlobSource::new(Function::Sha256));
         let inputs = Inputs::new(&ActionFactory { source, platform: None }, 10_000, 0);
         let base = inputs.base();
         assert_eq!(base.blobs.len(), 10_000 + 500 + 10 + 1);

@@ -8,7 +8,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -25,25 +25,29 @@ struct MergeCalls {
     /// Digests of what was printed: one for each execution.
     printed: Mutex<HashSet<String>>,
     /// Actions that were asked for.
-    asked: Mutex<HashSet<u64>>,
+    requested: Mutex<HashSet<u64>>,
 }
 
 #[async_trait]
 impl Workload for Merge {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
         let factory = &self.0;
         let command = factory.command(&["/bin/sh", "-c", SCRIPT], &[]);
         let root = factory.blob(&Directory::default());
-        let concurrency = plan.concurrency as u64;
-        let mut blobs: Vec<Blob> = (0..plan.calls.div_ceil(concurrency))
+        let concurrency = limits.concurrency as u64;
+        let mut blobs: Vec<Blob> = (0..limits.calls.div_ceil(concurrency))
             .map(|_| factory.action(&command, &root.digest))
             .collect();
         let actions = blobs.iter().map(|action| action.digest.clone()).collect();
         blobs.extend([command, root]);
         target.upload(&blobs).await?;
         let printed = Mutex::default();
-        let asked = Mutex::default();
-        Ok(Arc::new(MergeCalls { actions, concurrency, printed, asked }))
+        let requested = Mutex::default();
+        Ok(Arc::new(MergeCalls { actions, concurrency, printed, requested }))
     }
 }
 
@@ -51,7 +55,7 @@ impl Workload for Merge {
 impl Calls for MergeCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let action = index / self.concurrency;
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(action);
+        self.requested.lock().unwrap_or_else(PoisonError::into_inner).insert(action);
         let response = execute(target, &self.actions[action as usize]).await?;
         let printed = stdout(target, &response)
             .filter(|printed| printed.size_bytes > 0)
@@ -62,7 +66,7 @@ impl Calls for MergeCalls {
 
     fn remark(&self) -> Option<String> {
         let executions = self.printed.lock().unwrap_or_else(PoisonError::into_inner).len();
-        let actions = self.asked.lock().unwrap_or_else(PoisonError::into_inner).len();
+        let actions = self.requested.lock().unwrap_or_else(PoisonError::into_inner).len();
         Some(format!("{executions} executions of {actions} actions"))
     }
 }

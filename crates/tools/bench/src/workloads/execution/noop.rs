@@ -7,7 +7,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute};
 use crate::digest::Digest;
-use crate::drive::{Calls, Plan, Workload};
+use crate::driver::{Calls, RunLimits, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -37,8 +37,12 @@ struct NoopCalls(Vec<Digest>);
 
 #[async_trait]
 impl Workload for Noop {
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure> {
-        Ok(Arc::new(NoopCalls(upload(&self.0, target, plan.calls).await?)))
+    async fn prepare(
+        &self,
+        target: &Target,
+        limits: &RunLimits,
+    ) -> Result<Arc<dyn Calls>, Failure> {
+        Ok(Arc::new(NoopCalls(upload(&self.0, target, limits.calls).await?)))
     }
 }
 
@@ -59,7 +63,7 @@ struct CachedCalls(Vec<Digest>);
 
 #[async_trait]
 impl Workload for Cached {
-    async fn prepare(&self, target: &Target, _: &Plan) -> Result<Arc<dyn Calls>, Failure> {
+    async fn prepare(&self, target: &Target, _: &RunLimits) -> Result<Arc<dyn Calls>, Failure> {
         let actions = upload(&self.0, target, CACHED).await?;
         for action in &actions {
             execute(target, action).await?;

@@ -1,4 +1,5 @@
-//! The record of one action: a line of `name=value` pairs.
+//! The record of one action, a line of `name=value` pairs, which `stopwatch load` prints and
+//! `stopwatch cost` reads.
 
 use std::{
     fmt,
@@ -13,7 +14,7 @@ use super::client::Completion;
 /// A finished action. Times are Unix milliseconds: `started` by the worker's clock, the others by
 /// the client's.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Note {
+pub struct ActionRecord {
     /// The action's index within the load.
     pub index: u64,
     /// When the client first submitted the action.
@@ -39,7 +40,7 @@ fn now() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Note {
+impl ActionRecord {
     pub(super) fn begin(index: u64) -> Self {
         Self { index, submitted: now(), ..Self::default() }
     }
@@ -66,12 +67,12 @@ impl Note {
     }
 
     /// Whether the action succeeded.
-    pub const fn is_good(&self) -> bool {
+    pub const fn is_success(&self) -> bool {
         self.failure.is_none()
     }
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for ActionRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { index, submitted, started, ended, worker, executed, waited, .. } = self;
         write!(
@@ -84,26 +85,26 @@ impl fmt::Display for Note {
     }
 }
 
-impl FromStr for Note {
+impl FromStr for ActionRecord {
     type Err = anyhow::Error;
 
     fn from_str(line: &str) -> anyhow::Result<Self> {
-        let mut note = Self::default();
+        let mut record = Self::default();
         for word in line.split_whitespace() {
             let (name, value) = word.split_once('=').context("expected NAME=VALUE")?;
             match name {
-                "action" => note.index = value.parse()?,
-                "submitted" => note.submitted = value.parse()?,
-                "started" => note.started = value.parse()?,
-                "ended" => note.ended = value.parse()?,
-                "worker" => note.worker = value.to_owned(),
-                "executed" => note.executed = value.parse()?,
-                "waited" => note.waited = value.parse()?,
-                "cached" => note.is_cached = value.parse()?,
-                "failure" => note.failure = Some(value.to_owned()),
+                "action" => record.index = value.parse()?,
+                "submitted" => record.submitted = value.parse()?,
+                "started" => record.started = value.parse()?,
+                "ended" => record.ended = value.parse()?,
+                "worker" => record.worker = value.to_owned(),
+                "executed" => record.executed = value.parse()?,
+                "waited" => record.waited = value.parse()?,
+                "cached" => record.is_cached = value.parse()?,
+                "failure" => record.failure = Some(value.to_owned()),
                 _ => anyhow::bail!("unknown field '{name}'"),
             }
         }
-        Ok(note)
+        Ok(record)
     }
 }

@@ -1,13 +1,14 @@
-//! A row of the benchmark: a workload with its requirements and defaults.
+//! [`WorkloadSpec`]: a workload of the load generator with its name, its requirements and its
+//! defaults. The *ceiling server* is the minimal gRPC server of `--ceiling`, which stores nothing.
 
-use crate::drive::Workload;
+use crate::driver::Workload;
 use crate::target::Features;
 
-/// The server features that a row requires.
+/// The server features that a workload requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Needs {
+pub(crate) enum Requirement {
     /// Only gRPC, so the ceiling server qualifies.
-    Bare,
+    GrpcOnly,
     /// Execution of no-op actions, which the ceiling server also supports.
     Spawn,
     /// A store.
@@ -24,16 +25,16 @@ pub(crate) enum Needs {
     ThroughResults,
 }
 
-impl Needs {
-    /// Whether the ceiling server can run the row.
-    pub(crate) const fn met_by_bare(self) -> bool {
-        matches!(self, Self::Bare | Self::Spawn)
+impl Requirement {
+    /// Whether the ceiling server can run the workload.
+    pub(crate) const fn met_by_ceiling(self) -> bool {
+        matches!(self, Self::GrpcOnly | Self::Spawn)
     }
 
     /// Whether `features` are enough.
     pub(crate) fn met_by(self, features: Features) -> bool {
         match self {
-            Self::Bare | Self::Store => true,
+            Self::GrpcOnly | Self::Store => true,
             Self::Zstd => features.zstd,
             Self::Results => features.update_results,
             Self::Execution | Self::Spawn => features.execution,
@@ -43,12 +44,12 @@ impl Needs {
     }
 }
 
-/// A row of the benchmark.
-pub(crate) struct Row {
+/// A workload as `--list` shows it and `--only` selects it.
+pub(crate) struct WorkloadSpec {
     pub(crate) name: String,
     /// A description of one call, for `--list`.
     pub(crate) about: String,
-    pub(crate) needs: Needs,
+    pub(crate) needs: Requirement,
     /// Default for `--concurrency`.
     pub(crate) concurrency: &'static [u16],
     /// Default for `--count`.
@@ -56,7 +57,7 @@ pub(crate) struct Row {
     pub(crate) workload: Box<dyn Workload>,
 }
 
-impl Row {
+impl WorkloadSpec {
     pub(super) fn new(
         name: impl Into<String>,
         about: impl Into<String>,
@@ -65,14 +66,14 @@ impl Row {
         Self {
             name: name.into(),
             about: about.into(),
-            needs: Needs::Store,
+            needs: Requirement::Store,
             concurrency: &[1],
             calls: u64::MAX,
             workload: Box::new(workload),
         }
     }
 
-    pub(super) fn needs(self, needs: Needs) -> Self {
+    pub(super) fn needs(self, needs: Requirement) -> Self {
         Self { needs, ..self }
     }
 

@@ -19,7 +19,7 @@ const WARM_UP_SHARE: u32 = 10;
 
 /// The limits of one run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct RunLimits {
     /// Calls in flight at once.
     pub(crate) concurrency: usize,
     /// Maximum number of calls, including the warm-up.
@@ -33,11 +33,12 @@ pub(crate) struct Plan {
 /// A benchmark scenario.
 #[async_trait]
 pub(crate) trait Workload: Send + Sync {
-    /// Uploads the data needed for `plan.calls` calls. Not measured.
+    /// Uploads the data needed for `limits.calls` calls. Not measured.
     ///
     /// # Errors
     /// Any [`Failure`], which cancels the run.
-    async fn prepare(&self, target: &Target, plan: &Plan) -> Result<Arc<dyn Calls>, Failure>;
+    async fn prepare(&self, target: &Target, limits: &RunLimits)
+    -> Result<Arc<dyn Calls>, Failure>;
 }
 
 /// The calls of one run.
@@ -57,7 +58,7 @@ pub(crate) trait Calls: Send + Sync {
 
 /// The measurements of one run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sample {
+pub(crate) struct RunResult {
     /// Latencies of successful calls.
     pub(crate) latency: Histogram,
     /// From the first call to the last answer.
@@ -81,7 +82,7 @@ pub(crate) struct Sample {
 }
 
 /// Readings before and after a run.
-struct Clocks {
+struct CpuReadings {
     at: Instant,
     server: Option<Cpu>,
     through: Option<Cpu>,
@@ -90,7 +91,7 @@ struct Clocks {
     machine: Duration,
 }
 
-impl Clocks {
+impl CpuReadings {
     fn read(target: &Target) -> anyhow::Result<Self> {
         let through = target.through.as_ref().and_then(|through| through.pid);
         Ok(Self {
@@ -111,10 +112,10 @@ impl Clocks {
 pub(crate) async fn run(
     target: &Arc<Target>,
     workload: &dyn Workload,
-    plan: Plan,
-) -> anyhow::Result<Sample> {
-    let mut sample = Sample::default();
-    let calls = match workload.prepare(target, &plan).await {
+    limits: RunLimits,
+) -> anyhow::Result<RunResult> {
+    let mut sample = RunResult::default();
+    let calls = match workload.prepare(target, &limits).await {
         Ok(calls) => calls,
         Err(failure) => {
             sample.failures.add(&failure);
@@ -123,24 +124,24 @@ pub(crate) async fn run(
     };
     let next = Arc::new(AtomicU64::new(0));
     let share = u64::from(WARM_UP_SHARE);
-    let warm_up = Plan {
+    let warm_up = RunLimits {
         // A multiple of the concurrency, because the merge workload groups calls by index.
-        calls: plan.calls / share / plan.concurrency as u64 * plan.concurrency as u64,
-        duration: plan.duration / WARM_UP_SHARE,
-        ..plan
+        calls: limits.calls / share / limits.concurrency as u64 * limits.concurrency as u64,
+        duration: limits.duration / WARM_UP_SHARE,
+        ..limits
     };
-    let warm = callers(target, &calls, &next, warm_up).await;
+    let warm = run_callers(target, &calls, &next, warm_up).await;
     // Resume at a multiple of the concurrency, skipping the rest of a partial group.
-    let round = plan.concurrency as u64;
+    let round = limits.concurrency as u64;
     next.store(
         next.load(Ordering::Relaxed).min(warm_up.calls).next_multiple_of(round),
         Ordering::Relaxed,
     );
 
-    let before = Clocks::read(target)?;
-    let measured = callers(target, &calls, &next, plan).await;
+    let before = CpuReadings::read(target)?;
+    let measured = run_callers(target, &calls, &next, limits).await;
     let wall = before.at.elapsed();
-    let after = Clocks::read(target)?;
+    let after = CpuReadings::read(target)?;
 
     sample.failures.merge(&warm.failures);
     sample.failures.merge(&measured.failures);
@@ -160,31 +161,31 @@ pub(crate) async fn run(
 
 /// The results collected by callers.
 #[derive(Default)]
-struct Tally {
+struct CallTotals {
     latency: Histogram,
     bytes: u64,
     failures: Failures,
 }
 
-/// Runs `plan.concurrency` callers until the plan's calls or time are used up.
-async fn callers(
+/// Runs `limits.concurrency` callers until the plan's calls or time are used up.
+async fn run_callers(
     target: &Arc<Target>,
     calls: &Arc<dyn Calls>,
     next: &Arc<AtomicU64>,
-    plan: Plan,
-) -> Tally {
+    limits: RunLimits,
+) -> CallTotals {
     let mut all = JoinSet::new();
-    let end = Instant::now() + plan.duration;
-    for _ in 0..plan.concurrency {
-        all.spawn(caller(Arc::clone(target), Arc::clone(calls), Arc::clone(next), plan, end));
+    let end = Instant::now() + limits.duration;
+    for _ in 0..limits.concurrency {
+        all.spawn(run_caller(Arc::clone(target), Arc::clone(calls), Arc::clone(next), limits, end));
     }
-    let mut total = Tally::default();
+    let mut total = CallTotals::default();
     while let Some(joined) = all.join_next().await {
         match joined {
-            Ok(tally) => {
-                total.latency.merge(&tally.latency);
-                total.bytes += tally.bytes;
-                total.failures.merge(&tally.failures);
+            Ok(totals) => {
+                total.latency.merge(&totals.latency);
+                total.bytes += totals.bytes;
+                total.failures.merge(&totals.failures);
             }
             Err(error) => {
                 total.failures.add(&Failure::wrong(format!("a caller task failed: {error}")));
@@ -194,28 +195,28 @@ async fn callers(
     total
 }
 
-async fn caller(
+async fn run_caller(
     target: Arc<Target>,
     calls: Arc<dyn Calls>,
     next: Arc<AtomicU64>,
-    plan: Plan,
+    limits: RunLimits,
     end: Instant,
-) -> Tally {
-    let mut tally = Tally::default();
+) -> CallTotals {
+    let mut totals = CallTotals::default();
     while Instant::now() < end {
         let index = next.fetch_add(1, Ordering::Relaxed);
-        if index >= plan.calls {
+        if index >= limits.calls {
             break;
         }
         let start = Instant::now();
-        let answer = tokio::time::timeout(plan.timeout, calls.call(&target, index)).await;
-        match answer.unwrap_or(Err(Failure::Timeout(plan.timeout.as_secs()))) {
+        let reply = tokio::time::timeout(limits.timeout, calls.call(&target, index)).await;
+        match reply.unwrap_or(Err(Failure::Timeout(limits.timeout.as_secs()))) {
             Ok(bytes) => {
-                tally.latency.add(start.elapsed());
-                tally.bytes += bytes;
+                totals.latency.add(start.elapsed());
+                totals.bytes += bytes;
             }
-            Err(failure) => tally.failures.add(&failure),
+            Err(failure) => totals.failures.add(&failure),
         }
     }
-    tally
+    totals
 }

@@ -1,12 +1,13 @@
-//! Classifies S3 requests by operation, which also determines their price.
+//! Classifies the requests that pass the S3 proxy by operation (their *kind*), for its counts and
+//! for limiting faults.
 
 use std::fmt;
 
 use http::{HeaderMap, Method, Uri};
 
-/// A kind of request.
+/// The S3 operation of a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Kind {
+pub enum S3Operation {
     /// Reads an object or a range of it.
     Get,
     /// Asks whether there is an object.
@@ -33,8 +34,8 @@ pub enum Kind {
     Other,
 }
 
-impl Kind {
-    /// All of them.
+impl S3Operation {
+    /// Every operation, so that counts list those with no request too.
     pub const ALL: [Self; 12] = [
         Self::Get,
         Self::Head,
@@ -70,7 +71,7 @@ impl Kind {
     }
 
     /// Whether the request uses storage space.
-    pub const fn adds(self) -> bool {
+    pub const fn uses_space(self) -> bool {
         matches!(self, Self::Put | Self::Part | Self::Copy | Self::Begin | Self::Complete)
     }
 
@@ -98,7 +99,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for S3Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -114,24 +115,24 @@ pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
 mod tests {
     use super::*;
 
-    fn kind(method: Method, uri: &'static str) -> Kind {
-        Kind::of(&method, &Uri::from_static(uri), &HeaderMap::new())
+    fn kind(method: Method, uri: &'static str) -> S3Operation {
+        S3Operation::of(&method, &Uri::from_static(uri), &HeaderMap::new())
     }
 
     #[test]
     fn classifies_requests() {
-        assert_eq!(kind(Method::GET, "/bucket/key"), Kind::Get);
-        assert_eq!(kind(Method::GET, "/bucket/?list-type=2&prefix=v1"), Kind::List);
-        assert_eq!(kind(Method::GET, "/bucket?uploads"), Kind::Other);
-        assert_eq!(kind(Method::HEAD, "/bucket/key"), Kind::Head);
-        assert_eq!(kind(Method::PUT, "/bucket/key"), Kind::Put);
-        assert_eq!(kind(Method::PUT, "/bucket/key?partNumber=1&uploadId=x"), Kind::Part);
-        assert_eq!(kind(Method::POST, "/bucket/key?uploads"), Kind::Begin);
-        assert_eq!(kind(Method::POST, "/bucket/key?uploads="), Kind::Begin);
-        assert_eq!(kind(Method::POST, "/bucket/key?uploadId=x"), Kind::Complete);
-        assert_eq!(kind(Method::POST, "/bucket?delete"), Kind::DeleteMany);
-        assert_eq!(kind(Method::DELETE, "/bucket/key"), Kind::Delete);
-        assert_eq!(kind(Method::DELETE, "/bucket/key?uploadId=x"), Kind::Abort);
+        assert_eq!(kind(Method::GET, "/bucket/key"), S3Operation::Get);
+        assert_eq!(kind(Method::GET, "/bucket/?list-type=2&prefix=v1"), S3Operation::List);
+        assert_eq!(kind(Method::GET, "/bucket?uploads"), S3Operation::Other);
+        assert_eq!(kind(Method::HEAD, "/bucket/key"), S3Operation::Head);
+        assert_eq!(kind(Method::PUT, "/bucket/key"), S3Operation::Put);
+        assert_eq!(kind(Method::PUT, "/bucket/key?partNumber=1&uploadId=x"), S3Operation::Part);
+        assert_eq!(kind(Method::POST, "/bucket/key?uploads"), S3Operation::Begin);
+        assert_eq!(kind(Method::POST, "/bucket/key?uploads="), S3Operation::Begin);
+        assert_eq!(kind(Method::POST, "/bucket/key?uploadId=x"), S3Operation::Complete);
+        assert_eq!(kind(Method::POST, "/bucket?delete"), S3Operation::DeleteMany);
+        assert_eq!(kind(Method::DELETE, "/bucket/key"), S3Operation::Delete);
+        assert_eq!(kind(Method::DELETE, "/bucket/key?uploadId=x"), S3Operation::Abort);
     }
 
     #[test]
@@ -141,14 +142,14 @@ mod tests {
             http::HeaderValue::from_static("/bucket/other"),
         )]);
         let uri = Uri::from_static("/bucket/key");
-        assert_eq!(Kind::of(&Method::PUT, &uri, &headers), Kind::Copy);
+        assert_eq!(S3Operation::of(&Method::PUT, &uri, &headers), S3Operation::Copy);
     }
 
     #[test]
     fn names_round_trip() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::named(kind.name()), Some(kind));
+        for kind in S3Operation::ALL {
+            assert_eq!(S3Operation::named(kind.name()), Some(kind));
         }
-        assert_eq!(Kind::named("steal"), None);
+        assert_eq!(S3Operation::named("steal"), None);
     }
 }
