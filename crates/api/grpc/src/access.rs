@@ -6,16 +6,17 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use bbb_port::{client, health, status::is_grpc};
 use bbb_sync::Throttle;
 use bbb_telemetry::Client;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use subtle::ConstantTimeEq as _;
 
 use crate::{
-    build_events, client, health,
+    build_events,
     methods::{Method, Role},
     status::{permission_denied, unauthenticated},
-    wire::{is_grpc, refuse},
+    wire::refuse,
 };
 
 /// Who may read and who may write. The default lets everybody do everything.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use axum::{Router, routing::any};
 use bbb_digest::{Digest, Function};
+use bbb_port::client;
 use bbb_reapi::{
     Invalid, OutputPath, RequestMetadata, parts,
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
@@ -17,7 +18,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    ServiceContext, client,
+    ServiceContext,
     context::{check_parts, undecodable},
     inline::{Hints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},

@@ -15,6 +15,7 @@ mod parts;
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_port::client;
 use bbb_reapi::{
     RequestMetadata,
     proto::{
@@ -37,7 +38,6 @@ use self::{
     message::OperationName,
 };
 use crate::{
-    client,
     inline::Inlining,
     status::{self, IntoStatus as _},
 };

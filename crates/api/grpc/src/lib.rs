@@ -6,7 +6,7 @@
 //! Memory stays within a [`Budget`] whatever a client sends. An error for a malformed request names
 //! the invalid field. A storage fault is UNAVAILABLE, never NOT_FOUND.
 //!
-//! [`Services`] is the router for clients or for other nodes. A [`Port`] chooses between the two by a
+//! [`Services`] is the router for clients or for other nodes. `bbb-port` chooses between the two by a
 //! connection's handshake.
 //!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
@@ -18,28 +18,21 @@ pub mod build_events;
 pub mod bytestream;
 pub mod capabilities;
 pub mod cas;
-pub mod client;
 mod context;
 pub mod execution;
-mod health;
 mod inline;
 pub mod limits;
 pub mod logstream;
 mod methods;
 pub mod operations;
-pub mod port;
 pub mod reflection;
 mod request_metadata;
 mod services;
 mod spool;
 pub mod status;
-pub mod tls;
 pub mod wire;
 
 pub use access::{AccessRules, RequiredHeader, RequiredHeaderError};
 pub use context::ServiceContext;
-pub use health::{Health, HealthState};
 pub use limits::{Budget, Reservation};
-pub use port::{CallMetrics, Port};
 pub use services::{Budgets, Services, Settings};
-pub use tls::{ClientTls, TlsError, TlsFiles};

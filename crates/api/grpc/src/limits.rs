@@ -33,9 +33,6 @@ pub(crate) const SMALL_REPLY_BYTES: u64 = 64 << 10;
 /// The largest message of the services that carry no data, in bytes.
 pub const MAX_SMALL_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The largest HTTP/2 flow-control window of one stream; see [`stream_window_bytes`].
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-
 /// How long a request waits for memory before it fails with RESOURCE_EXHAUSTED.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
@@ -129,34 +126,6 @@ impl Budget {
     /// How many bytes are free.
     pub fn free_bytes(&self) -> u64 {
         self.memory.free_bytes()
-    }
-}
-
-/// The window of each stream of a connection. It leaves a quarter of the connection's window to the other streams, or
-/// one call that waits for memory would starve the call that holds it.
-pub(crate) fn stream_window_bytes(connection_window_bytes: u32) -> u32 {
-    STREAM_WINDOW_BYTES.min(connection_window_bytes / 4 * 3)
-}
-
-/// Bounds the unread data of one connection's calls that wait for memory.
-///
-/// That data occupies the flow-control window. If it filled the window, calls that hold memory
-/// could not receive data and would never release their memory. One call may always wait.
-#[derive(Clone, Debug)]
-pub(crate) struct WaitBudget(Budget);
-
-/// Waiting calls may occupy one part in this many of their connection's window.
-const WAITING_PART: u64 = 2;
-
-impl WaitBudget {
-    /// The budget for a connection with this flow-control window.
-    pub(crate) fn of_window(window_bytes: u64) -> Self {
-        Self(Budget::new(window_bytes / WAITING_PART))
-    }
-
-    /// Admits a waiting call that may receive `bytes`, if the budget allows.
-    pub(crate) fn admit(&self, bytes: u64) -> Option<Reservation> {
-        self.0.try_reserve(bytes)
     }
 }
 

@@ -1,7 +1,14 @@
 //! The gRPC methods that clients can call, with the role that each needs and what ends a call of it.
 
-use Ends::{Lookup, Operation, Subscription, Transfer};
 use Role::{Anyone, Reader, Writer};
+use bbb_port::{
+    CallKind,
+    Ends::{self, Lookup, Operation, Subscription, Transfer},
+};
+use http::HeaderMap;
+use tonic::Status;
+
+use crate::{request_metadata, status};
 
 /// What a client may do. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,19 +19,6 @@ pub(crate) enum Role {
     Reader,
     /// Everything.
     Writer,
-}
-
-/// What decides when a call ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ends {
-    /// It ends when an action has run.
-    Operation,
-    /// It ends only when the client ends it.
-    Subscription,
-    /// It ends when its data has been moved.
-    Transfer,
-    /// Like a transfer, of one thing. It computes little before it answers or waits.
-    Lookup,
 }
 
 /// One gRPC method.
@@ -112,5 +106,53 @@ impl Method {
         let (service, methods) = SERVICES.iter().find(|(known, _)| *known == service)?;
         let &(name, needs, ends) = methods.iter().find(|(known, ..)| *known == name)?;
         Some(Self { service: service.rsplit('.').next()?, name, needs, ends })
+    }
+}
+
+/// Tells the port how to treat a call.
+pub(crate) fn classify(path: &str, headers: &HeaderMap) -> Option<CallKind> {
+    let Method { service, name, ends, .. } = Method::at(path)?;
+    let is_bazel = ends == Operation && request_metadata::is_bazel(&request_metadata::of(headers));
+    let status_if_lost = is_bazel.then_some(operation_lost as fn() -> Status);
+    Some(CallKind { service, method: name, ends, status_if_lost })
+}
+
+/// Without other nodes an operation ends with this process. After UNAVAILABLE, Bazel would spend a retry on
+/// `WaitExecution` to learn that, which halves the time the node has to restart (`GrpcRemoteExecutor.executeRemotely`).
+fn operation_lost() -> Status {
+    status::not_found("the node is stopping and drops the operation: call Execute again")
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine as _, engine::general_purpose::STANDARD};
+    use bbb_reapi::{REQUEST_METADATA_HEADER, proto::reapi};
+    use prost::Message as _;
+
+    use super::*;
+
+    fn kind(method: &str, tool: &str) -> Option<CallKind> {
+        let tool_details =
+            Some(reapi::ToolDetails { tool_name: tool.into(), ..Default::default() });
+        let metadata = reapi::RequestMetadata { tool_details, ..Default::default() };
+        let value = STANDARD.encode(metadata.encode_to_vec()).parse().unwrap();
+        let headers = HeaderMap::from_iter([(REQUEST_METADATA_HEADER.parse().unwrap(), value)]);
+        classify(&format!("/build.bazel.remote.execution.v2.{method}"), &headers)
+    }
+
+    #[test]
+    fn classifies_known_methods_only() {
+        let lookup = kind("ActionCache/GetActionResult", "").unwrap();
+        assert_eq!((lookup.service, lookup.method), ("ActionCache", "GetActionResult"));
+        assert_eq!(lookup.ends, Lookup);
+        assert_eq!(kind("ContentAddressableStorage/FindMissingBlobs", "").unwrap().ends, Transfer);
+        assert!(kind("ActionCache/Unknown", "").is_none());
+    }
+
+    #[test]
+    fn only_bazel_gets_not_found_for_a_lost_operation() {
+        let code = |tool| Some(kind("Execution/Execute", tool).unwrap().status_if_lost?().code());
+        assert_eq!(code("bazel"), Some(tonic::Code::NotFound));
+        assert_eq!(code("buck2"), None);
     }
 }

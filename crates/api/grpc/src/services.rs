@@ -3,7 +3,7 @@
 //! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
 //! Neither can reach the other's services. All routers of a process share one [`Budgets`].
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -14,11 +14,14 @@ use axum::{
 };
 use bbb_build_events::Ingest;
 use bbb_disk::Disk;
-use bbb_lifecycle::Stop;
+use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
+use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
 use bbb_store::Instances;
 use bbb_tracker::Tracker;
+use futures::future::{join, join_all};
 use http::{StatusCode, Uri};
+use tokio::time::interval;
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
@@ -30,14 +33,16 @@ use crate::{
     build_events,
     bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
     capabilities, cas,
-    health::{self, GrpcHealth, Health},
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    reflection, request_metadata,
+    methods, reflection, request_metadata,
     spool::SpoolSpace,
     status,
-    wire::{Wire, counted, inflated, is_grpc, refuse},
+    wire::{Wire, counted, inflated, refuse},
 };
+
+/// The interval at which expired uploads are dropped.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
 
 /// Settings of the client-facing services.
 #[derive(Clone, Debug)]
@@ -167,7 +172,7 @@ impl Services {
             access: settings.access,
             uploads: served.uploads,
             health: served.health,
-            grpc_health: Some(GrpcHealth { reporter, services }),
+            grpc_health: Some(GrpcHealth::new(reporter, services)),
         }
         .with_reflection()
         .with_service(health_service)
@@ -178,7 +183,7 @@ impl Services {
     pub fn with_build_events(mut self, ingest: Ingest) -> Self {
         self.router = self.router.merge(build_events::routes(ingest));
         if let Some(health) = &mut self.grpc_health {
-            health.services.push(build_events::NAME);
+            health.add_service(build_events::NAME);
         }
         self
     }
@@ -293,7 +298,7 @@ impl Services {
             service.map_response(move |response| counted(response.into_response(), &replies));
         self.router = self.router.route_service(&format!("/{}/{{*method}}", S::NAME), service);
         if let Some(health) = &mut self.grpc_health {
-            health.services.push(S::NAME);
+            health.add_service(S::NAME);
         }
         self
     }
@@ -372,21 +377,34 @@ impl Services {
             router.oneshot(request)
         })
     }
+}
 
-    /// The tables of unfinished uploads. The caller must run their background work and expiry.
-    pub(crate) fn uploads(&self) -> Vec<Arc<Uploads>> {
-        self.uploads.clone()
-    }
-
-    /// The state that `/healthz` and the gRPC health service report.
-    pub fn health(&self) -> Health {
+impl Application for Services {
+    fn health(&self) -> Health {
         self.health.clone()
     }
 
-    /// The gRPC health service, if these services have one.
-    pub(crate) fn grpc_health(&self) -> Option<GrpcHealth> {
+    fn grpc_health(&self) -> Option<GrpcHealth> {
         self.grpc_health.clone()
     }
+
+    fn start(self: Box<Self>, tasks: &TaskGroup) -> Routes {
+        tasks.spawn("uploads", maintain_uploads(self.uploads.clone(), tasks.stop()));
+        Routes { router: self.into_router(tasks.stop()), classify: methods::classify }
+    }
+}
+
+/// Polls interrupted uploads and drops the expired ones, until `stop`.
+async fn maintain_uploads(tables: Vec<Arc<Uploads>>, stop: Stop) {
+    let mut ticks = interval(SWEEP_EVERY);
+    let driving = join_all(tables.iter().map(|uploads| uploads.drive()));
+    let sweeping = async {
+        loop {
+            ticks.tick().await;
+            tables.iter().for_each(|uploads| uploads.sweep());
+        }
+    };
+    stop.until_requested(join(driving, sweeping)).await;
 }
 
 /// The fallback for unknown paths.

@@ -1,4 +1,4 @@
-//! Converts the errors of lower crates to gRPC statuses. No other file constructs a [`Status`].
+//! Converts the errors of lower crates to gRPC statuses. No other file of this crate constructs a [`Status`].
 //!
 //! Each error maps to the code that tells the client how to react, with the `google.rpc` details
 //! that REAPI requires. Statuses shared with workers come from [`bbb_reapi::status`]. No mapping
@@ -7,29 +7,20 @@
 //! A status is sent either in a call's trailers ([`Status`]), which must be small because clients
 //! limit header sizes, or inside a response ([`IntoStatus::into_message`]).
 
-use std::time::Duration;
-
 use bbb_assets::FetchError;
 use bbb_digest::Digest;
 use bbb_logs::LogError;
+use bbb_port::status::{detailed, truncated};
+pub use bbb_port::status::{exhausted, unauthenticated, unavailable};
 use bbb_reapi::{Invalid, proto::rpc, status as statuses};
 use bbb_store::{Error, TreeError};
 use prost::Message as _;
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, FieldViolation, QuotaViolation, StatusExt as _};
+use tonic_types::{ErrorDetails, FieldViolation};
 
 /// The maximum number of blobs named in trailers. grpc-java accepts 8 KiB of headers, and each blob
 /// takes about 130 bytes.
 pub(crate) const MAX_VIOLATIONS_IN_TRAILERS: usize = 40;
-
-/// The longest message of a status, in bytes, for the same reason.
-const MAX_MESSAGE_BYTES: usize = 1024;
-
-/// The suggested retry delay after a storage fault.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-
-/// The suggested retry delay at a limit. Capacity returns as other calls finish.
-const RETRY_AFTER_FULL: Duration = Duration::from_secs(2);
 
 /// An error that can be reported to a client.
 pub trait IntoStatus: Sized {
@@ -51,7 +42,7 @@ impl IntoStatus for Status {
 /// A validation error is INVALID_ARGUMENT with a `BadRequest` that names the field.
 impl IntoStatus for Invalid {
     fn into_status(self) -> Status {
-        from_message(statuses::invalid(&Self::new(cut(self.field), cut(self.what))))
+        from_message(statuses::invalid(&Self::new(truncated(self.field), truncated(self.what))))
     }
 }
 
@@ -98,7 +89,7 @@ impl IntoStatus for FetchError {
             Self::Unsupported(names) => {
                 // The wording that the specification of `Fetch` prescribes.
                 let named = names.iter().take(MAX_VIOLATIONS_IN_TRAILERS).map(|name| {
-                    let what = format!("\"{}\" not supported", cut(name.to_string()));
+                    let what = format!("\"{}\" not supported", truncated(name.to_string()));
                     FieldViolation::new("qualifiers.name", what)
                 });
                 let details = ErrorDetails::with_bad_request(named.collect::<Vec<_>>());
@@ -125,7 +116,7 @@ impl IntoStatus for LogError {
             Self::WrongOffset { .. } => Invalid::new("write_offset", message).into_status(),
             Self::Ended => failed_precondition(message),
             Self::Full(_) => exhausted("logs", message),
-            Self::Cut => Status::new(Code::DataLoss, cut(message)),
+            Self::Cut => Status::new(Code::DataLoss, truncated(message)),
             Self::Leaving => unavailable(message),
             Self::Storage(error) => error.into_status(),
         }
@@ -146,58 +137,47 @@ pub fn missing_inputs_message(missing: &[Digest]) -> rpc::Status {
 
 /// NOT_FOUND.
 pub fn not_found(what: impl Into<String>) -> Status {
-    Status::new(Code::NotFound, cut(what.into()))
+    Status::new(Code::NotFound, truncated(what.into()))
 }
 
 /// OUT_OF_RANGE.
 pub fn out_of_range(what: impl Into<String>) -> Status {
-    Status::new(Code::OutOfRange, cut(what.into()))
+    Status::new(Code::OutOfRange, truncated(what.into()))
 }
 
 /// FAILED_PRECONDITION: the call is not possible in the current state.
 pub fn failed_precondition(what: impl Into<String>) -> Status {
-    Status::new(Code::FailedPrecondition, cut(what.into()))
+    Status::new(Code::FailedPrecondition, truncated(what.into()))
 }
 
 /// ABORTED: the call conflicted with another; the client may start again.
 pub fn aborted(what: impl Into<String>) -> Status {
-    Status::new(Code::Aborted, cut(what.into()))
+    Status::new(Code::Aborted, truncated(what.into()))
 }
 
 /// CANCELLED.
 pub fn cancelled(what: impl Into<String>) -> Status {
-    Status::new(Code::Cancelled, cut(what.into()))
+    Status::new(Code::Cancelled, truncated(what.into()))
 }
 
 /// DEADLINE_EXCEEDED.
 pub fn deadline_exceeded(what: impl Into<String>) -> Status {
-    Status::new(Code::DeadlineExceeded, cut(what.into()))
+    Status::new(Code::DeadlineExceeded, truncated(what.into()))
 }
 
 /// PERMISSION_DENIED: the client is not allowed to do this.
 pub fn permission_denied(what: impl Into<String>) -> Status {
-    Status::new(Code::PermissionDenied, cut(what.into()))
-}
-
-/// UNAUTHENTICATED: required credentials are missing or wrong.
-pub fn unauthenticated(what: impl Into<String>) -> Status {
-    Status::new(Code::Unauthenticated, cut(what.into()))
+    Status::new(Code::PermissionDenied, truncated(what.into()))
 }
 
 /// UNIMPLEMENTED.
 pub fn unimplemented(what: impl Into<String>) -> Status {
-    Status::new(Code::Unimplemented, cut(what.into()))
+    Status::new(Code::Unimplemented, truncated(what.into()))
 }
 
 /// INTERNAL: a server or protocol error.
 pub fn internal(what: impl Into<String>) -> Status {
-    Status::new(Code::Internal, cut(what.into()))
-}
-
-/// UNAVAILABLE with a `RetryInfo`: the client may try again soon.
-pub fn unavailable(what: impl Into<String>) -> Status {
-    let details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
-    detailed(Code::Unavailable, what.into(), details)
+    Status::new(Code::Internal, truncated(what.into()))
 }
 
 /// UNAVAILABLE for a call whose data cannot be read back from its spool.
@@ -205,15 +185,6 @@ pub(crate) fn spool_lost(error: &std::io::Error) -> Status {
     unavailable(format!(
         "reading a scratch file of this call: {error}; check the disk of --cache_dir"
     ))
-}
-
-/// RESOURCE_EXHAUSTED with a `QuotaFailure` of `subject` and a `RetryInfo`.
-pub fn exhausted(subject: &str, what: impl Into<String>) -> Status {
-    let what = what.into();
-    let violation = QuotaViolation::new(subject, cut(what.clone()));
-    let mut details = ErrorDetails::with_quota_failure(vec![violation]);
-    details.set_retry_info(Some(RETRY_AFTER_FULL));
-    detailed(Code::ResourceExhausted, what, details)
 }
 
 /// An OK status for use inside a response.
@@ -230,18 +201,9 @@ pub fn to_message(status: &Status) -> rpc::Status {
 
 /// The inverse of [`to_message`].
 pub(crate) fn from_message(mut message: rpc::Status) -> Status {
-    message.message = cut(message.message);
+    message.message = truncated(message.message);
     let details = message.encode_to_vec().into();
     Status::with_details(Code::from(message.code), message.message, details)
-}
-
-fn detailed(code: Code, message: String, details: ErrorDetails) -> Status {
-    Status::with_error_details(code, cut(message), details)
-}
-
-fn cut(mut message: String) -> String {
-    message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
-    message
 }
 
 #[cfg(test)]
@@ -249,6 +211,8 @@ mod tests {
     use std::io;
 
     use bbb_digest::Function;
+    use bbb_port::status::MAX_MESSAGE_BYTES;
+    use tonic_types::StatusExt as _;
 
     use super::*;
 

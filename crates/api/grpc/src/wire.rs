@@ -18,7 +18,6 @@ mod requests;
 mod rope;
 mod spooled;
 
-pub(crate) use call::is_grpc;
 pub use call::{Request, Wire};
 pub(crate) use counted::counted;
 pub use fields::{Fields, Value, WireError};

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_port::STREAM_WINDOW_BYTES;
 use bbb_reapi::{BlobResource, UploadResource};
 use bbb_store::Cas;
 use futures::{future, task::AtomicWaker};
@@ -20,11 +21,7 @@ use super::{
     memory::{Grant, Share, UploadMemory, working_bytes},
     upload::{Progress, Upload},
 };
-use crate::{
-    limits::{STREAM_WINDOW_BYTES, memory_exhausted},
-    status::aborted,
-    wire::Requests,
-};
+use crate::{limits::memory_exhausted, status::aborted, wire::Requests};
 
 /// How long an interrupted upload is retained. Clients resume within seconds, and meanwhile the
 /// upload occupies memory and storage.

@@ -7,6 +7,7 @@ use std::{
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_reapi::{
     REQUEST_METADATA_HEADER, ToProto as _,
     proto::{
@@ -38,7 +39,7 @@ use tonic::{Code, metadata::MetadataValue, transport::Channel};
 use tonic_types::StatusExt as _;
 
 use super::*;
-use crate::{Budgets, Port, Services, Settings, operations::Operations as OperationsService};
+use crate::{Budgets, Services, Settings, operations::Operations as OperationsService};
 
 const F: Function = Function::Sha256;
 

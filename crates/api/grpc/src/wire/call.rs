@@ -104,12 +104,6 @@ pub(super) fn unsupported_encoding() -> Status {
     status
 }
 
-/// Whether a request has a gRPC content type.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let content_type = headers.get(header::CONTENT_TYPE);
-    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
-}
-
 /// Returns an HTTP error if the request is not a gRPC call.
 fn not_grpc(request: &Request) -> Option<Response> {
     let refusal = |code: StatusCode| {

@@ -7,6 +7,7 @@
 use std::{error::Error, iter, time::Duration};
 
 use axum::body::Body;
+use bbb_port::WaitBudget;
 use bbb_reapi::Invalid;
 use futures::TryStreamExt as _;
 use http::Extensions;
@@ -17,7 +18,7 @@ use tonic::Status;
 use super::{FrameError, Frames, Rope, call::unsupported_encoding};
 use crate::{
     Budget, Reservation,
-    limits::{WaitBudget, memory_exhausted},
+    limits::memory_exhausted,
     spool::Spool,
     status::{self, IntoStatus as _},
 };

@@ -10,10 +10,11 @@ use bbb_assets::{Assets, FetchPolicy, Kind, Origins, system_lookup};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
-    Budgets, Port, Services,
+    Budgets, Services,
     asset::{Asset, AssetForwarder},
 };
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_reapi::{
     ToProto as _,
     proto::{

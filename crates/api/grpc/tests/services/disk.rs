@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_digest::Digest;
 use bbb_disk::{Disk, DiskSettings};
-use bbb_grpc::{Budgets, Port, Services};
+use bbb_grpc::{Budgets, Services};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_reapi::proto::bytestream::{
     ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };

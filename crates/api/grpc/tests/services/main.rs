@@ -11,6 +11,7 @@ mod action_cache;
 mod asset;
 mod bytestream;
 mod cas;
+#[path = "../../../port/src/tls/tests/certificates.rs"]
 mod certificates;
 mod disk;
 mod one_port;

@@ -6,8 +6,9 @@ use std::{
 
 use axum::{body::Body, response::IntoResponse as _};
 use bbb_digest::{Digest, InstanceName};
-use bbb_grpc::{Budgets, ClientTls, Port, Services, Settings, TlsFiles};
+use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::{ClientTls, Port, TlsFiles};
 use bbb_reapi::{
     ToProto as _,
     proto::reapi::{

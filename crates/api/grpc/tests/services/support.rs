@@ -15,8 +15,9 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::execution::{Execution, ExecutionSettings};
-use bbb_grpc::{Budgets, Port, Services, Settings};
+use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_scheduler::{Scheduler, core::Limits};
 use bbb_store::{
     ActionCache, ActionResult, Blob, Cas, Complete, Content, Encoding, Error, Instances, Result,

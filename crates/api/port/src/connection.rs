@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
-use axum::{BoxError, Router, body::Body};
+use axum::{BoxError, body::Body};
 use bbb_lifecycle::Stop;
 use futures::TryFutureExt as _;
 use hyper::{body::Incoming, service::service_fn};
@@ -18,17 +18,15 @@ use tokio::{
 use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 
-use super::{
+use crate::{
+    application::Routes,
     call::{Activity, OpenCall},
+    client::{self, CertificateName},
     coalesce::coalesce,
     drain::Drain,
     executor::CallExecutor,
     metrics::CallMetrics,
-};
-use crate::{
-    client::{self, CertificateName},
-    limits::{WaitBudget, stream_window_bytes},
-    methods::Method,
+    windows::{WaitBudget, stream_window_bytes},
 };
 
 /// How many calls one connection may have open at once.
@@ -54,37 +52,37 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_GRACE: Duration = Duration::from_millis(1500);
 
 /// How long a connection must be without calls before it is closed in favour of a new one.
-pub(super) const MIN_IDLE: Duration = Duration::from_millis(250);
+pub(crate) const MIN_IDLE: Duration = Duration::from_millis(250);
 
 /// How long an evicted connection may take to flush its last response and acknowledge GOAWAY.
 const FLUSH_GRACE: Duration = Duration::from_secs(2);
 
 /// The version of HTTP that a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
+pub(crate) enum Version {
     Http1,
     Http2,
 }
 
 /// The parameters of one connection.
-pub(super) struct Connection<'a> {
-    pub(super) version: Version,
-    pub(super) from: SocketAddr,
-    pub(super) certificate_name: Option<CertificateName>,
+pub(crate) struct Connection<'a> {
+    pub(crate) version: Version,
+    pub(crate) from: SocketAddr,
+    pub(crate) certificate_name: Option<CertificateName>,
     /// `None` for other nodes.
-    pub(super) metrics: Option<CallMetrics>,
-    pub(super) router: Router,
-    pub(super) window_bytes: u32,
-    pub(super) drain: Drain,
+    pub(crate) metrics: Option<CallMetrics>,
+    pub(crate) routes: Routes,
+    pub(crate) window_bytes: u32,
+    pub(crate) drain: Drain,
     /// Asks one idle connection to close. `None` if this connection is never evicted.
-    pub(super) evictions: Option<&'a Notify>,
+    pub(crate) evictions: Option<&'a Notify>,
     /// Closes the port.
-    pub(super) stop: &'a Stop,
+    pub(crate) stop: &'a Stop,
 }
 
 impl Connection<'_> {
     /// Serves `io` until the connection ends. Requests carry the remote address as tonic's [`TcpConnectInfo`].
-    pub(super) async fn serve<I>(self, io: I)
+    pub(crate) async fn serve<I>(self, io: I)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -93,7 +91,7 @@ impl Connection<'_> {
             from,
             certificate_name,
             metrics,
-            router,
+            routes,
             window_bytes,
             drain,
             evictions,
@@ -118,11 +116,10 @@ impl Connection<'_> {
                 if client::is_go(request.headers()) {
                     request.extensions_mut().insert(open.handle());
                 }
-                let method = Method::at(request.uri().path());
-                executor.announce(method);
-                let call =
-                    OpenCall::start(&request, method, &activity, &drain, metrics.as_ref(), &stop);
-                let response = router.clone().oneshot(request.map(Body::new));
+                let kind = (routes.classify)(request.uri().path(), request.headers());
+                executor.announce(kind.map(|kind| kind.ends));
+                let call = OpenCall::start(kind, &activity, &drain, metrics.as_ref(), &stop);
+                let response = routes.router.clone().oneshot(request.map(Body::new));
                 response.map_ok(|response| call.respond(response))
             })
         };

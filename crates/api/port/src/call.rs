@@ -14,17 +14,15 @@ use axum::body::Body;
 use bbb_lifecycle::Stop;
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
-use super::{
+use crate::{
+    application::{CallKind, Ends},
     drain::{CallGuard, Drain},
     metrics::{CallMetrics, Measurement},
-};
-use crate::{
-    methods::{Ends, Method},
-    request_metadata, status,
+    status,
 };
 
 /// How long open-ended streams continue after the port closes. Results of the last actions go out in this time, and clients
@@ -33,27 +31,27 @@ const STREAM_GRACE: Duration = Duration::from_millis(100);
 
 /// How many calls of one connection have started and ended.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     started: AtomicU64,
     ended: AtomicU64,
 }
 
 impl Activity {
-    pub(super) fn started(&self) -> u64 {
+    pub(crate) fn started(&self) -> u64 {
         self.started.load(Ordering::Relaxed)
     }
 
-    pub(super) fn ended(&self) -> u64 {
+    pub(crate) fn ended(&self) -> u64 {
         self.ended.load(Ordering::Relaxed)
     }
 
-    pub(super) fn open(&self) -> u64 {
+    pub(crate) fn open(&self) -> u64 {
         self.started().saturating_sub(self.ended())
     }
 }
 
 /// A call that is open until this is dropped.
-pub(super) struct OpenCall {
+pub(crate) struct OpenCall {
     activity: Arc<Activity>,
     _guard: Option<CallGuard>,
     measurement: Option<Measurement>,
@@ -63,32 +61,30 @@ pub(super) struct OpenCall {
 
 impl OpenCall {
     /// Starts to track a call.
-    pub(super) fn start<B>(
-        request: &Request<B>,
-        method: Option<Method>,
+    pub(crate) fn start(
+        kind: Option<CallKind>,
         activity: &Arc<Activity>,
         drain: &Drain,
         metrics: Option<&CallMetrics>,
         stop: &Stop,
     ) -> Self {
         activity.started.fetch_add(1, Ordering::Relaxed);
-        let measurement = metrics.zip(method).map(|(metrics, method)| metrics.start(method));
-        let kind = method.map_or(Ends::Transfer, |method| method.ends);
-        let guard = match kind {
+        let measurement = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
+        let ends = kind.map_or(Ends::Transfer, |kind| kind.ends);
+        let guard = match ends {
             Ends::Operation => drain.operations.register(),
             Ends::Transfer | Ends::Lookup => drain.transfers.register(),
             Ends::Subscription => None,
         };
-        let interrupt = matches!(kind, Ends::Operation | Ends::Subscription).then(|| {
-            let is_bazel = kind == Ends::Operation
-                && request_metadata::is_bazel(&request_metadata::of(request.headers()));
-            interruption(stop.clone(), drain.clone(), is_bazel).boxed()
+        let interrupt = matches!(ends, Ends::Operation | Ends::Subscription).then(|| {
+            let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
+            interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
         });
         Self { activity: Arc::clone(activity), _guard: guard, measurement, interrupt }
     }
 
     /// Keeps the call open for as long as the body of `response` is being sent.
-    pub(super) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
+    pub(crate) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
         self.see(response.headers());
         response.map(|body| TrackedBody { body, call: self })
     }
@@ -107,21 +103,17 @@ impl Drop for OpenCall {
 }
 
 /// Waits until an open-ended stream must end, and returns its status.
-async fn interruption(stop: Stop, drain: Drain, is_bazel: bool) -> Status {
+async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> Status>) -> Status {
     stop.requested().await;
     tokio::time::sleep(STREAM_GRACE).await;
-    // Without other nodes the operation ends with this process. After UNAVAILABLE, Bazel would spend a retry on
-    // `WaitExecution` to learn that, which halves the time the node has to restart (`GrpcRemoteExecutor.executeRemotely`).
-    if is_bazel && !*drain.redirects.borrow() {
-        return status::not_found(
-            "the node is stopping and drops the operation: call Execute again",
-        );
+    match status_if_lost {
+        Some(status) if !*drain.redirects.borrow() => status(),
+        _ => status::unavailable("the node is stopping: retry the call"),
     }
-    status::unavailable("the node is stopping: retry the call")
 }
 
 /// The response body of an [`OpenCall`].
-pub(super) struct TrackedBody {
+pub(crate) struct TrackedBody {
     body: Body,
     call: OpenCall,
 }

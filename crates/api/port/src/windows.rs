@@ -10,14 +10,18 @@
 
 use std::sync::Arc;
 
+use bbb_sync::{Budget, Reservation};
 use futures::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The window that every connection has at least, in bytes. HTTP/2 allows no smaller initial window.
-pub(super) const MIN_WINDOW_BYTES: u64 = 64 << 10;
+pub(crate) const MIN_WINDOW_BYTES: u64 = 64 << 10;
 
 /// The largest window of a connection, in bytes.
-pub(super) const MAX_WINDOW_BYTES: u64 = 16 << 20;
+pub(crate) const MAX_WINDOW_BYTES: u64 = 16 << 20;
+
+/// The largest window of one stream, in bytes. A connection with a small window gives its streams less.
+pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// A connection takes at most one part in this many of the spare memory.
 const PART: u64 = 4;
@@ -30,14 +34,14 @@ const NODES_PART: u64 = 4;
 
 /// The kind of caller on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(crate) enum Side {
     Clients,
     Nodes,
 }
 
 /// The memory that all windows share.
 #[derive(Debug)]
-pub(super) struct Windows {
+pub(crate) struct Windows {
     client_limit: usize,
     /// All connection slots.
     slots: Arc<Semaphore>,
@@ -48,7 +52,7 @@ pub(super) struct Windows {
 
 /// The window of one connection, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     bytes: u32,
     _slot: Slot,
     _spare: Option<OwnedSemaphorePermit>,
@@ -62,14 +66,14 @@ struct Slot {
 }
 
 impl Window {
-    pub(super) fn bytes(&self) -> u32 {
+    pub(crate) fn bytes(&self) -> u32 {
         self.bytes
     }
 }
 
 impl Windows {
     /// Shares `bytes` among at most `max_connections`. There is always a slot for one client, and one node if `has_nodes`.
-    pub(super) fn new(bytes: u64, max_connections: u64, has_nodes: bool) -> Self {
+    pub(crate) fn new(bytes: u64, max_connections: u64, has_nodes: bool) -> Self {
         let slots = (bytes / 2 / MIN_WINDOW_BYTES).min(max_connections).max(1);
         let for_nodes = if has_nodes { slots.div_ceil(NODES_PART) } else { 0 };
         let for_clients = (slots - for_nodes).max(1);
@@ -85,12 +89,12 @@ impl Windows {
     }
 
     /// How many connections of clients are served at once.
-    pub(super) fn client_limit(&self) -> usize {
+    pub(crate) fn client_limit(&self) -> usize {
         self.client_limit
     }
 
     /// Waits for a slot and returns its window. `None` if a semaphore is closed.
-    pub(super) async fn open(&self, side: Side) -> Option<Window> {
+    pub(crate) async fn open(&self, side: Side) -> Option<Window> {
         let of_clients = match side {
             Side::Clients => Some(Arc::clone(&self.client_slots).acquire_owned().await.ok()?),
             Side::Nodes => None,
@@ -100,7 +104,7 @@ impl Windows {
     }
 
     /// Returns a window if a slot is free now.
-    pub(super) fn try_open(&self, side: Side) -> Option<Window> {
+    pub(crate) fn try_open(&self, side: Side) -> Option<Window> {
         self.open(side).now_or_never().flatten()
     }
 
@@ -117,6 +121,40 @@ impl Windows {
         // At most `MAX_WINDOW_BYTES`.
         let bytes = (MIN_WINDOW_BYTES + spare_bytes) as u32;
         Window { bytes, _slot: slot, _spare: spare }
+    }
+}
+
+/// The window of each stream of a connection. It leaves a quarter of the connection's window to the other streams, or
+/// one call that waits for memory would starve the call that holds it.
+pub(crate) fn stream_window_bytes(connection_window_bytes: u32) -> u32 {
+    STREAM_WINDOW_BYTES.min(connection_window_bytes / 4 * 3)
+}
+
+/// Bounds the unread data of one connection's calls that wait for memory. Every request has it as an extension.
+///
+/// That data occupies the flow-control window. If it filled the window, calls that hold memory
+/// could not receive data and would never release their memory. One call may always wait.
+#[derive(Clone, Debug)]
+pub struct WaitBudget(Budget);
+
+/// Waiting calls may occupy one part in this many of their connection's window.
+const WAITING_PART: u64 = 2;
+
+/// A call that receives at most this many bytes may always wait.
+const NEGLIGIBLE_BYTES: u64 = 1 << 10;
+
+impl WaitBudget {
+    /// The budget for a connection with this flow-control window.
+    pub(crate) fn of_window(window_bytes: u64) -> Self {
+        Self(Budget::new(window_bytes / WAITING_PART))
+    }
+
+    /// Admits a waiting call that may receive `bytes`, if the budget allows.
+    pub fn admit(&self, bytes: u64) -> Option<Reservation> {
+        if bytes <= NEGLIGIBLE_BYTES {
+            return Some(Reservation::default());
+        }
+        self.0.try_reserve(bytes)
     }
 }
 

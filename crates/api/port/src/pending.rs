@@ -22,19 +22,19 @@ impl Table {
 
 /// The pending connections of a port.
 #[derive(Debug)]
-pub(super) struct PendingConnections {
+pub(crate) struct PendingConnections {
     limit: usize,
     last_id: u64,
     table: Table,
 }
 
 impl PendingConnections {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { limit, last_id: 0, table: Table::default() }
     }
 
     /// Adds a connection, evicting the oldest one at the limit.
-    pub(super) fn add(&mut self) -> PendingConnection {
+    pub(crate) fn add(&mut self) -> PendingConnection {
         self.last_id += 1;
         let (sender, evicted) = oneshot::channel();
         let mut table = self.table.lock();
@@ -48,7 +48,7 @@ impl PendingConnections {
 
 /// A connection that counts as pending until this is dropped.
 #[derive(Debug)]
-pub(super) struct PendingConnection {
+pub(crate) struct PendingConnection {
     id: u64,
     evicted: oneshot::Receiver<()>,
     table: Table,
@@ -56,7 +56,7 @@ pub(super) struct PendingConnection {
 
 impl PendingConnection {
     /// Runs `work`. Returns `None` if the connection is evicted first.
-    pub(super) async fn run<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             done = work => Some(done),

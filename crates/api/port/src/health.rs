@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::Instant};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// The path of the health page.
-pub(crate) const PATH: &str = "/healthz";
+pub const PATH: &str = "/healthz";
 
 /// The condition of a node. It answers calls in every state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,7 +106,7 @@ impl Health {
     }
 
     /// The response to `GET /healthz`. With the query `strict`, every state but `ok` is an error.
-    pub(crate) fn page(&self, uri: &Uri, is_port_closing: bool) -> (StatusCode, String) {
+    pub fn page(&self, uri: &Uri, is_port_closing: bool) -> (StatusCode, String) {
         let state = if is_port_closing { HealthState::Stopping } else { self.ask() };
         let is_strict = uri.query().is_some_and(|query| query.starts_with("strict"));
         let is_good = if is_strict { state == HealthState::Ok } else { state.is_ready() };
@@ -117,12 +117,22 @@ impl Health {
 
 /// Publishes a [`Health`] through the gRPC health service.
 #[derive(Clone)]
-pub(crate) struct GrpcHealth {
-    pub(crate) reporter: HealthReporter,
-    pub(crate) services: Vec<&'static str>,
+pub struct GrpcHealth {
+    reporter: HealthReporter,
+    services: Vec<&'static str>,
 }
 
 impl GrpcHealth {
+    /// Reports through `reporter` for the services with these full names.
+    pub fn new(reporter: HealthReporter, services: Vec<&'static str>) -> Self {
+        Self { reporter, services }
+    }
+
+    /// Also reports for the service with this full name.
+    pub fn add_service(&mut self, name: &'static str) {
+        self.services.push(name);
+    }
+
     /// Publishes every state of `health`. Runs until it is dropped.
     pub(crate) async fn follow(&self, health: &Health) {
         let mut changes = health.state.subscribe();

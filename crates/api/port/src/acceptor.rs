@@ -1,4 +1,6 @@
 //! Accepts connections, identifies them, and gives each a slot or a refusal.
+//!
+//! A slot is the right to be served, and comes with a flow-control window; see `windows`.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -11,18 +13,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
+use crate::{
     connection::{Connection, MIN_IDLE},
     drain::Drain,
     failure_log::ConnectionLog,
     handshake::{Identified, Io, Routers},
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
+    status::{self, is_grpc},
     windows::{MIN_WINDOW_BYTES, Side, Window, Windows},
-};
-use crate::{
-    status,
-    wire::{is_grpc, refuse},
 };
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
@@ -34,12 +33,12 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a connection waits for a slot. Far below the deadlines of clients, so they can retry or report the refusal.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many connections without a slot are told why at once, and for how long. Further ones are just closed.
+/// How many connections without a slot get an error response at once, and for how long. Further ones are just closed.
 const MAX_REFUSING: usize = 64;
 const REFUSING_FOR: Duration = Duration::from_secs(2);
 
 /// The accept loop of a port and the state that its connections share.
-pub(super) struct Acceptor {
+pub(crate) struct Acceptor {
     routers: Routers,
     windows: Windows,
     log: ConnectionLog,
@@ -53,7 +52,7 @@ pub(super) struct Acceptor {
 }
 
 impl Acceptor {
-    pub(super) fn new(
+    pub(crate) fn new(
         routers: Routers,
         windows: Windows,
         log: ConnectionLog,
@@ -73,12 +72,12 @@ impl Acceptor {
         })
     }
 
-    pub(super) fn drain(&self) -> Drain {
+    pub(crate) fn drain(&self) -> Drain {
         self.drain.clone()
     }
 
     /// Accepts connections until it is dropped.
-    pub(super) async fn run(self: Arc<Self>, listener: TcpListener, max_pending: usize) {
+    pub(crate) async fn run(self: Arc<Self>, listener: TcpListener, max_pending: usize) {
         let mut pending = PendingConnections::new(max_pending);
         loop {
             match listener.accept().await {
@@ -127,7 +126,8 @@ impl Acceptor {
         let limit = self.windows.client_limit();
         self.log.too_many(from, limit);
         let _permit = self.refusing.try_acquire().ok()?;
-        let refused = Identified { served: refusing_router(limit), ..identified };
+        let routes = identified.routes.answered_by(refusing_router(limit));
+        let refused = Identified { routes, ..identified };
         let _ = timeout(REFUSING_FOR, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
         None
     }
@@ -157,7 +157,7 @@ impl Acceptor {
             from,
             certificate_name: identified.certificate_name,
             metrics: is_client.then(|| self.metrics.clone()),
-            router: identified.served,
+            routes: identified.routes,
             window_bytes,
             // A drain ignores other nodes: their streams stay open for as long as this node is a member.
             drain: if is_client { self.drain() } else { Drain::default() },
@@ -178,7 +178,7 @@ fn refusing_router(limit: usize) -> Router {
             "the node is at its limit of {limit} busy connections: raise its --memory or its limit of open files"
         );
         if is_grpc(&headers) {
-            refuse(status::exhausted("connections", message))
+            status::exhausted("connections", message).into_http()
         } else {
             (StatusCode::SERVICE_UNAVAILABLE, message + "\n").into_response()
         }

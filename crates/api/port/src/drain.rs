@@ -5,10 +5,10 @@ use tokio::sync::watch;
 /// A handle to a port that is being served.
 #[derive(Clone, Debug, Default)]
 pub struct Drain {
-    pub(super) operations: OpenCalls,
-    pub(super) transfers: OpenCalls,
+    pub(crate) operations: OpenCalls,
+    pub(crate) transfers: OpenCalls,
     /// Whether clients were redirected to other nodes.
-    pub(super) redirects: watch::Sender<bool>,
+    pub(crate) redirects: watch::Sender<bool>,
 }
 
 impl Drain {
@@ -31,14 +31,14 @@ impl Drain {
 
 /// Counts open calls as the receivers of a channel. The channel's value says whether counting has ended.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OpenCalls(watch::Sender<bool>);
+pub(crate) struct OpenCalls(watch::Sender<bool>);
 
 /// Counts as one open call until it is dropped.
-pub(super) type CallGuard = watch::Receiver<bool>;
+pub(crate) type CallGuard = watch::Receiver<bool>;
 
 impl OpenCalls {
     /// Registers a call. Calls that start during the wait are not counted, or a busy node would never finish it.
-    pub(super) fn register(&self) -> Option<CallGuard> {
+    pub(crate) fn register(&self) -> Option<CallGuard> {
         let is_finishing = *self.0.borrow();
         (!is_finishing).then(|| self.0.subscribe())
     }

@@ -6,7 +6,7 @@ use std::{io, net::SocketAddr};
 
 use bbb_sync::{Throttle, with_causes};
 
-use super::handshake::Refused;
+use crate::handshake::Refused;
 
 /// Called with the address and error of each failed node handshake. A remote host can trigger it at
 /// any rate.
@@ -14,7 +14,7 @@ pub type OnRefusedNode = dyn Fn(SocketAddr, &io::Error) + Send + Sync;
 
 /// One rate limiter for each kind of connection failure.
 #[derive(Default)]
-pub(super) struct ConnectionLog {
+pub(crate) struct ConnectionLog {
     accept: Throttle,
     too_many: Throttle,
     plain: Throttle,
@@ -25,33 +25,33 @@ pub(super) struct ConnectionLog {
 }
 
 impl ConnectionLog {
-    pub(super) fn new(on_refused_node: Option<Box<OnRefusedNode>>) -> Self {
+    pub(crate) fn new(on_refused_node: Option<Box<OnRefusedNode>>) -> Self {
         Self { on_refused_node, ..Self::default() }
     }
 
     /// Logs a failure of `accept`.
-    pub(super) fn accept(&self, error: &io::Error) {
+    pub(crate) fn accept(&self, error: &io::Error) {
         if let Some(left_out) = self.accept.admit() {
             tracing::warn!(%error, left_out, "Failed to accept a connection; retrying");
         }
     }
 
     /// A connection was refused because `limit` connections are busy.
-    pub(super) fn too_many(&self, from: SocketAddr, limit: usize) {
+    pub(crate) fn too_many(&self, from: SocketAddr, limit: usize) {
         if let Some(left_out) = self.too_many.admit() {
             tracing::warn!(%from, limit, left_out, "Refused a connection: too many are busy. Raise --memory or the limit of open files");
         }
     }
 
     /// Logs a plaintext connection to a port that requires TLS.
-    pub(super) fn plain(&self, from: SocketAddr) {
+    pub(crate) fn plain(&self, from: SocketAddr) {
         if let Some(left_out) = self.plain.admit() {
             tracing::info!(%from, left_out, "Refused a client that does not use TLS: it has to use grpcs:// or https://");
         }
     }
 
     /// Logs a connection whose handshake failed.
-    pub(super) fn refused(&self, from: SocketAddr, refused: &Refused) {
+    pub(crate) fn refused(&self, from: SocketAddr, refused: &Refused) {
         let error = with_causes(refused);
         match refused {
             Refused::Broken(_) => {

@@ -4,8 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 
-#[allow(dead_code, unreachable_pub, reason = "shared with the tests of the services")]
-#[path = "../../tests/services/certificates.rs"]
+#[allow(dead_code, reason = "shared with the tests of bbb-grpc")]
 mod certificates;
 
 use certificates::Authority;

@@ -5,7 +5,7 @@ use http::HeaderMap;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::methods::Method;
+use crate::application::CallKind;
 
 /// The names of gRPC's status codes, by number.
 const CODES: [&str; 17] = [
@@ -50,22 +50,22 @@ impl CallMetrics {
         scrape.add(&self.0);
     }
 
-    pub(super) fn start(&self, method: Method) -> Measurement {
-        Measurement { metrics: self.clone(), method, began: Instant::now(), code: Code::Cancelled }
+    pub(crate) fn start(&self, kind: CallKind) -> Measurement {
+        Measurement { metrics: self.clone(), kind, began: Instant::now(), code: Code::Cancelled }
     }
 }
 
 /// One call. It is counted when this is dropped: as cancelled, unless a status was sent.
-pub(super) struct Measurement {
+pub(crate) struct Measurement {
     metrics: CallMetrics,
-    method: Method,
+    kind: CallKind,
     began: Instant,
     code: Code,
 }
 
 impl Measurement {
     /// Notes the status in the response's headers or trailers, if they have one.
-    pub(super) fn see(&mut self, headers: &HeaderMap) {
+    pub(crate) fn see(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get("grpc-status") {
             self.code = Code::from_bytes(status.as_bytes());
         }
@@ -74,8 +74,8 @@ impl Measurement {
 
 impl Drop for Measurement {
     fn drop(&mut self) {
-        let Method { service, name, .. } = self.method;
-        let labels = [service, service, name, CODES[self.code as usize]];
+        let CallKind { service, method, .. } = self.kind;
+        let labels = [service, service, method, CODES[self.code as usize]];
         self.metrics.0.with_label_values(&labels).observe(self.began.elapsed().as_secs_f64());
     }
 }

@@ -20,10 +20,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const MAX_COPIED_BYTES: usize = 32 << 10;
 
 /// The socket as the HTTP library sees it. Written bytes are sent only while its [`Flusher`] runs.
-pub(super) struct Coalescing<I>(Arc<Mutex<Buffered<I>>>);
+pub(crate) struct Coalescing<I>(Arc<Mutex<Buffered<I>>>);
 
 /// Sends what was written to a [`Coalescing`].
-pub(super) struct Flusher<I>(Arc<Mutex<Buffered<I>>>);
+pub(crate) struct Flusher<I>(Arc<Mutex<Buffered<I>>>);
 
 struct Buffered<I> {
     io: I,
@@ -32,7 +32,7 @@ struct Buffered<I> {
 }
 
 /// Wraps `io` in a buffer of at most `limit_bytes`.
-pub(super) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<I>) {
+pub(crate) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<I>) {
     let shared = Arc::new(Mutex::new(Buffered { io, unsent: BytesMut::new(), limit_bytes }));
     (Coalescing(Arc::clone(&shared)), Flusher(shared))
 }
@@ -42,7 +42,7 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
     /// `expects_more` holds, tasks that are ready to run get one turn to add to the write.
     ///
     /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does not accept at once is lost.
-    pub(super) async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         connection: impl Future<Output = T>,
         expects_more: impl Fn() -> bool,

@@ -17,7 +17,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The protocol that a connection starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Opening {
+pub(crate) enum Opening {
     /// A TLS handshake begins.
     Tls,
     /// The complete HTTP/2 preface was received.
@@ -30,7 +30,7 @@ pub(super) enum Opening {
 ///
 /// # Errors
 /// If the connection fails or ends first.
-pub(super) async fn opening<I>(mut io: I) -> io::Result<(Opening, Rewound<I>)>
+pub(crate) async fn opening<I>(mut io: I) -> io::Result<(Opening, Rewound<I>)>
 where
     I: AsyncRead + Unpin,
 {
@@ -53,7 +53,7 @@ where
 
 /// A connection whose first bytes are read again.
 #[derive(Debug)]
-pub(super) struct Rewound<I> {
+pub(crate) struct Rewound<I> {
     head: [u8; PREFACE.len()],
     next: usize,
     end: usize,

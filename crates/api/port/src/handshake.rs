@@ -16,50 +16,48 @@ use tokio_rustls::{
     server::TlsStream,
 };
 
-use super::{
+use crate::{
+    application::Routes,
+    client::CertificateName,
     connection::Version,
     sniff::{Opening, Rewound, opening},
-    windows::Side,
-};
-use crate::{
-    client::CertificateName,
-    status,
+    status::{self, is_grpc},
     tls::{ClientTls, common_name},
-    wire::{is_grpc, refuse},
+    windows::Side,
 };
 
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
 const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The routers and TLS configurations of a port.
-pub(super) struct Routers {
+pub(crate) struct Routers {
     /// The router for plaintext connections. If clients must use TLS, it returns only an error that
     /// says so.
-    plain: Router,
+    plain: Routes,
     /// The router for clients over TLS.
-    clients: Option<(Router, Arc<ClientTls>)>,
+    clients: Option<(Routes, Arc<ClientTls>)>,
     /// The router for other nodes.
-    nodes: Option<(Router, Arc<ServerConfig>)>,
+    nodes: Option<(Routes, Arc<ServerConfig>)>,
 }
 
 /// An identified connection.
-pub(super) struct Identified {
-    pub(super) side: Side,
-    pub(super) version: Version,
-    pub(super) served: Router,
-    pub(super) certificate_name: Option<CertificateName>,
-    pub(super) io: Io,
+pub(crate) struct Identified {
+    pub(crate) side: Side,
+    pub(crate) version: Version,
+    pub(crate) routes: Routes,
+    pub(crate) certificate_name: Option<CertificateName>,
+    pub(crate) io: Io,
 }
 
 /// The byte stream that carries HTTP.
-pub(super) enum Io {
+pub(crate) enum Io {
     Plain(Rewound<TcpStream>),
     Tls(Box<Rewound<TlsStream<Rewound<TcpStream>>>>),
 }
 
 /// Why a connection was refused.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refused {
+pub(crate) enum Refused {
     /// The connection failed before it was identified.
     #[error("failed before its protocol was identified")]
     Broken(#[source] io::Error),
@@ -87,21 +85,21 @@ impl Refused {
 }
 
 impl Identified {
-    pub(super) fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         matches!(self.io, Io::Plain(_))
     }
 }
 
 impl Routers {
-    pub(super) fn new(
-        clients: Router,
+    pub(crate) fn new(
+        clients: Routes,
         client_tls: Option<Arc<ClientTls>>,
-        nodes: Option<(Router, Arc<ServerConfig>)>,
+        nodes: Option<(Routes, Arc<ServerConfig>)>,
     ) -> Self {
         match client_tls {
             None => Self { plain: clients, clients: None, nodes },
             Some(tls) => Self {
-                plain: Router::new().fallback(use_tls),
+                plain: clients.answered_by(Router::new().fallback(use_tls)),
                 clients: Some((clients, tls)),
                 nodes,
             },
@@ -109,12 +107,12 @@ impl Routers {
     }
 
     /// Whether clients must use TLS.
-    pub(super) fn requires_tls(&self) -> bool {
+    pub(crate) fn requires_tls(&self) -> bool {
         self.clients.is_some()
     }
 
     /// Identifies a connection. The caller must apply a timeout.
-    pub(super) async fn identify(&self, stream: TcpStream) -> Result<Identified, Refused> {
+    pub(crate) async fn identify(&self, stream: TcpStream) -> Result<Identified, Refused> {
         // Nagle's algorithm would delay small responses.
         stream.set_nodelay(true).map_err(Refused::Broken)?;
         let (opening, stream) = opening(stream).await.map_err(Refused::Broken)?;
@@ -123,11 +121,11 @@ impl Routers {
             Opening::Http1 => Version::Http1,
             Opening::Http2 => Version::Http2,
         };
-        let served = self.plain.clone();
+        let routes = self.plain.clone();
         Ok(Identified {
             side: Side::Clients,
             version,
-            served,
+            routes,
             certificate_name: None,
             io: Io::Plain(stream),
         })
@@ -138,15 +136,15 @@ impl Routers {
         let mut hello = hello.map_err(|error| Refused::by_tls(error, Refused::Client))?;
         let offered = hello.client_hello().alpn().map(|offered| offered.map(<[u8]>::to_vec));
         let offered: Vec<_> = offered.into_iter().flatten().collect();
-        let of_nodes = |(_, tls): &&(Router, Arc<ServerConfig>)| {
+        let of_nodes = |(_, tls): &&(Routes, Arc<ServerConfig>)| {
             tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
         };
         type Failed = fn(io::Error) -> Refused;
-        let (side, served, tls, failed): (_, _, _, Failed) =
+        let (side, routes, tls, failed): (_, _, _, Failed) =
             match (self.nodes.as_ref().filter(of_nodes), &self.clients) {
-                (Some((served, tls)), _) => (Side::Nodes, served, Arc::clone(tls), Refused::Node),
-                (None, Some((served, tls))) => {
-                    (Side::Clients, served, tls.config(), Refused::Client)
+                (Some((routes, tls)), _) => (Side::Nodes, routes, Arc::clone(tls), Refused::Node),
+                (None, Some((routes, tls))) => {
+                    (Side::Clients, routes, tls.config(), Refused::Client)
                 }
                 (None, None) => {
                     // Best effort: the client may be gone.
@@ -165,7 +163,7 @@ impl Routers {
             Opening::Http1 | Opening::Tls => Version::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { side, version, served: served.clone(), certificate_name, io })
+        Ok(Identified { side, version, routes: routes.clone(), certificate_name, io })
     }
 }
 
@@ -173,7 +171,7 @@ impl Routers {
 async fn use_tls(request: Request) -> Response {
     let what = "this port speaks TLS: use grpcs:// or https://";
     if is_grpc(request.headers()) {
-        refuse(status::unauthenticated(what))
+        status::unauthenticated(what).into_http()
     } else {
         (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response()
     }

@@ -15,19 +15,18 @@ use futures::FutureExt as _;
 use hyper::rt::Executor;
 use hyper_util::rt::TokioExecutor;
 
-use crate::methods::{Ends, Method};
+use crate::application::Ends;
 
 /// Runs the calls of a connection. They belong to it: it waits for them, and they end with it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct CallExecutor {
+pub(crate) struct CallExecutor {
     next_is_lookup: Arc<AtomicBool>,
 }
 
 impl CallExecutor {
-    /// Names the method of the next call. hyper executes each call right after it has passed the request to the service.
-    pub(super) fn announce(&self, method: Option<Method>) {
-        let is_lookup = method.is_some_and(|method| method.ends == Ends::Lookup);
-        self.next_is_lookup.store(is_lookup, Ordering::Relaxed);
+    /// Says what ends the next call. hyper executes each call right after it has passed the request to the service.
+    pub(crate) fn announce(&self, ends: Option<Ends>) {
+        self.next_is_lookup.store(ends == Some(Ends::Lookup), Ordering::Relaxed);
     }
 }
 
@@ -49,15 +48,13 @@ mod tests {
 
     use super::*;
 
-    const LOOKUP: &str = "/build.bazel.remote.execution.v2.ActionCache/GetActionResult";
-    const OTHER: &str =
-        "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+    const LOOKUP: Option<Ends> = Some(Ends::Lookup);
 
     /// Starts a call that first awaits `work`. The receiver completes when the call does.
-    fn start(path: &str, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
+    fn start(ends: Option<Ends>, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
         let executor = CallExecutor::default();
         let (answer, answered) = oneshot::channel();
-        executor.announce(Method::at(path));
+        executor.announce(ends);
         executor.execute(async move {
             work.await;
             answer.send(()).unwrap();
@@ -68,8 +65,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_lookup_runs_on_the_connection() {
         assert_eq!(start(LOOKUP, async {}).try_recv(), Ok(()));
-        for path in [OTHER, "/status"] {
-            let mut answered = start(path, async {});
+        for ends in [Some(Ends::Transfer), None] {
+            let mut answered = start(ends, async {});
             assert_eq!(answered.try_recv(), Err(oneshot::error::TryRecvError::Empty));
             answered.await.unwrap();
         }

@@ -1,44 +1,24 @@
-//! Serves clients (plaintext or TLS) and other nodes on one TCP port.
-//!
-//! The first byte distinguishes TLS from plaintext. ALPN (RFC 7301) distinguishes nodes from
-//! clients. Nodes must present a cluster certificate and get the node router; all other connections
-//! get the client router. The HTTP version is detected from the first bytes, with or without TLS.
-//!
-//! Silent and idle connections never keep a new client out. The flow-control windows of all
-//! connections stay within a memory bound, part of which is reserved for other nodes.
-//!
-//! The module knows neither what the services do nor how nodes get their certificates.
+//! The configuration of a port, and the start of its tasks. The node builds one for its main address, and another
+//! for `--pages_listen`.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use bbb_lifecycle::TaskGroup;
-use futures::future::{join, join_all};
-use tokio::{net::TcpListener, time::interval};
+use futures::future::join;
+use tokio::net::TcpListener;
 use tokio_rustls::rustls::ServerConfig;
 
-mod acceptor;
-mod call;
-mod coalesce;
-mod connection;
-mod drain;
-mod executor;
-mod failure_log;
-mod handshake;
-mod metrics;
-mod pending;
-mod sniff;
-mod windows;
-
-pub use drain::Drain;
-pub use failure_log::OnRefusedNode;
-pub use metrics::CallMetrics;
-
-use acceptor::Acceptor;
-use failure_log::ConnectionLog;
-use handshake::Routers;
-use windows::Windows;
-
-use crate::{Health, HealthState, Services, tls::ClientTls};
+use crate::{
+    acceptor::Acceptor,
+    application::Application,
+    drain::Drain,
+    failure_log::{ConnectionLog, OnRefusedNode},
+    handshake::Routers,
+    health::{Health, HealthState},
+    metrics::CallMetrics,
+    tls::ClientTls,
+    windows::Windows,
+};
 
 /// The most file descriptors that the limits on connections are derived from.
 const MAX_OPEN_FILES: u64 = 65_536;
@@ -48,28 +28,25 @@ const MAX_OPEN_FILES: u64 = 65_536;
 const PENDING_PER_SLOT: usize = 4;
 const MIN_PENDING: usize = 1_024;
 
-/// The interval at which expired uploads are dropped.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
-
 /// The configuration of a port; [`Port::serve`] starts it.
 pub struct Port {
     window_bytes: u64,
     open_files: u64,
-    clients: Services,
+    clients: Box<dyn Application>,
     metrics: CallMetrics,
     client_tls: Option<Arc<ClientTls>>,
-    nodes: Option<(Services, Arc<ServerConfig>)>,
+    nodes: Option<(Box<dyn Application>, Arc<ServerConfig>)>,
     on_refused_node: Option<Box<OnRefusedNode>>,
 }
 
 impl Port {
     /// A port for plaintext clients. `window_bytes` is the total of all flow-control windows, and
     /// so also bounds the number of connections.
-    pub fn new(window_bytes: u64, clients: Services) -> Self {
+    pub fn new(window_bytes: u64, clients: impl Application) -> Self {
         Self {
             window_bytes,
             open_files: MAX_OPEN_FILES,
-            clients,
+            clients: Box::new(clients),
             metrics: CallMetrics::default(),
             client_tls: None,
             nodes: None,
@@ -103,8 +80,8 @@ impl Port {
     /// Also serves `nodes`, to connections that offer an ALPN protocol of `tls` and pass its
     /// handshake.
     #[must_use]
-    pub fn with_nodes(self, nodes: Services, tls: Arc<ServerConfig>) -> Self {
-        Self { nodes: Some((nodes, tls)), ..self }
+    pub fn with_nodes(self, nodes: impl Application, tls: Arc<ServerConfig>) -> Self {
+        Self { nodes: Some((Box::new(nodes), tls)), ..self }
     }
 
     /// Replaces the log line for a refused node with a callback, which can give more specific
@@ -121,25 +98,6 @@ impl Port {
     /// seconds. Use the returned [`Drain`] to wait for them before that.
     pub fn serve(self, listener: TcpListener, tasks: &TaskGroup) -> Drain {
         let stop = tasks.stop();
-        let nodes = self.nodes.as_ref().map(|(served, _)| served);
-        let uploads: Vec<_> = self
-            .clients
-            .uploads()
-            .into_iter()
-            .chain(nodes.into_iter().flat_map(Services::uploads))
-            .collect();
-        let sweeper_stop = tasks.stop();
-        tasks.spawn("uploads", async move {
-            let mut ticks = interval(SWEEP_EVERY);
-            let driving = join_all(uploads.iter().map(|uploads| uploads.drive()));
-            let sweeping = async {
-                loop {
-                    ticks.tick().await;
-                    uploads.iter().for_each(|uploads| uploads.sweep());
-                }
-            };
-            sweeper_stop.until_requested(join(driving, sweeping)).await;
-        });
         if let Some(tls) = self.client_tls.clone() {
             let stop = tasks.stop();
             tasks.spawn("certificates", async move {
@@ -151,8 +109,8 @@ impl Port {
         let windows = Windows::new(self.window_bytes, self.open_files / 2, self.nodes.is_some());
         let max_pending = (PENDING_PER_SLOT * windows.client_limit()).max(MIN_PENDING);
         let max_pending = max_pending.min(self.open_files as usize / 4);
-        let nodes = self.nodes.map(|(served, tls)| (served.into_router(stop.clone()), tls));
-        let routers = Routers::new(self.clients.into_router(stop.clone()), self.client_tls, nodes);
+        let nodes = self.nodes.map(|(nodes, tls)| (nodes.start(tasks), tls));
+        let routers = Routers::new(self.clients.start(tasks), self.client_tls, nodes);
         let acceptor = Acceptor::new(
             routers,
             windows,

@@ -1,0 +1,67 @@
+//! What a port needs of the code that answers its requests: a router, and the kind of each call.
+//!
+//! The kind decides whether a drain waits for the call, where the call first runs, and its labels in the metrics.
+
+use axum::Router;
+use bbb_lifecycle::TaskGroup;
+use http::HeaderMap;
+use tonic::Status;
+
+use crate::health::{GrpcHealth, Health};
+
+/// Everything that a port serves to one kind of caller: to clients, or to other nodes.
+pub trait Application: Send + Sync + 'static {
+    /// The state that the application reports to load balancers.
+    fn health(&self) -> Health;
+
+    /// The gRPC health service among the routes, if there is one. The port keeps it up to date.
+    fn grpc_health(&self) -> Option<GrpcHealth>;
+
+    /// Starts the application's background work in `tasks`, which stop with the port.
+    fn start(self: Box<Self>, tasks: &TaskGroup) -> Routes;
+}
+
+/// The routes of a started [`Application`].
+#[derive(Clone)]
+pub struct Routes {
+    /// Answers every request.
+    pub router: Router,
+    /// Runs on the connection's task before each request is routed.
+    pub classify: Classify,
+}
+
+impl Routes {
+    /// Routes that classify calls as these do, but answer with `router`, so that refusals are counted too.
+    pub(crate) fn answered_by(&self, router: Router) -> Self {
+        Self { router, classify: self.classify }
+    }
+}
+
+/// Finds the kind of a call from its path and headers. A call without a kind is an [`Ends::Transfer`] and is not measured.
+pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;
+
+/// How the port treats a call.
+#[derive(Clone, Copy, Debug)]
+pub struct CallKind {
+    /// The label of its service in the metrics.
+    pub service: &'static str,
+    /// The label of its method in the metrics.
+    pub method: &'static str,
+    /// What ends the call.
+    pub ends: Ends,
+    /// Replaces UNAVAILABLE as the status of a stream that the port interrupts while no other node continues its work.
+    pub status_if_lost: Option<fn() -> Status>,
+}
+
+/// What decides when a call ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ends {
+    /// It ends when an action has run.
+    Operation,
+    /// It ends only when the client ends it.
+    Subscription,
+    /// It ends when its data has been moved.
+    Transfer,
+    /// Like a transfer, of one thing. It computes little before it answers or waits.
+    Lookup,
+}

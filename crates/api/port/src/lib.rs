@@ -1,0 +1,39 @@
+//! Serves clients (plaintext or TLS) and other nodes on one TCP port.
+//!
+//! The first byte distinguishes TLS from plaintext. ALPN (RFC 7301) distinguishes nodes from
+//! clients. Nodes must present a cluster certificate and get the node router; all other connections
+//! get the client router. The HTTP version is detected from the first bytes, with or without TLS.
+//!
+//! Silent and idle connections never keep a new client out. The flow-control windows of all
+//! connections stay within a memory bound, part of which is reserved for other nodes.
+//!
+//! A [`Port`] serves one [`Application`] to clients and another to nodes. The crate knows no service and no store,
+//! nor how nodes get their certificates.
+
+mod acceptor;
+mod application;
+mod call;
+pub mod client;
+mod coalesce;
+mod connection;
+mod drain;
+mod executor;
+mod failure_log;
+mod handshake;
+pub mod health;
+mod metrics;
+mod pending;
+mod port;
+mod sniff;
+pub mod status;
+pub mod tls;
+mod windows;
+
+pub use application::{Application, CallKind, Classify, Ends, Routes};
+pub use drain::Drain;
+pub use failure_log::OnRefusedNode;
+pub use health::{GrpcHealth, Health, HealthState};
+pub use metrics::CallMetrics;
+pub use port::Port;
+pub use tls::{ClientTls, TlsError, TlsFiles};
+pub use windows::{STREAM_WINDOW_BYTES, WaitBudget};
