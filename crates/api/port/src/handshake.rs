@@ -156,7 +156,7 @@ impl Routers {
         let stream = stream.map_err(|error| Refused::by_tls(error, failed))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let name = certificate.and_then(|certificate| common_name(certificate));
-        let certificate_name = name.map(|name| CertificateName(name.into()));
+        let certificate_name = name.map(CertificateName);
         let (opening, stream) = opening(stream).await.map_err(Refused::Broken)?;
         let version = match opening {
             Opening::Http2 => Version::Http2,

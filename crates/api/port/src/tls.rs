@@ -26,7 +26,6 @@ use tokio_rustls::rustls::{
 };
 
 mod certificate;
-mod der;
 mod diagnosis;
 
 /// The default of [`ClientTls::check_every`].

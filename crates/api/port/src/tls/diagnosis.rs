@@ -1,6 +1,8 @@
 //! Says what a key or certificate is when rustls cannot use it, and what to do about it.
 
-use super::der::{INTEGER, OCTET_STRING, SEQUENCE, VERSION, element};
+use x509_parser::asn1_rs::{FromDer as _, Integer, Sequence};
+
+use super::certificate::is_version_1;
 
 /// Curves that `ring` lacks, with their encoded object identifiers (RFC 5480, RFC 8410, SEC 2).
 const UNSUPPORTED_CURVES: [(&str, &[u8]); 4] = [
@@ -33,9 +35,7 @@ pub(super) fn authority(public_key: &[u8]) -> Option<String> {
 
 /// Describes a certificate of X.509 version 1, which `openssl x509 -req` makes when it is given no extensions.
 pub(super) fn version_1(certificate: &[u8]) -> Option<String> {
-    let (certificate, _) = element(certificate, SEQUENCE)?;
-    let (fields, _) = element(certificate, SEQUENCE)?;
-    element(fields, VERSION).is_none().then(|| {
+    is_version_1(certificate).then(|| {
         "holds a certificate of X.509 version 1; issue one of version 3 \
          (openssl x509 -req -extfile FILE, with subjectAltName=DNS:HOST in FILE)"
             .to_owned()
@@ -44,7 +44,7 @@ pub(super) fn version_1(certificate: &[u8]) -> Option<String> {
 
 /// Describes a file that is binary instead of PEM.
 pub(super) fn binary_file(bytes: &[u8]) -> Option<String> {
-    let (_, rest) = element(bytes, SEQUENCE)?;
+    let (rest, _) = Sequence::from_der(bytes).ok()?;
     rest.is_empty().then(|| {
         "is binary (DER or PKCS #12); convert it to PEM with openssl x509, openssl pkey or openssl pkcs12 -nodes".to_owned()
     })
@@ -57,11 +57,46 @@ fn unsupported_curve(der: &[u8]) -> Option<&'static str> {
 
 /// The length of the modulus of a key in PKCS #1, bare or wrapped in PKCS #8.
 fn rsa_bits(der: &[u8]) -> Option<usize> {
-    let after_version = |der| Some(element(element(der, SEQUENCE)?.0, INTEGER)?.1);
-    let mut fields = after_version(der)?;
-    if let Some((_algorithm, rest)) = element(fields, SEQUENCE) {
-        fields = after_version(element(rest, OCTET_STRING)?.0)?;
+    let mut fields = fields_after_version(der)?;
+    if let Ok((rest, _algorithm)) = Sequence::from_der(&fields) {
+        let (_, wrapped_key) = <&[u8]>::from_der(rest).ok()?;
+        fields = fields_after_version(wrapped_key)?;
     }
-    let (modulus, _) = element(fields, INTEGER)?;
+    let (_, modulus) = Integer::from_der(&fields).ok()?;
+    let modulus: &[u8] = modulus.as_ref();
     Some(modulus.len() * 8 - modulus.first()?.leading_zeros() as usize)
+}
+
+/// The content of a sequence that begins with a version number, without that number.
+fn fields_after_version(der: &[u8]) -> Option<Vec<u8>> {
+    let (_, sequence) = Sequence::from_der(der).ok()?;
+    let (rest, _version) = Integer::from_der(&sequence.content).ok()?;
+    Some(rest.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+        [&[tag, content.len() as u8], content].concat()
+    }
+
+    #[test]
+    fn names_the_size_of_an_rsa_key_in_both_formats() {
+        let version = element(0x02, &[0]);
+        let modulus = element(0x02, &[&[0][..], &[0xff; 64]].concat());
+        let pkcs1 = element(0x30, &[version.clone(), modulus].concat());
+        let pkcs8 = element(0x30, &[version, element(0x30, &[]), element(0x04, &pkcs1)].concat());
+        for key in [pkcs1, pkcs8] {
+            assert!(private_key(&key).starts_with("holds an RSA key of 512 bits"), "{key:?}");
+        }
+        assert!(private_key(b"text").starts_with("holds a key of an unknown kind"));
+    }
+
+    #[test]
+    fn a_file_is_binary_if_it_is_one_der_sequence() {
+        assert!(binary_file(&element(0x30, &element(0x02, &[1]))).is_some());
+        assert!(binary_file(b"0\n-----BEGIN CERTIFICATE-----\n").is_none());
+    }
 }
