@@ -21,7 +21,7 @@ use prost::Message as _;
 
 use crate::{
     ServiceContext, Settings,
-    cas::fastcdc::AVERAGE_BYTES,
+    cas::chunking::AVERAGE_CHUNK_BYTES,
     context::undecodable,
     limits::MAX_BATCH_BYTES,
     methods::Role,
@@ -90,7 +90,7 @@ fn cache(settings: &Settings) -> CacheCapabilities {
         split_blob_support: true,
         splice_blob_support: true,
         fast_cdc_2020_params: Some(FastCdc2020Params {
-            avg_chunk_size_bytes: AVERAGE_BYTES as u64,
+            avg_chunk_size_bytes: AVERAGE_CHUNK_BYTES as u64,
             seed: 0,
         }),
         rep_max_cdc_params: None,

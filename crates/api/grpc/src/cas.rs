@@ -14,8 +14,8 @@ use crate::{
 
 mod batch_read;
 mod batch_update;
+pub(crate) mod chunking;
 mod chunks;
-pub(crate) mod fastcdc;
 mod find_missing;
 mod page_token;
 mod splitter;

@@ -16,7 +16,7 @@ use quick_cache::{Weighter, unsync::Cache};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::fastcdc::Cutter;
+use super::chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, first_chunk_len};
 use crate::{
     limits::Budget,
     status::{IntoStatus as _, exhausted, not_found},
@@ -54,7 +54,7 @@ impl Splitter {
         blob: Digest,
         max_chunks: usize,
     ) -> Result<Vec<Digest>, Status> {
-        let fewest = blob.size_bytes().div_ceil(Cutter::announced().max() as u64);
+        let fewest = blob.size_bytes().div_ceil(MAX_CHUNK_BYTES as u64);
         check_count(blob, fewest as usize, max_chunks)?;
         let mut chunks = self.lists().get(&blob).map(|list| list.to_vec()).unwrap_or_default();
         chunks.truncate(stored_prefix(cas, blob, &chunks).await?);
@@ -80,15 +80,14 @@ impl Splitter {
         max_chunks: usize,
     ) -> Result<(), Status> {
         let blob = progress.blob;
-        let cutter = Cutter::announced();
         // The buffer that is being cut, one chunk that is being stored, and the list.
-        let listed = (blob.size_bytes() / cutter.min() as u64 + 1).min(max_chunks as u64);
-        let needed = 3 * cutter.max() as u64 + listed * size_of::<Digest>() as u64;
+        let listed = (blob.size_bytes() / MIN_CHUNK_BYTES as u64 + 1).min(max_chunks as u64);
+        let needed = 3 * MAX_CHUNK_BYTES as u64 + listed * size_of::<Digest>() as u64;
         let _memory = self.budget.reserve(needed.min(2 * blob.size_bytes())).await?;
         let extra_bytes = MAX_EXTRA_BYTES.min(blob.size_bytes()).min(self.budget.free_bytes() / 4);
         let extra = self.budget.try_reserve_spare(extra_bytes);
         let window =
-            &Semaphore::new(cutter.max() + extra.as_ref().map_or(0, |_| extra_bytes as usize));
+            &Semaphore::new(MAX_CHUNK_BYTES + extra.as_ref().map_or(0, |_| extra_bytes as usize));
 
         let rest = cas.get(blob, Wanted::part(total_bytes(&progress.chunks), None)).await;
         let mut stored = cut(rest.map_err(Error::into_status)?.into_stream(), blob.function())
@@ -169,10 +168,9 @@ fn cut(
     pieces: BoxStream<'static, Result<Bytes, Error>>,
     function: Function,
 ) -> BoxStream<'static, Result<(Digest, Bytes), Error>> {
-    let cutter = Cutter::announced();
     let start = (pieces.fuse(), BytesMut::new());
     stream::try_unfold(start, move |(mut pieces, mut buffer)| async move {
-        while buffer.len() < cutter.max() {
+        while buffer.len() < MAX_CHUNK_BYTES {
             let Some(piece) = pieces.try_next().await? else { break };
             buffer.extend_from_slice(&piece);
         }
@@ -181,7 +179,7 @@ fn cut(
         }
         blocking("splitting a blob", move || {
             // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
-            let chunk = Bytes::copy_from_slice(&buffer.split_to(cutter.cut(&buffer)));
+            let chunk = Bytes::copy_from_slice(&buffer.split_to(first_chunk_len(&buffer)));
             Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))
         })
         .await
