@@ -4,12 +4,14 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use axum::Router;
-use bbb_grpc::{ClientTls, Port, Services};
+use bbb_access::Gate;
+use bbb_grpc::Services;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Load, Properties};
+use bbb_port::{ClientTls, Port};
 use bbb_row_archive::Journal;
 use bbb_rows::Timestamp;
-use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Secret, Site};
+use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Site};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
@@ -27,6 +29,7 @@ const WINDOW_BYTES: u64 = 16 << 20;
 /// If `--pages_listen` cannot be bound.
 pub(crate) async fn start(
     node: &Dependencies<'_>,
+    gate: &Gate,
     bound: SocketAddr,
     load: watch::Receiver<Load>,
     tls: Option<Arc<ClientTls>>,
@@ -36,7 +39,7 @@ pub(crate) async fn start(
     if flags.mode == PagesMode::Off {
         return Ok(None);
     }
-    let router = bbb_web::router(site(node, node.settings.client_address(bound), load));
+    let router = bbb_web::router(site(node, gate, node.settings.client_address(bound), load));
     let Some(address) = flags.listen else { return Ok(Some(router)) };
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| {
@@ -50,7 +53,12 @@ pub(crate) async fn start(
     Ok(None)
 }
 
-fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load>) -> Site {
+fn site(
+    node: &Dependencies<'_>,
+    gate: &Gate,
+    address: SocketAddr,
+    load: watch::Receiver<Load>,
+) -> Site {
     let Dependencies { settings, insight, .. } = *node;
     let members = match node.cluster {
         Some((membership, _)) => Members::Cluster(membership.view()),
@@ -76,7 +84,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
             has_bucket: node.bucket.is_some(),
             journal: insight.journal.clone(),
         }),
-        instances: Arc::clone(node.instances),
+        gate: gate.clone(),
         dispatch: node.work.dispatch(),
         tracker: node.tracker.clone(),
         logs: Arc::clone(&node.logs.all),
@@ -92,12 +100,7 @@ fn site(node: &Dependencies<'_>, address: SocketAddr, load: watch::Receiver<Load
 
 fn access(settings: &Settings) -> Access {
     let pages = &settings.pages;
-    let is_open = pages.mode == PagesMode::Open;
-    let mut headers = settings.access.headers().filter(|_| !is_open);
-    let first = headers.next().map(|header| Secret::new(&header.name, &header.value));
     Access {
-        secret: first
-            .map(|first| headers.fold(first, |all, header| all.or(&header.name, &header.value))),
         client_certificates: settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
         tls: settings.tls.is_some(),
         loopback: pages.listen.unwrap_or(settings.listen).ip().is_loopback(),

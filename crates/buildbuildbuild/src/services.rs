@@ -5,16 +5,18 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
+use bbb_access::{AccessRules, Gate};
 use bbb_assets::Assets;
 use bbb_digest::InstanceName;
 use bbb_grpc::{
-    AccessRules, Budgets, CallMetrics, ClientTls, Port, Services, TlsFiles,
+    Budgets, Services,
     asset::Asset,
     execution::{Execution, ExecutionSettings},
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::work::WorkService;
+use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_scheduler::WorkerOffer;
 use bbb_telemetry::Telemetry;
 use bbb_tiers::{BackingStore, Bucket, Disk, Instances, Stores, Tiered, TreeCache, Trees};
@@ -23,7 +25,7 @@ use bbb_tracker::Tracker;
 use crate::{
     build_events::BuildEvents,
     distrust::{self, Cutoff},
-    flags::{AccessFlags, RequiredHeader, Settings, TlsFlags},
+    flags::{PagesMode, RequiredHeader, Settings, TlsFlags},
     forget,
     health::NodeHealth,
     insight::Insight,
@@ -62,22 +64,29 @@ pub(crate) struct Dependencies<'a> {
 }
 
 impl Dependencies<'_> {
-    /// Builds the port with all its services. Peers' scheduler calls run in `scheduler`.
+    /// The way of clients and pages to the stores.
     ///
     /// # Errors
     /// If `--required_header` is invalid.
+    pub(crate) fn gate(&self) -> anyhow::Result<Gate> {
+        Ok(Gate::new(access_rules(self.settings)?, Arc::clone(self.instances)))
+    }
+
+    /// Builds the port with all its services. Peers' scheduler calls run in `scheduler`.
     pub(crate) fn port(
         &self,
+        gate: Gate,
         site: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
         scheduler: &TaskGroup,
-    ) -> anyhow::Result<Port> {
+    ) -> Port {
         let memory = self.memory;
         let budgets = Budgets::new(memory.requests_bytes, memory.uploads_bytes)
             .with_spools(Arc::clone(self.disk))
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
-        let clients = self.clients(&budgets)?.with_pages(self.pages(calls.clone())).with_site(site);
+        let clients =
+            self.clients(&budgets, gate).with_pages(self.pages(calls.clone())).with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
             .with_open_files(crate::open_files::limit());
@@ -96,12 +105,12 @@ impl Dependencies<'_> {
                 .with_nodes(services, membership.server_tls())
                 .on_refused_node(membership.refusals_of_nodes());
         }
-        Ok(port)
+        port
     }
 
     /// All services for clients.
-    fn clients(&self, budgets: &Budgets) -> anyhow::Result<Services> {
-        let Self { settings, instances, work, logs, .. } = *self;
+    fn clients(&self, budgets: &Budgets, gate: Gate) -> Services {
+        let Self { settings, work, logs, .. } = *self;
         let dispatch = work.dispatch();
         // In a cluster other nodes may have slots.
         let exec_enabled = settings.worker_slots > 0 || matches!(work, Work::Shared(_));
@@ -113,26 +122,25 @@ impl Dependencies<'_> {
         let for_clients = bbb_grpc::Settings {
             client_results: settings.client_results,
             exec_enabled,
-            access: access_rules(&settings.access)?,
             max_blob_bytes: max_blob_bytes(settings),
             tracker: self.tracker.clone(),
         };
         let all = Arc::clone(&logs.all);
-        Ok(Services::with_logs(for_clients, budgets, Arc::clone(instances), all)
+        Services::with_logs(for_clients, budgets, gate.clone(), all)
             .with_health(self.health.health.clone())
             .with_service(
-                Execution::new(Arc::clone(instances), Arc::clone(&dispatch), execution)
+                Execution::new(gate.clone(), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
                     .into_server(),
             )
-            .with_service(Operations::new(dispatch).into_server())
+            .with_service(Operations::new(gate.clone(), dispatch).into_server())
             .with_build_events(self.build_events.ingest.clone())
-            .with_assets(self.asset()))
+            .with_assets(self.asset(gate))
     }
 
     /// The assets, fetched by whichever node owns them.
-    fn asset(&self) -> Asset {
-        let asset = Asset::new(self.assets.clone(), self.settings.client_results);
+    fn asset(&self, gate: Gate) -> Asset {
+        let asset = Asset::new(gate, self.assets.clone(), self.settings.client_results);
         match self.cluster {
             Some((membership, _)) => asset.with_forwarder(Arc::new(membership.share_assets())),
             None => asset,
@@ -159,17 +167,19 @@ impl Dependencies<'_> {
             };
             stores(backing, name)
         });
+        let shared = Gate::for_nodes(Arc::new(shared));
+        let local_cache = Gate::for_nodes(Arc::new(local_cache));
         Services::for_nodes(
             max_blob_bytes,
             budgets,
-            Arc::new(shared),
+            shared.clone(),
             Some(Arc::clone(&logs.local) as _),
         )
-        .with_service(Asset::new(self.assets.clone(), false).into_fetch_server())
+        .with_service(Asset::new(shared, self.assets.clone(), false).into_fetch_server())
         .with_service(membership.service(disk))
         .with_services_under(
             "/near",
-            Services::for_nodes_local(max_blob_bytes, budgets, Arc::new(local_cache)),
+            Services::for_nodes_local(max_blob_bytes, budgets, local_cache),
         )
     }
 
@@ -202,7 +212,8 @@ impl Dependencies<'_> {
     }
 }
 
-fn access_rules(flags: &AccessFlags) -> anyhow::Result<AccessRules> {
+fn access_rules(settings: &Settings) -> anyhow::Result<AccessRules> {
+    let flags = &settings.access;
     let headers = |headers: &[RequiredHeader]| -> Result<Vec<_>, _> {
         headers.iter().map(|header| format!("{}={}", header.name, header.value).parse()).collect()
     };
@@ -211,6 +222,7 @@ fn access_rules(flags: &AccessFlags) -> anyhow::Result<AccessRules> {
         readers: headers(&flags.readers).context("--read_only_header")?,
         anonymous_reads: flags.anonymous_reads,
         certificate_writers: flags.certificate_writers.clone(),
+        open_pages: settings.pages.mode == PagesMode::Open,
     })
 }
 

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
+use bbb_access::Caller;
 use bbb_digest::{Digest, Function};
 use bbb_port::client;
 use bbb_reapi::{
@@ -18,8 +19,8 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    ServiceContext,
-    context::{check_parts, undecodable},
+    ServiceContext, caller,
+    context::{check_parts, instance, undecodable},
     inline::{Hints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
@@ -44,13 +45,17 @@ pub fn routes(context: ServiceContext, client_results: bool) -> Router {
 }
 
 async fn get(context: &ServiceContext, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
-    context.unary(request, async |message| look_up(context, metadata, client, message).await).await
+    context
+        .unary(request, async |message| look_up(context, &caller, metadata, client, message).await)
+        .await
 }
 
 async fn look_up(
     context: &ServiceContext,
+    caller: &Caller,
     metadata: RequestMetadata,
     client: Client,
     message: Bytes,
@@ -59,8 +64,8 @@ async fn look_up(
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
-    let instance = context.instance(&request.instance_name)?;
-    let stores = context.instances.get(&instance);
+    let instance = instance(&request.instance_name)?;
+    let stores = context.stores(caller, &instance)?;
     let tracked = context.tracker.request(instance, action, metadata, client);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
@@ -98,12 +103,13 @@ fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
 }
 
 async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
     context
         .unary(request, async |message| {
             if client_results {
-                store(context, metadata, client, message).await
+                store(context, &caller, metadata, client, message).await
             } else {
                 Err(permission_denied(
                     "this server accepts results only from its workers (--client_results=false)",
@@ -115,6 +121,7 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
 
 async fn store(
     context: &ServiceContext,
+    caller: &Caller,
     metadata: RequestMetadata,
     client: Client,
     message: Bytes,
@@ -129,8 +136,8 @@ async fn store(
     restore_dot_targets(&mut result);
     check(action.function(), &result)
         .map_err(|error| error.within("action_result").into_status())?;
-    let instance = context.instance(&request.instance_name)?;
-    let stores = context.instances.get(&instance);
+    let instance = instance(&request.instance_name)?;
+    let stores = context.writable_stores(caller, &instance)?;
     let tracked = context.tracker.request(instance, action, metadata, client);
     let response = context.reply(&result).await?;
     let upload = context.tracker.upload(tracked, &result);

@@ -13,8 +13,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_access::{Caller, Gate, Role};
 use bbb_assets::{Assets, FetchError, Kind};
-use bbb_digest::Digest;
+use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{
     Invalid, RequestMetadata,
     proto::asset::{
@@ -28,6 +29,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use self::answer::answer;
 use crate::{
+    caller,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     request_metadata::is_bazel_before,
     status::{IntoStatus as _, from_message, permission_denied},
@@ -52,6 +54,7 @@ pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
 /// Both services of the API.
 #[derive(Clone, Debug)]
 pub struct Asset {
+    gate: Gate,
     assets: Assets,
     /// Whether clients may push.
     takes_pushes: bool,
@@ -61,8 +64,8 @@ pub struct Asset {
 
 impl Asset {
     /// The services over `assets`. Clients may push if `takes_pushes`.
-    pub fn new(assets: Assets, takes_pushes: bool) -> Self {
-        Self { assets, takes_pushes, forwarder: None }
+    pub fn new(gate: Gate, assets: Assets, takes_pushes: bool) -> Self {
+        Self { gate, assets, takes_pushes, forwarder: None }
     }
 
     /// Forwards fetches that another node owns to that node.
@@ -83,12 +86,19 @@ impl Asset {
         (self.into_fetch_server(), push)
     }
 
+    /// Also a fetch needs a writer: it stores what an origin answers, and other clients may be served that answer.
+    fn authorize(&self, caller: &Caller, instance: &InstanceName) -> Result<Role, Status> {
+        self.gate.authorize(caller, instance, Role::Writer).map_err(bbb_store::Error::into_status)
+    }
+
     async fn fetch(
         &self,
+        caller: &Caller,
         kind: Kind,
         request: FetchBlobRequest,
     ) -> Result<FetchBlobResponse, Status> {
         let fetch = parse::fetch(kind, &request).map_err(Invalid::into_status)?;
+        self.authorize(caller, &fetch.instance)?;
         let uris = request.uris.clone();
         let function = fetch.function;
         let found = self.assets.find(&fetch, SystemTime::now()).await;
@@ -105,8 +115,14 @@ impl Asset {
         answer(uris, function, self.assets.fetch(fetch, SystemTime::now()).await)
     }
 
-    async fn push(&self, kind: Kind, request: PushBlobRequest) -> Result<(), Status> {
+    async fn push(
+        &self,
+        caller: &Caller,
+        kind: Kind,
+        request: PushBlobRequest,
+    ) -> Result<(), Status> {
         let push = parse::push(kind, &request).map_err(Invalid::into_status)?;
+        self.authorize(caller, &push.instance)?;
         if !self.takes_pushes {
             return Err(permission_denied("clients may not push here (--client_results)"));
         }
@@ -135,8 +151,9 @@ impl Fetch for Asset {
         &self,
         request: Request<FetchBlobRequest>,
     ) -> Result<Response<FetchBlobResponse>, Status> {
+        let caller = caller::of(request.extensions());
         let ignores_status = ignores_status(&request);
-        let response = self.fetch(Kind::Blob, request.into_inner()).await?;
+        let response = self.fetch(&caller, Kind::Blob, request.into_inner()).await?;
         match response.status {
             Some(failure) if ignores_status && failure.code != 0 => Err(from_message(failure)),
             _ => Ok(Response::new(response)),
@@ -147,8 +164,9 @@ impl Fetch for Asset {
         &self,
         request: Request<FetchDirectoryRequest>,
     ) -> Result<Response<FetchDirectoryResponse>, Status> {
+        let caller = caller::of(request.extensions());
         let request = forms::fetch_request(request.into_inner());
-        let response = self.fetch(Kind::Directory, request).await?;
+        let response = self.fetch(&caller, Kind::Directory, request).await?;
         Ok(Response::new(forms::fetch_response(response)))
     }
 }
@@ -159,7 +177,8 @@ impl Push for Asset {
         &self,
         request: Request<PushBlobRequest>,
     ) -> Result<Response<PushBlobResponse>, Status> {
-        self.push(Kind::Blob, request.into_inner()).await?;
+        let caller = caller::of(request.extensions());
+        self.push(&caller, Kind::Blob, request.into_inner()).await?;
         Ok(Response::new(PushBlobResponse {}))
     }
 
@@ -167,7 +186,8 @@ impl Push for Asset {
         &self,
         request: Request<PushDirectoryRequest>,
     ) -> Result<Response<PushDirectoryResponse>, Status> {
-        self.push(Kind::Directory, forms::push_request(request.into_inner())).await?;
+        let caller = caller::of(request.extensions());
+        self.push(&caller, Kind::Directory, forms::push_request(request.into_inner())).await?;
         Ok(Response::new(PushDirectoryResponse {}))
     }
 }

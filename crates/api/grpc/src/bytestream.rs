@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
+use bbb_access::{Caller, Role};
 use bbb_logs::Logs;
 use bbb_reapi::{
     Invalid, LogWriteResource, Resource, UploadResource,
@@ -17,7 +18,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    ServiceContext,
+    ServiceContext, caller,
     context::undecodable,
     request_metadata,
     status::{IntoStatus as _, not_found},
@@ -78,23 +79,35 @@ struct ByteStream {
 
 impl ByteStream {
     async fn read(&self, request: Request) -> Response {
+        let caller = caller::of(request.extensions());
         let meter = self.context.meter(&request);
         self.context
             .wire
             .one_message(request, async |message, deadline| {
                 let logs = self.logs.as_deref();
-                read::read(&self.context, &meter, &self.compressed, logs, message, deadline).await
+                read::read(
+                    &self.context,
+                    &caller,
+                    &meter,
+                    &self.compressed,
+                    logs,
+                    message,
+                    deadline,
+                )
+                .await
             })
             .await
     }
 
     async fn write(&self, request: Request) -> Response {
+        let caller = caller::of(request.extensions());
         let meter = self.context.meter(&request);
         self.context
             .wire
             .stream(request, async |requests, _| {
                 let committed_size = write::write(
                     &self.context,
+                    &caller,
                     &meter,
                     &self.uploads,
                     self.logs.as_deref(),
@@ -108,11 +121,12 @@ impl ByteStream {
     }
 
     async fn query(&self, request: Request) -> Response {
+        let caller = caller::of(request.extensions());
         let is_bazel = request_metadata::is_bazel(&request_metadata::of(request.headers()));
         self.context
             .wire
             .unary(request, async |message| {
-                let response = self.write_status(message, is_bazel).await?;
+                let response = self.write_status(&caller, message, is_bazel).await?;
                 Ok(Message::encoded(response.encode_to_vec()))
             })
             .await
@@ -120,6 +134,7 @@ impl ByteStream {
 
     async fn write_status(
         &self,
+        caller: &Caller,
         message: Bytes,
         is_bazel: bool,
     ) -> Result<QueryWriteStatusResponse, Status> {
@@ -127,11 +142,12 @@ impl ByteStream {
         let upload = match write_resource(&request.resource_name)? {
             WriteTarget::Blob(upload) => upload,
             WriteTarget::Log(log) => {
+                self.context.authorize(caller, &log.log.instance, Role::Reader)?;
                 let logs = self.logs.as_deref().ok_or_else(no_logs)?;
                 return logs::write_status(logs, &log).await;
             }
         };
-        let stores = self.context.instances.get(&upload.blob.instance);
+        let stores = self.context.stores(caller, &upload.blob.instance)?;
         let missing = stores.cas.find_missing(&[upload.blob.digest]).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
             let committed_size = write::committed_early(&upload);

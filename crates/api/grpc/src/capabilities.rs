@@ -1,9 +1,9 @@
-//! The `Capabilities` service. Its responses, one for writers and one for readers, are the same for all instances and
-//! are encoded once.
+//! The `Capabilities` service. It has one response for writers and one for readers; both are encoded once.
 
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
+use bbb_access::Role;
 use bbb_digest::Function;
 use bbb_reapi::{
     function_code,
@@ -20,11 +20,10 @@ use bbb_scheduler::PRIORITIES;
 use prost::Message as _;
 
 use crate::{
-    ServiceContext, Settings,
+    ServiceContext, Settings, caller,
     cas::chunking::AVERAGE_CHUNK_BYTES,
-    context::undecodable,
+    context::{instance, undecodable},
     limits::MAX_BATCH_BYTES,
-    methods::Role,
     wire::{Message, Request},
 };
 
@@ -47,15 +46,14 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
         any(move |request: Request| async move {
-            let is_reader = request.extensions().get() == Some(&Role::Reader);
-            let response = if is_reader { for_readers } else { for_writers };
+            let caller = caller::of(request.extensions());
             context
                 .wire
                 .unary(request, async |message| {
                     let request = GetCapabilitiesRequest::decode(message).map_err(undecodable)?;
-                    // The response does not depend on the instance, but an invalid name is still
-                    // rejected.
-                    context.instance(&request.instance_name).map(|_| response)
+                    let instance = instance(&request.instance_name)?;
+                    let role = context.authorize(&caller, &instance, Role::Reader)?;
+                    Ok(if role == Role::Writer { for_writers } else { for_readers })
                 })
                 .await
         }),

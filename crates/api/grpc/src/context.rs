@@ -2,9 +2,10 @@
 
 use std::{fmt, sync::Arc};
 
+use bbb_access::{Caller, Gate, Role};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
 use bbb_reapi::{Invalid, RequestMetadata, parts};
-use bbb_store::{Instances, Stores};
+use bbb_store::{Cas, Error, Stores};
 use bbb_tracker::{Meter, Tracker};
 use bytes::Bytes;
 use tonic::Status;
@@ -34,24 +35,56 @@ pub struct ServiceContext {
     pub wire: Wire,
     /// The budget that large replies hold until they are sent.
     pub replies: Budget,
-    /// The stores of each instance.
-    pub instances: Arc<Instances>,
+    /// The way to the stores.
+    pub gate: Gate,
     /// The maximum blob size in bytes.
     pub max_blob_bytes: u64,
     /// Records the calls of clients.
     pub tracker: Tracker,
 }
 
+/// Parses the field `instance_name` of a request.
+pub(crate) fn instance(name: &str) -> Result<InstanceName, Status> {
+    let parsed: Result<InstanceName, InstanceNameError> = name.parse();
+    parsed.map_err(|error| Invalid::new("instance_name", error).into_status())
+}
+
 impl ServiceContext {
-    /// The instance that a message names.
-    pub(crate) fn instance(&self, name: &str) -> Result<InstanceName, Status> {
-        let parsed: Result<InstanceName, InstanceNameError> = name.parse();
-        parsed.map_err(|error| Invalid::new("instance_name", error).into_status())
+    /// The stores for a request that reads.
+    pub(crate) fn stores(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+    ) -> Result<Stores, Status> {
+        self.gate.stores(caller, instance).map_err(Error::into_status)
     }
 
-    /// The stores of the instance that a message names.
-    pub(crate) fn stores(&self, instance_name: &str) -> Result<Stores, Status> {
-        Ok(self.instances.get(&self.instance(instance_name)?))
+    /// The stores for a request that writes.
+    pub(crate) fn writable_stores(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+    ) -> Result<Stores, Status> {
+        self.gate.writable_stores(caller, instance).map_err(Error::into_status)
+    }
+
+    /// See [`Gate::cas_for_splitting`].
+    pub(crate) fn cas_for_splitting(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+    ) -> Result<Arc<dyn Cas>, Status> {
+        self.gate.cas_for_splitting(caller, instance).map_err(Error::into_status)
+    }
+
+    /// The caller's role in an instance, if it is at least `needed`.
+    pub(crate) fn authorize(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        needed: Role,
+    ) -> Result<Role, Status> {
+        self.gate.authorize(caller, instance, needed).map_err(Error::into_status)
     }
 
     /// The metadata of a request, for the tracker. It is not decoded if nothing is recorded.

@@ -15,6 +15,7 @@ mod parts;
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{Caller, Gate, Role};
 use bbb_port::client;
 use bbb_reapi::{
     RequestMetadata,
@@ -27,7 +28,6 @@ use bbb_reapi::{
     },
 };
 use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
-use bbb_store::Instances;
 use bbb_tracker::{TrackedExecution, Tracker};
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::time;
@@ -38,6 +38,7 @@ use self::{
     message::OperationName,
 };
 use crate::{
+    caller,
     inline::Inlining,
     status::{self, IntoStatus as _},
 };
@@ -62,7 +63,7 @@ pub struct ExecutionSettings {
 /// The service.
 #[derive(Clone, Debug)]
 pub struct Execution {
-    instances: Arc<Instances>,
+    gate: Gate,
     dispatch: Arc<dyn Dispatch>,
     settings: ExecutionSettings,
     tracker: Tracker,
@@ -71,13 +72,9 @@ pub struct Execution {
 type Operations = BoxStream<'static, Result<Operation, Status>>;
 
 impl Execution {
-    /// Admits actions of `instances` and hands them to `dispatch`.
-    pub fn new(
-        instances: Arc<Instances>,
-        dispatch: Arc<dyn Dispatch>,
-        settings: ExecutionSettings,
-    ) -> Self {
-        Self { instances, dispatch, settings, tracker: Tracker::default() }
+    /// Admits the actions of callers that pass `gate`, and hands them to `dispatch`.
+    pub fn new(gate: Gate, dispatch: Arc<dyn Dispatch>, settings: ExecutionSettings) -> Self {
+        Self { gate, dispatch, settings, tracker: Tracker::default() }
     }
 
     /// Records cache hits and executions.
@@ -103,13 +100,11 @@ impl execution_server::Execution for Execution {
     ) -> Result<Response<Operations>, Status> {
         let (headers, mut extensions, request) = request.into_parts();
         let client = client::of(&headers.into_headers(), &extensions);
+        let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
-        let admission = Admission {
-            instances: &self.instances,
-            settings: self.settings,
-            tracker: &self.tracker,
-        };
-        let operations = match admission.admit(request, metadata, client).await? {
+        let admission =
+            Admission { gate: &self.gate, settings: self.settings, tracker: &self.tracker };
+        let operations = match admission.admit(&caller, request, metadata, client).await? {
             Verdict::Answered(operation) => stream::iter([Ok(*operation)]).boxed(),
             Verdict::Admitted(submission, inlining, pending) => {
                 let watch = self.dispatch.submit(*submission).await;
@@ -125,18 +120,27 @@ impl execution_server::Execution for Execution {
         &self,
         request: Request<WaitExecutionRequest>,
     ) -> Result<Response<Operations>, Status> {
-        let watch = find(&*self.dispatch, &request.into_inner().name).await?;
+        let caller = caller::of(request.extensions());
+        let name = &request.get_ref().name;
+        let watch = find(&self.gate, &*self.dispatch, &caller, Role::Reader, name).await?;
         Ok(Response::new(updates(watch, None, None)))
     }
 }
 
-/// Looks up an operation by name.
-pub(crate) async fn find(dispatch: &dyn Dispatch, name: &str) -> Result<Watch, Status> {
+/// Looks up an operation by name, for a caller that has the role `needed` in its instance.
+pub(crate) async fn find(
+    gate: &Gate,
+    dispatch: &dyn Dispatch,
+    caller: &Caller,
+    needed: Role,
+    name: &str,
+) -> Result<Watch, Status> {
     let unknown = || {
         let shown = &name[..name.floor_char_boundary(200)];
         status::not_found(format!("unknown operation {shown:?}: call Execute again"))
     };
     let name = OperationName::parse(name).ok_or_else(unknown)?;
+    gate.authorize(caller, &name.instance, needed).map_err(|error| error.into_status())?;
     let found = dispatch.find(name.id).await.map_err(|error| error.into_status())?;
     let mut watch = found.ok_or_else(unknown)?;
     // Instances are isolated: an operation of another instance is NOT_FOUND.

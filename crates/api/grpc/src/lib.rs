@@ -9,16 +9,19 @@
 //! [`Services`] is the router for clients or for other nodes. `bbb-port` chooses between the two by a
 //! connection's handshake.
 //!
+//! The services get stores only from the [`Gate`](bbb_access::Gate), for the caller and the instance of a request.
+//!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
 
-mod access;
 pub mod action_cache;
 pub mod asset;
 pub mod build_events;
 pub mod bytestream;
+mod caller;
 pub mod capabilities;
 pub mod cas;
 mod context;
+mod early_refusal;
 pub mod execution;
 mod inline;
 pub mod limits;
@@ -28,11 +31,12 @@ pub mod operations;
 pub mod reflection;
 mod request_metadata;
 mod services;
+mod settings;
 mod spool;
 pub mod status;
 pub mod wire;
 
-pub use access::{AccessRules, RequiredHeader, RequiredHeaderError};
 pub use context::ServiceContext;
 pub use limits::{Budget, Reservation};
-pub use services::{Budgets, Services, Settings};
+pub use services::{Budgets, Services};
+pub use settings::Settings;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bbb_access::{Gate, Role};
 use bbb_logs::Logs;
 use bbb_reapi::{
     Invalid,
@@ -13,18 +14,19 @@ use bbb_reapi::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::status::IntoStatus as _;
+use crate::{caller, status::IntoStatus as _};
 
 /// Creates logs. Each has a name for readers, and a name with a token for its writer.
 #[derive(Clone, Debug)]
 pub struct LogStreams {
+    gate: Gate,
     logs: Arc<dyn Logs>,
 }
 
 impl LogStreams {
     /// A tonic server that creates logs in `logs`.
-    pub fn new(logs: Arc<dyn Logs>) -> LogStreamServiceServer<Self> {
-        LogStreamServiceServer::new(Self { logs })
+    pub fn new(gate: Gate, logs: Arc<dyn Logs>) -> LogStreamServiceServer<Self> {
+        LogStreamServiceServer::new(Self { gate, logs })
     }
 }
 
@@ -34,16 +36,20 @@ impl log_stream_service_server::LogStreamService for LogStreams {
         &self,
         request: Request<CreateLogStreamRequest>,
     ) -> Result<Response<LogStream>, Status> {
+        let caller = caller::of(request.extensions());
         // The parent of a log is an instance.
         let parent = request.into_inner().parent;
         let instance = parent.parse();
         let instance = instance.map_err(|error: bbb_digest::InstanceNameError| {
             Invalid::new("parent", error).into_status()
         })?;
-        let made = self.logs.create(&instance).await.map_err(|error| error.into_status())?;
+        self.gate
+            .authorize(&caller, &instance, Role::Writer)
+            .map_err(|error| error.into_status())?;
+        let created = self.logs.create(&instance).await.map_err(|error| error.into_status())?;
         Ok(Response::new(LogStream {
-            name: made.log.to_string(),
-            write_resource_name: made.to_string(),
+            name: created.log.to_string(),
+            write_resource_name: created.to_string(),
         }))
     }
 }

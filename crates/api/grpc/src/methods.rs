@@ -1,6 +1,6 @@
 //! The gRPC methods that clients can call, with the role that each needs and what ends a call of it.
 
-use Role::{Anyone, Reader, Writer};
+use bbb_access::Role::{self, Anyone, Reader, Writer};
 use bbb_port::{
     CallKind,
     Ends::{self, Lookup, Operation, Subscription, Transfer},
@@ -9,17 +9,6 @@ use http::HeaderMap;
 use tonic::Status;
 
 use crate::{request_metadata, status};
-
-/// What a client may do. Each role includes the ones before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Role {
-    /// Ask for health and reflection. Load balancers have no credentials.
-    Anyone,
-    /// Read the cache, and whatever else cannot change what another client gets from it.
-    Reader,
-    /// Everything.
-    Writer,
-}
 
 /// One gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{Caller, Gate, Role};
+use bbb_digest::InstanceName;
 use bbb_reapi::{
     Invalid, duration,
     proto::{
@@ -16,12 +18,13 @@ use bbb_reapi::{
         protobuf::Empty,
     },
 };
-use bbb_scheduler::{Dispatch, Filter, OperationId, Page, StageKind};
+use bbb_scheduler::{Dispatch, Filter, OperationId, Page, StageKind, Watch};
 use prost::Message as _;
 use tokio::time;
 use tonic::{Request, Response, Status};
 
 use crate::{
+    caller,
     execution::{
         find,
         message::{self, parse_parent},
@@ -47,13 +50,14 @@ const MAX_WAIT: Duration = Duration::from_secs(300);
 /// The service.
 #[derive(Clone, Debug)]
 pub struct Operations {
+    gate: Gate,
     dispatch: Arc<dyn Dispatch>,
 }
 
 impl Operations {
-    /// Serves the operations of `dispatch`.
-    pub fn new(dispatch: Arc<dyn Dispatch>) -> Self {
-        Self { dispatch }
+    /// Serves the operations of `dispatch` to callers that pass `gate`.
+    pub fn new(gate: Gate, dispatch: Arc<dyn Dispatch>) -> Self {
+        Self { gate, dispatch }
     }
 
     /// Converts into a tonic server.
@@ -61,14 +65,23 @@ impl Operations {
         OperationsServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
+    async fn find(&self, caller: &Caller, needed: Role, name: &str) -> Result<Watch, Status> {
+        find(&self.gate, &*self.dispatch, caller, needed, name).await
+    }
+
     async fn list(
         &self,
+        caller: &Caller,
         request: &ListOperationsRequest,
     ) -> Result<ListOperationsResponse, Status> {
         if request.return_partial_success {
             return Err(status::unimplemented("return_partial_success is not supported"));
         }
-        let (filter, page) = parse(request).map_err(|invalid| invalid.into_status())?;
+        let (instance, stage, page) = parse(request).map_err(|invalid| invalid.into_status())?;
+        self.gate
+            .authorize(caller, &instance, Role::Reader)
+            .map_err(|error| error.into_status())?;
+        let filter = Filter { instance: Some(instance), stage };
         let listing =
             self.dispatch.list(filter, page).await.map_err(|error| error.into_status())?;
         let mut response = ListOperationsResponse::default();
@@ -98,14 +111,16 @@ impl operations_server::Operations for Operations {
         &self,
         request: Request<ListOperationsRequest>,
     ) -> Result<Response<ListOperationsResponse>, Status> {
-        self.list(request.get_ref()).await.map(Response::new)
+        let caller = caller::of(request.extensions());
+        self.list(&caller, request.get_ref()).await.map(Response::new)
     }
 
     async fn get_operation(
         &self,
         request: Request<GetOperationRequest>,
     ) -> Result<Response<Operation>, Status> {
-        let mut watch = find(&*self.dispatch, &request.get_ref().name).await?;
+        let caller = caller::of(request.extensions());
+        let mut watch = self.find(&caller, Role::Reader, &request.get_ref().name).await?;
         Ok(Response::new(message::operation(&watch.current())))
     }
 
@@ -114,7 +129,8 @@ impl operations_server::Operations for Operations {
         &self,
         request: Request<DeleteOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
-        let mut watch = find(&*self.dispatch, &request.get_ref().name).await?;
+        let caller = caller::of(request.extensions());
+        let mut watch = self.find(&caller, Role::Writer, &request.get_ref().name).await?;
         let id = watch.current().id;
         self.dispatch.forget(id).await.map_err(|error| error.into_status())?;
         Ok(Response::new(Empty {}))
@@ -125,7 +141,8 @@ impl operations_server::Operations for Operations {
         &self,
         request: Request<CancelOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
-        let mut watch = find(&*self.dispatch, &request.get_ref().name).await?;
+        let caller = caller::of(request.extensions());
+        let mut watch = self.find(&caller, Role::Writer, &request.get_ref().name).await?;
         let id = watch.current().id;
         self.dispatch.cancel(id).await.map_err(|error| error.into_status())?;
         Ok(Response::new(Empty {}))
@@ -135,10 +152,11 @@ impl operations_server::Operations for Operations {
         &self,
         request: Request<WaitOperationRequest>,
     ) -> Result<Response<Operation>, Status> {
+        let caller = caller::of(request.extensions());
         let request = request.into_inner();
         let timeout = request.timeout.as_ref().map(duration).transpose();
         let timeout = timeout.map_err(|invalid| invalid.within("timeout").into_status())?;
-        let mut watch = find(&*self.dispatch, &request.name).await?;
+        let mut watch = self.find(&caller, Role::Reader, &request.name).await?;
         let wait = async {
             let mut state = watch.current();
             while !state.stage.is_completed() {
@@ -154,7 +172,9 @@ impl operations_server::Operations for Operations {
     }
 }
 
-fn parse(request: &ListOperationsRequest) -> Result<(Filter, Page), Invalid> {
+fn parse(
+    request: &ListOperationsRequest,
+) -> Result<(InstanceName, Option<StageKind>, Page), Invalid> {
     let name = request.name.as_str();
     let instance = match parse_parent(name) {
         Some(instance) => instance,
@@ -175,7 +195,7 @@ fn parse(request: &ListOperationsRequest) -> Result<(Filter, Page), Invalid> {
                 .map_err(|_| Invalid::new("page_token", "was not issued by ListOperations"))?,
         ),
     };
-    Ok((Filter { instance: Some(instance), stage }, Page { after, size }))
+    Ok((instance, stage, Page { after, size }))
 }
 
 fn parse_filter(filter: &str) -> Result<Option<StageKind>, Invalid> {

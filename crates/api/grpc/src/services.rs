@@ -12,12 +12,12 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use bbb_access::{Caller, Gate};
 use bbb_build_events::Ingest;
 use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
 use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
-use bbb_store::Instances;
 use bbb_tracker::Tracker;
 use futures::future::{join, join_all};
 use http::{StatusCode, Uri};
@@ -26,13 +26,12 @@ use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
 use crate::{
-    AccessRules, Budget, ServiceContext,
-    access::AccessCheck,
-    action_cache,
+    Budget, ServiceContext, Settings, action_cache,
     asset::Asset,
     build_events,
     bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
     capabilities, cas,
+    early_refusal::EarlyRefusal,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
     methods, reflection, request_metadata,
@@ -43,21 +42,6 @@ use crate::{
 
 /// The interval at which expired uploads are dropped.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
-
-/// Settings of the client-facing services.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// Whether clients may write action results.
-    pub client_results: bool,
-    /// Whether actions can be run.
-    pub exec_enabled: bool,
-    /// Who may read and write.
-    pub access: AccessRules,
-    /// The maximum blob size in bytes.
-    pub max_blob_bytes: u64,
-    /// Records cache lookups and transfers.
-    pub tracker: Tracker,
-}
 
 /// The memory budgets that all services of a process share.
 #[derive(Clone, Debug)]
@@ -120,42 +104,52 @@ pub struct Services {
     /// Answers the HTTP requests that `router` has no route for.
     site: Option<Router>,
     gzip: Budget,
-    access: AccessRules,
+    callers: Callers,
     uploads: Vec<Arc<Uploads>>,
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
     grpc_health: Option<GrpcHealth>,
 }
 
+/// Who the requests of a router come from.
+enum Callers {
+    /// Clients, whom the router authenticates.
+    Clients(Gate),
+    /// Other nodes, whom the port has authenticated.
+    Nodes,
+    /// Browsers only, whom the site authenticates.
+    Visitors,
+}
+
 impl Services {
     /// The router for clients: the cache services, health and reflection.
-    pub fn new(settings: Settings, budgets: &Budgets, instances: Arc<Instances>) -> Self {
-        Self::for_clients(settings, budgets, instances, None)
+    pub fn new(settings: Settings, budgets: &Budgets, gate: Gate) -> Self {
+        Self::for_clients(settings, budgets, gate, None)
     }
 
     /// Like [`Services::new`], and also serves log streams.
     pub fn with_logs(
         settings: Settings,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Arc<dyn Logs>,
     ) -> Self {
-        Self::for_clients(settings, budgets, instances, Some(Arc::clone(&logs)))
-            .with_service(LogStreams::new(logs))
+        Self::for_clients(settings, budgets, gate.clone(), Some(Arc::clone(&logs)))
+            .with_service(LogStreams::new(gate, logs))
     }
 
     fn for_clients(
         settings: Settings,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
         let served =
-            Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs, &settings.tracker);
+            Self::over_blobs(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
         let context = |max_message_bytes| ServiceContext {
             wire: Wire::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
-            instances: Arc::clone(&instances),
+            gate: gate.clone(),
             max_blob_bytes: settings.max_blob_bytes,
             tracker: settings.tracker.clone(),
         };
@@ -169,7 +163,7 @@ impl Services {
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
-            access: settings.access,
+            callers: Callers::Clients(gate),
             uploads: served.uploads,
             health: served.health,
             grpc_health: Some(GrpcHealth::new(reporter, services)),
@@ -200,45 +194,36 @@ impl Services {
     pub fn for_nodes(
         max_blob_bytes: u64,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
         let mut served =
-            Self::over_blobs(max_blob_bytes, budgets, &instances, logs, &Tracker::default());
+            Self::over_blobs(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
         let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
-        let context = ServiceContext {
-            wire,
-            replies,
-            instances,
-            max_blob_bytes,
-            tracker: Tracker::default(),
-        };
+        let context =
+            ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
         served.router = served.router.merge(action_cache::routes(context, true));
         served
     }
 
     /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
     /// its local cache.
-    pub fn for_nodes_local(
-        max_blob_bytes: u64,
-        budgets: &Budgets,
-        instances: Arc<Instances>,
-    ) -> Self {
-        Self::over_blobs(max_blob_bytes, budgets, &instances, None, &Tracker::default())
+    pub fn for_nodes_local(max_blob_bytes: u64, budgets: &Budgets, gate: Gate) -> Self {
+        Self::over_blobs(max_blob_bytes, budgets, &gate, None, &Tracker::default())
     }
 
     fn over_blobs(
         max_blob_bytes: u64,
         budgets: &Budgets,
-        instances: &Arc<Instances>,
+        gate: &Gate,
         logs: Option<Arc<dyn Logs>>,
         tracker: &Tracker,
     ) -> Self {
         let context = || ServiceContext {
             wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
             replies: budgets.replies.clone(),
-            instances: Arc::clone(instances),
+            gate: gate.clone(),
             max_blob_bytes,
             tracker: tracker.clone(),
         };
@@ -255,7 +240,7 @@ impl Services {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
-            access: AccessRules::default(),
+            callers: Callers::Nodes,
             site: None,
             uploads: vec![uploads],
             health: Health::default(),
@@ -316,8 +301,8 @@ impl Services {
         self
     }
 
-    /// Lets `site` answer every other HTTP request. The access rules do not apply to it,
-    /// because browsers cannot send a header: `site` must control access itself.
+    /// Lets `site` answer every other HTTP request. The early refusal does not apply to it,
+    /// because browsers cannot send a header: `site` must authenticate its callers itself.
     #[must_use]
     pub fn with_site(self, site: Option<Router>) -> Self {
         Self { site, ..self }
@@ -330,15 +315,15 @@ impl Services {
             site: Some(site),
             gzip: Budget::new(0),
             replies: Budget::new(0),
-            access: AccessRules::default(),
+            callers: Callers::Visitors,
             uploads: Vec::new(),
             health: Health::default(),
             grpc_health: None,
         }
     }
 
-    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Only the
-    /// access rules of `self` apply.
+    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Callers are
+    /// authenticated as those of `self`.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
@@ -357,25 +342,37 @@ impl Services {
         };
         let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
-        let api = if self.access.allow_all() {
-            router
-        } else {
-            let access = Arc::new(AccessCheck::new(self.access));
-            router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-                let refusal = access.refusal(&mut request);
-                async move {
-                    match refusal {
-                        Some(refusal) => refusal,
-                        None => next.run(request).await,
-                    }
-                }
-            }))
-        };
+        let api = self.callers.authenticating(router);
         let Some(site) = self.site else { return api };
         api.clone().fallback(move |request: Request| {
             let router = if is_grpc(request.headers()) { api } else { site };
             router.oneshot(request)
         })
+    }
+}
+
+impl Callers {
+    /// Wraps `router` in the layer that attaches a [`Caller`] to each request.
+    fn authenticating(self, router: Router) -> Router {
+        match self {
+            Self::Clients(gate) if !gate.policy().is_open() => {
+                let early_refusal = Arc::new(EarlyRefusal::new(gate));
+                router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
+                    let refusal = early_refusal.check(&mut request);
+                    async move {
+                        match refusal {
+                            Some(refusal) => refusal,
+                            None => next.run(request).await,
+                        }
+                    }
+                }))
+            }
+            Self::Nodes => router.layer(MapRequestLayer::new(|mut request: Request| {
+                request.extensions_mut().insert(Caller::NODE);
+                request
+            })),
+            Self::Clients(_) | Self::Visitors => router,
+        }
     }
 }
 

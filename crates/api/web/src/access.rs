@@ -1,27 +1,30 @@
-//! Who may open a page. The rule is that of the API; see `docs/security.md`.
+//! Who asks for a page, and the defences that browsers need: checks of host and origin, and cookie attributes.
 //!
-//! Client certificates are checked in the TLS handshake, before a request gets here. Browsers cannot
-//! send `--required_header`, so they exchange its value for a token in a cookie. Tokens are signed
-//! with a key derived from that value: every node accepts them, and none stores them.
+//! `bbb-access` checks the credentials and holds the rules, for the pages as for the API; see `docs/security.md`.
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use bbb_access::{Caller, Credential, Gate, Role};
+use bbb_digest::InstanceName;
 use bbb_html::Reader;
+use bbb_store::Stores;
 use http::uri::Authority;
 use http::{HeaderMap, Uri, header};
 
-pub(crate) const SESSION_COOKIE: &str = "bbb_session";
-pub(crate) const SHARE_COOKIE: &str = "bbb_share";
+/// The caller of one request, and the pages' only way to blobs and action results.
+#[derive(Clone)]
+pub(crate) struct Visitor {
+    gate: Gate,
+    caller: Caller,
+}
 
-/// How a node's pages are protected.
+/// How browsers reach the pages.
 #[derive(Debug, Default)]
 pub struct Access {
-    /// The header that readers must know.
-    pub secret: Option<Secret>,
     /// Whether the port asks for client certificates.
     pub client_certificates: bool,
     /// Whether the port speaks TLS.
@@ -32,42 +35,45 @@ pub struct Access {
     pub public_url: Option<String>,
 }
 
-/// The headers that open the pages.
-pub struct Secret {
-    /// Never empty. Each has a name and the key derived from its value. Comparing a `blake3::Hash` takes constant time.
-    headers: Vec<(String, blake3::Hash)>,
-}
+impl Visitor {
+    /// The sender of these headers at `now`, in Unix seconds.
+    pub(crate) fn of(gate: &Gate, headers: &HeaderMap, now: u64) -> Self {
+        Self { gate: gate.clone(), caller: gate.authenticator().visitor(headers, now) }
+    }
 
-/// One of the header values. A token is signed with the value that its holder knows, and ends with that value.
-#[derive(Clone, Copy)]
-pub(crate) struct Key<'a>(&'a blake3::Hash);
+    /// The holder of a share link, if its `token` opens the build with the id `build`.
+    pub(crate) fn guest(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
+        Some(Self { gate: gate.clone(), caller: gate.authenticator().guest(token, build, now)? })
+    }
 
-/// What a token opens.
-#[derive(Clone, Copy)]
-pub(crate) enum Grant<'a> {
-    Session,
-    Build(&'a str),
-}
-
-impl Access {
-    /// How much the sender of these headers may open at `now`, in Unix seconds.
-    pub(crate) fn reader(&self, headers: &HeaderMap, now: u64) -> Reader {
-        let Some(secret) = &self.secret else { return Reader::Member };
-        if secret.key_in_headers(headers).is_some() {
-            Reader::Member
-        } else if secret.key_of_session(headers, now).is_some() {
-            Reader::SignedIn
-        } else {
-            Reader::Guest
+    /// How much of the site the visitor may open.
+    pub(crate) fn reader(&self) -> Reader {
+        match self.caller.credential() {
+            _ if self.gate.policy().highest_role(&self.caller) < Role::Reader => Reader::Guest,
+            Credential::ShareLink => Reader::Guest,
+            Credential::Session(_) => Reader::SignedIn,
+            Credential::None | Credential::Header(_) | Credential::Node => Reader::Member,
         }
     }
 
-    /// Whether the pages may be served under this host name.
+    /// The stores of an instance, which refuse writes. Fails with `Denied` if the visitor may not read them.
+    pub(crate) fn stores(&self, instance: &InstanceName) -> bbb_store::Result<Stores> {
+        self.gate.stores(&self.caller, instance)
+    }
+
+    /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the pages need no sign-in.
+    pub(crate) fn share(&self, build: &str, expires: u64) -> Option<String> {
+        self.gate.authenticator().share(&self.caller, build, expires)
+    }
+}
+
+impl Access {
+    /// Whether pages that need no sign-in may be served under this host name.
     ///
     /// A web site can point its own name at 127.0.0.1 (DNS rebinding), and so read a node that
     /// relies on listening on loopback. It can do that only with a name from the public DNS.
     pub(crate) fn allows_host(&self, host: &Authority) -> bool {
-        if !self.loopback || self.tls || self.secret.is_some() {
+        if !self.loopback || self.tls {
             return true;
         }
         let name = host.host().trim_end_matches('.').to_ascii_lowercase();
@@ -108,95 +114,4 @@ impl Access {
         let seconds = lifetime.as_secs();
         format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; SameSite=Lax{secure}")
     }
-}
-
-impl Secret {
-    /// The header `name` with `value`.
-    pub fn new(name: &str, value: &str) -> Self {
-        Self { headers: Vec::new() }.or(name, value)
-    }
-
-    /// Accepts another header too.
-    #[must_use]
-    pub fn or(mut self, name: &str, value: &str) -> Self {
-        self.headers.push((name.to_owned(), derive_key(value.as_bytes())));
-        self
-    }
-
-    /// The name that messages mention.
-    pub(crate) fn header_name(&self) -> &str {
-        &self.headers[0].0
-    }
-
-    /// The value that a person typed, alone or as `name=value` or `name: value`, if it is valid.
-    pub(crate) fn key_typed(&self, typed: &str) -> Option<Key<'_>> {
-        let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
-        let typed = [typed, after_name].map(|text| derive_key(text.trim().as_bytes()));
-        self.keys().find(|key| typed.contains(key.0))
-    }
-
-    /// The value that admits the sender of `headers`.
-    pub(crate) fn key_of(&self, headers: &HeaderMap, now: u64) -> Option<Key<'_>> {
-        self.key_in_headers(headers).or_else(|| self.key_of_session(headers, now))
-    }
-
-    pub(crate) fn accepts(&self, token: &str, grant: Grant<'_>, now: u64) -> bool {
-        self.keys().any(|key| key.accepts(token, grant, now))
-    }
-
-    fn key_in_headers(&self, headers: &HeaderMap) -> Option<Key<'_>> {
-        let is_sent = |(name, key): &&(String, blake3::Hash)| {
-            headers.get_all(name).iter().any(|value| derive_key(value.as_bytes()) == *key)
-        };
-        self.headers.iter().find(is_sent).map(|(_, key)| Key(key))
-    }
-
-    fn key_of_session(&self, headers: &HeaderMap, now: u64) -> Option<Key<'_>> {
-        let tokens = || cookies(headers, SESSION_COOKIE);
-        self.keys().find(|key| tokens().any(|token| key.accepts(token, Grant::Session, now)))
-    }
-
-    fn keys(&self) -> impl Iterator<Item = Key<'_>> {
-        self.headers.iter().map(|(_, key)| Key(key))
-    }
-}
-
-impl Key<'_> {
-    /// A token that is valid until `expires`, in Unix seconds.
-    pub(crate) fn issue(self, grant: Grant<'_>, expires: u64) -> String {
-        format!("{expires}-{}", self.sign(grant, expires))
-    }
-
-    fn accepts(self, token: &str, grant: Grant<'_>, now: u64) -> bool {
-        let Some((expires, signature)) = token.split_once('-') else { return false };
-        let Ok(expires) = expires.parse() else { return false };
-        let signature = blake3::Hash::from_hex(signature);
-        now < expires && signature.is_ok_and(|signature| signature == self.sign(grant, expires))
-    }
-
-    fn sign(self, grant: Grant<'_>, expires: u64) -> blake3::Hash {
-        let message = match grant {
-            Grant::Session => format!("{expires} session"),
-            Grant::Build(id) => format!("{expires} build {id}"),
-        };
-        blake3::keyed_hash(self.0.as_bytes(), message.as_bytes())
-    }
-}
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "{}=...", self.header_name())
-    }
-}
-
-/// The values of the cookies called `name`. One cookie may hold several, separated by dots.
-pub(crate) fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
-    let lines = headers.get_all(header::COOKIE).into_iter();
-    let pairs = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
-    let pairs = pairs.filter_map(|pair| str::from_utf8(pair).ok()?.trim().split_once('='));
-    pairs.filter(move |(key, _)| *key == name).flat_map(|(_, values)| values.split('.'))
-}
-
-fn derive_key(value: &[u8]) -> blake3::Hash {
-    blake3::derive_key("buildbuildbuild pages v1 tokens", value).into()
 }

@@ -33,7 +33,7 @@ mod test_case;
 mod urls;
 mod visit;
 
-pub use access::{Access, Secret};
+pub use access::Access;
 pub use analytics::S3Server;
 pub use memo::BuildMemos;
 pub use router::router;

@@ -15,6 +15,7 @@ use maud::html;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::access::Visitor;
 use crate::error::Error;
 use crate::routes::{Audience, Routes};
 use crate::session;
@@ -87,12 +88,14 @@ impl Server {
         let path = uri.path().strip_suffix(".json").unwrap_or(uri.path());
         let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let visitor = Visitor::of(&self.site.gate, &headers, now);
         let mut visit = Visit {
             site: Arc::clone(&self.site),
             host: uri.authority().cloned().or(host).unwrap_or(Authority::from_static("localhost")),
             url: Url::new(&format!("{path}?{}", uri.query().unwrap_or_default())),
             wants_json: path != uri.path(),
-            reader: self.site.access.reader(&headers, now),
+            reader: visitor.reader(),
+            visitor,
             headers,
             now,
             body: bytes::Bytes::new(),
@@ -116,17 +119,18 @@ impl Server {
             return Ok(asset);
         }
         let access = &self.site.access;
-        if !access.allows_host(&visit.host) {
+        let sign_in_header = self.site.gate.authenticator().sign_in_header_name();
+        if sign_in_header.is_none() && !access.allows_host(&visit.host) {
             visit.reader = Reader::Guest;
             return Err(forbidden("Unknown host name"));
         }
         if !method.is_safe() && !access.allows_origin(&visit.headers, &visit.host) {
             return Err(forbidden("The form came from another site"));
         }
-        let unmet_secret = access.secret.as_ref().filter(|_| visit.is_guest());
+        let missing_header = sign_in_header.filter(|_| visit.is_guest());
         let Some((route, params)) = self.routes.find(method, visit.url.path()) else {
-            return match unmet_secret {
-                Some(secret) => session::refuse(visit, secret),
+            return match missing_header {
+                Some(header_name) => session::refuse(visit, header_name),
                 None => Err(self.unknown_page()),
             };
         };
@@ -139,11 +143,11 @@ impl Server {
         let permits = if route.is_essential { &self.essential_permits } else { &self.permits };
         let permit = timeout(MAX_WAIT, permits.acquire()).await;
         let _permit = permit.map_err(|_| busy("Too many pages are loading"))?;
-        match (unmet_secret, route.audience) {
+        match (missing_header, route.audience) {
             (None, _) | (_, Audience::Anyone) => route.handler.handle(visit.clone()).await,
-            (Some(secret), Audience::Members) => session::refuse(visit, secret),
-            (Some(secret), Audience::Guests) => {
-                session::admit_guest(visit, secret, &*route.handler).await
+            (Some(header_name), Audience::Members) => session::refuse(visit, header_name),
+            (Some(header_name), Audience::Guests) => {
+                session::admit_guest(visit, header_name, &*route.handler).await
             }
         }
     }

@@ -3,17 +3,20 @@
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
+use bbb_access::{SESSION_COOKIE, cookies};
 use bbb_html::{Nav, Page, Tabs, Theme, Tone, Url, banner, command, format};
 use http::header::SET_COOKIE;
 use http::{Method, StatusCode};
 use maud::html;
 use serde::Serialize;
 
-use crate::access::{Grant, SESSION_COOKIE, SHARE_COOKIE, Secret, cookies};
+use crate::access::Visitor;
 use crate::error::Error;
 use crate::routes::{Audience, Handler, Routes};
 use crate::urls;
 use crate::visit::{Answer, THEME_COOKIE, Visit};
+
+const SHARE_COOKIE: &str = "bbb_share";
 
 const DAY: Duration = Duration::from_secs(86_400);
 const SESSION_DAYS: u32 = 30;
@@ -32,34 +35,39 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 /// Runs `handler` for a guest who has a share link for the build `{id}`, and refuses any other.
-pub(crate) async fn admit_guest(visit: &Visit, secret: &Secret, handler: &dyn Handler) -> Answer {
-    let opens = |token: &str| secret.accepts(token, Grant::Build(visit.param("id")), visit.now);
+pub(crate) async fn admit_guest(visit: &Visit, header_name: &str, handler: &dyn Handler) -> Answer {
+    let as_guest = |token: &str| {
+        let visitor = Visitor::guest(&visit.site.gate, token, visit.param("id"), visit.now)?;
+        Some(Visit { visitor, ..visit.clone() })
+    };
     let remembered = || cookies(&visit.headers, SHARE_COOKIE);
-    if let Some(token) = visit.url.get("share").filter(|token| opens(token)) {
+    if let Some(token) = visit.url.get("share")
+        && let Some(guest) = as_guest(token)
+    {
         // The cookie opens the build's other pages, whose links carry no token.
         let mut tokens = vec![token];
         tokens.extend(remembered().filter(|other| *other != token).take(MAX_SHARES_IN_COOKIE - 1));
-        let page = handler.handle(visit.clone()).await?;
+        let page = handler.handle(guest).await?;
         return with_cookie(visit, page, SHARE_COOKIE, &tokens.join("."), MAX_SHARE_DAYS);
     }
-    if remembered().any(opens) {
-        return handler.handle(visit.clone()).await;
+    if let Some(guest) = remembered().find_map(as_guest) {
+        return handler.handle(guest).await;
     }
-    refuse(visit, secret)
+    refuse(visit, header_name)
 }
 
 /// The sign-in form for a browser, an error for a program.
-pub(crate) fn refuse(visit: &Visit, secret: &Secret) -> Answer {
+pub(crate) fn refuse(visit: &Visit, header_name: &str) -> Answer {
     if !visit.wants_html() {
-        let name = secret.header_name();
-        let detail = format!("Send the header {name}; with curl: -H '{name}: VALUE'.");
+        let detail =
+            format!("Send the header {header_name}; with curl: -H '{header_name}: VALUE'.");
         return Err(Error::new(StatusCode::UNAUTHORIZED, "Not signed in", detail));
     }
     let problem = visit.url.get("share").map(|_| "This link has expired or is not for this page");
-    Ok(sign_in_form(visit, secret, &visit.url.without("share"), problem))
+    Ok(sign_in_form(visit, header_name, &visit.url.without("share"), problem))
 }
 
-fn sign_in_form(visit: &Visit, secret: &Secret, next: &Url, problem: Option<&str>) -> Response {
+fn sign_in_form(visit: &Visit, header_name: &str, next: &Url, problem: Option<&str>) -> Response {
     let page = Page::new(Nav::None, "Sign in").body(html! {
         form.stack.narrow method="post" action="/login" {
             @if let Some(problem) = problem { (banner(Tone::Bad, problem, "")) }
@@ -69,7 +77,7 @@ fn sign_in_form(visit: &Visit, secret: &Secret, next: &Url, problem: Option<&str
             }
             input type="hidden" name="next" value=(next);
             label {
-                span { "Value of " (secret.header_name()) }
+                span { "Value of " (header_name) }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
             button.primary { "Sign in" }
@@ -80,11 +88,14 @@ fn sign_in_form(visit: &Visit, secret: &Secret, next: &Url, problem: Option<&str
 
 async fn sign_in(visit: Visit) -> Answer {
     let next = Url::new(&visit.field("next"));
-    let Some(secret) = &visit.site.access.secret else { return visit.redirect(&next) };
-    let Some(key) = secret.key_typed(&visit.field("value")) else {
-        return Ok(sign_in_form(&visit, secret, &next, Some("That value is not correct")));
+    let authenticator = visit.site.gate.authenticator();
+    let Some(header_name) = authenticator.sign_in_header_name() else {
+        return visit.redirect(&next);
     };
-    let token = key.issue(Grant::Session, visit.now + (DAY * SESSION_DAYS).as_secs());
+    let expires = visit.now + (DAY * SESSION_DAYS).as_secs();
+    let Some(token) = authenticator.sign_in(&visit.field("value"), expires) else {
+        return Ok(sign_in_form(&visit, header_name, &next, Some("That value is not correct")));
+    };
     with_cookie(&visit, visit.redirect(&next)?, SESSION_COOKIE, &token, SESSION_DAYS)
 }
 
@@ -117,8 +128,7 @@ async fn share(visit: Visit) -> Answer {
     }
     let access = &visit.site.access;
     let expires = visit.now + (DAY * days).as_secs();
-    let key = access.secret.as_ref().and_then(|secret| secret.key_of(&visit.headers, visit.now));
-    let token = key.map(|key| key.issue(Grant::Build(id), expires));
+    let token = visit.visitor.share(id, expires);
     let path = urls::build(id).with("share", token.as_deref().unwrap_or_default());
     let link = ShareLink {
         url: format!("{}{path}", access.base_url(&visit.host)),

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bbb_access::Gate;
 use bbb_build_events::Builds;
 use bbb_html::{Tone, banner, format};
 use bbb_logs::Logs;
 use bbb_row_index::Index;
 use bbb_scheduler::Dispatch;
-use bbb_store::Instances;
 use bbb_tracker::Tracker;
 use maud::{Markup, Render};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use crate::memo::BuildMemos;
 pub struct Site {
     /// The name of this node.
     pub node_name: String,
-    /// Who may read.
+    /// How browsers reach the pages.
     pub access: Access,
     /// The rules that mask secrets in all text that a page shows.
     pub redaction: Arc<bbb_build_events::Redaction>,
@@ -29,8 +29,8 @@ pub struct Site {
     pub endpoint: Endpoint,
     /// The cluster as this node sees it.
     pub cluster: Box<dyn Cluster>,
-    /// Blobs and action results.
-    pub instances: Arc<Instances>,
+    /// Authenticates visitors, and gives them blobs and action results.
+    pub gate: Gate,
     /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
     /// Queued and running actions.
@@ -75,7 +75,7 @@ pub trait Cluster: Send + Sync {
     /// Whether the cache is in a bucket.
     fn has_bucket(&self) -> bool;
 
-    /// Why this node's rows do not reach the journal, if they do not.
+    /// Why this node's rows do not reach the row archive, if they do not.
     fn journal_problem(&self) -> Option<String>;
 }
 

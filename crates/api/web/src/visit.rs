@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
+use bbb_access::cookies;
 use bbb_html::{Frame, Page, Reader, Theme, Url};
 use bbb_store::Stores;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use http::uri::Authority;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use crate::access::cookies;
+use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::site::Site;
 
@@ -37,6 +38,8 @@ pub(crate) struct Visit {
     pub(crate) headers: HeaderMap,
     /// The body of a POST request.
     pub(crate) body: Bytes,
+    pub(crate) visitor: Visitor,
+    /// What the layout shows of the site.
     pub(crate) reader: Reader,
     /// The decoded values of the route's placeholders.
     pub(crate) params: Vec<(&'static str, String)>,
@@ -67,10 +70,10 @@ impl Visit {
         !self.wants_json && accept.is_some_and(|types| types.contains("text/html"))
     }
 
-    /// The stores of an instance.
+    /// The stores of an instance, if the visitor may read them.
     pub(crate) fn stores(&self, instance: &str) -> Result<Stores> {
         let name = instance.parse().map_err(|error| Error::bad_request(format!("{error}")))?;
-        Ok(self.site.instances.get(&name))
+        Ok(self.visitor.stores(&name)?)
     }
 
     /// Whether the reader came by a share link, and can open nothing outside of that build.

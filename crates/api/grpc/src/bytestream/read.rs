@@ -1,5 +1,6 @@
 //! Handles `ByteStream.Read`: streams a range of a blob, uncompressed or as zstd.
 
+use bbb_access::{Caller, Role};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
@@ -28,6 +29,7 @@ const ENCODER_BYTES: u64 = 2 << 20;
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
     context: &ServiceContext,
+    caller: &Caller,
     meter: &Meter<'_>,
     kept: &CompressedBlobs,
     logs: Option<&dyn Logs>,
@@ -40,6 +42,7 @@ pub(super) async fn read(
     let resource = match (parsed, logs) {
         (Resource::Blob(resource), _) => resource,
         (Resource::Log(log), Some(logs)) => {
+            context.authorize(caller, &log.instance, Role::Reader)?;
             return logs::read(logs, &log, &request, deadline).await;
         }
         (Resource::Log(_), None) => return Err(not_found("this node does not serve logs")),
@@ -51,7 +54,7 @@ pub(super) async fn read(
         }
     };
     let wanted = wanted(&request, &resource)?;
-    let stores = context.instances.get(&resource.instance);
+    let stores = context.stores(caller, &resource.instance)?;
     let blob = stores.cas.get(resource.digest, wanted).await;
     let blob = blob.map_err(|error| error.into_status())?;
     let range = wanted.within(resource.digest.size_bytes());

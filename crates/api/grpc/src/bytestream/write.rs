@@ -5,6 +5,7 @@
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
+use bbb_access::{Caller, Role};
 use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
 use bbb_store::{Cas, Encoding, READ_CHUNK_BYTES, Source, SourceContent};
@@ -44,6 +45,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 /// Receives an upload and returns its `committed_size`.
 pub(super) async fn write(
     context: &ServiceContext,
+    caller: &Caller,
     meter: &Meter<'_>,
     uploads: &Arc<Uploads>,
     logs: Option<&dyn Logs>,
@@ -57,6 +59,7 @@ pub(super) async fn write(
     let upload = match write_resource(&first.resource_name)? {
         WriteTarget::Blob(upload) => upload,
         WriteTarget::Log(log) => {
+            context.authorize(caller, &log.log.instance, Role::Writer)?;
             let logs = logs.ok_or_else(no_logs)?;
             return super::logs::write(logs, &log, first, requests).await;
         }
@@ -64,7 +67,7 @@ pub(super) async fn write(
     context.check_size(&upload.blob.digest).map_err(|invalid| invalid.into_status())?;
     let offset = u64::try_from(first.write_offset)
         .map_err(|_| Invalid::new("write_offset", "is negative").into_status())?;
-    let cas = context.instances.get(&upload.blob.instance).cas;
+    let cas = context.writable_stores(caller, &upload.blob.instance)?.cas;
     let blob = upload.blob.clone();
     let count =
         |_: &i64| meter.count(blob.instance.as_str(), Transfer::Write, 1, blob.digest.size_bytes());

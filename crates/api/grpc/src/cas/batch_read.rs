@@ -23,8 +23,8 @@ use tonic::Status;
 
 use super::CONCURRENT_BLOBS;
 use crate::{
-    Reservation, ServiceContext,
-    context::{check_batch, check_parts, undecodable},
+    Reservation, ServiceContext, caller,
+    context::{check_batch, check_parts, instance, undecodable},
     status::{IntoStatus as _, internal},
     wire::{Message, Request, Response, digest_field},
 };
@@ -44,6 +44,7 @@ const MIN_COMPRESSED_BYTES: u64 = 256;
 
 /// Handles `BatchReadBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
@@ -54,7 +55,7 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             check_batch("digests", total)?;
             let zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
             let wanted = if zstd { Wanted::ALL_ZSTD } else { Wanted::ALL };
-            let cas = context.stores(&request.instance_name)?.cas;
+            let cas = context.stores(&caller, &instance(&request.instance_name)?)?.cas;
             // The data is in memory twice: as read, and in the response.
             let beside = digests.len() as u64 * ENTRY_BYTES;
             let memory = context.replies.reserve(2 * total + beside).await?;

@@ -19,8 +19,8 @@ use prost::Message as _;
 
 use super::CONCURRENT_BLOBS;
 use crate::{
-    ServiceContext,
-    context::{check_batch, check_parts, undecodable},
+    ServiceContext, caller,
+    context::{check_batch, check_parts, instance, undecodable},
     limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, ok_message},
     wire::{Request, Response},
@@ -50,6 +50,7 @@ struct Update {
 
 /// Handles `BatchUpdateBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
@@ -58,7 +59,7 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let example = batch.requests.first().and_then(|update| update.digest.as_ref());
             let function = requested_function(batch.digest_function, example);
             let function = function.map_err(|error| error.into_status())?;
-            let cas = context.stores(&batch.instance_name)?.cas;
+            let cas = context.writable_stores(&caller, &instance(&batch.instance_name)?)?.cas;
             check_batch("requests", total_bytes(&batch))?;
             let responses = stream::iter(batch.requests)
                 .map(|update| store(&context, &cas, function, update))

@@ -19,8 +19,8 @@ use tonic::Status;
 
 use super::splitter::Splitter;
 use crate::{
-    Reservation, ServiceContext,
-    context::{check_parts, undecodable},
+    Reservation, ServiceContext, caller,
+    context::{check_parts, instance, undecodable},
     limits::MAX_REPLY_BYTES,
     status::{IntoStatus as _, not_found},
     wire::{Message, Request, Requests, Response, streaming, unary},
@@ -51,6 +51,7 @@ impl Splitting {
 
 /// Answers a call of `SplitBlob`.
 pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let Splitting { context, splitter } = &*state;
     context
         .unary(request, async |message| {
@@ -58,7 +59,7 @@ pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
                     .map_err(|error| error.into_status())?;
-            let cas = context.stores(&request.instance_name)?.cas;
+            let cas = context.cas_for_splitting(&caller, &instance(&request.instance_name)?)?;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
             let chunks = splitter.split(&*cas, blob, chunks_in_reply(blob)).await?;
             let response = reapi::SplitBlobResponse {
@@ -72,13 +73,14 @@ pub(super) async fn split(state: Arc<Splitting>, request: Request) -> Response {
 
 /// Answers a call of `GetChunkMapping`.
 pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let Splitting { context, splitter } = &*state;
     context
         .wire
         .one_message(request, async |message, deadline| {
             let request = reapi::GetChunkMappingRequest::decode(message).map_err(undecodable)?;
             let function = named_function(request.digest_function)?;
-            let cas = context.stores(&request.instance_name)?.cas;
+            let cas = context.cas_for_splitting(&caller, &instance(&request.instance_name)?)?;
             let blob = blob_digest(function, request.blob_digest.as_ref())?;
             let chunks = splitter.split(&*cas, blob, MAX_CHUNKS).await?;
             let mut lists: Vec<_> = chunks.chunks(CHUNKS_PER_MESSAGE).collect();
@@ -107,6 +109,7 @@ fn mapping((index, chunks): (usize, &[Digest])) -> Result<Message, Status> {
 
 /// Answers a call of `SpliceBlob`.
 pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     context
         .unary(request, async |message| {
             check_parts(parts::SPLICE, &message)?;
@@ -114,7 +117,7 @@ pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Re
             let function =
                 requested_function(request.digest_function, request.blob_digest.as_ref())
                     .map_err(|error| error.into_status())?;
-            let cas = context.stores(&request.instance_name)?.cas;
+            let cas = context.writable_stores(&caller, &instance(&request.instance_name)?)?.cas;
             let mut splice = Splice::new(&context, function, request.blob_digest.as_ref())?;
             splice.extend(&context, &request.chunk_digests).await?;
             let blob_digest = Some(splice.store(cas).await?.to_proto());
@@ -126,6 +129,7 @@ pub(super) async fn splice(context: Arc<ServiceContext>, request: Request) -> Re
 
 /// Answers a call of `RegisterChunkMapping`.
 pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     context
         .wire
         .stream(request, async |mut requests, _| {
@@ -135,7 +139,7 @@ pub(super) async fn register_mapping(context: Arc<ServiceContext>, request: Requ
                 );
             };
             let function = named_function(first.digest_function)?;
-            let cas = context.stores(&first.instance_name)?.cas;
+            let cas = context.writable_stores(&caller, &instance(&first.instance_name)?)?.cas;
             let mut splice = Splice::new(&context, function, first.blob_digest.as_ref())?;
             splice.extend(&context, &first.chunk_digests).await?;
             while let Some(more) = next(&mut requests).await? {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::{
-    ServiceContext,
-    context::undecodable,
+    ServiceContext, caller,
+    context::{self, undecodable},
     status::IntoStatus as _,
     wire::{Fields, Message, Request, Response, Value, WireError, digest_field, digest_len},
 };
@@ -21,12 +21,13 @@ const UNSET: (&[u8], i64) = (&[], 0);
 
 /// Handles `FindMissingBlobs`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
             let (instance, digests) = parse(&message)?;
             drop(message);
-            let cas = context.stores(&instance)?.cas;
+            let cas = context.stores(&caller, &context::instance(&instance)?)?.cas;
             let missing = cas.find_missing(&digests).await;
             let missing = missing.map_err(|error| error.into_status())?;
             let [asked_bytes, missing_bytes] =

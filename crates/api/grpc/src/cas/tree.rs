@@ -4,6 +4,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use bbb_access::Caller;
 use bbb_digest::Digest;
 use bbb_reapi::{
     Directory, Invalid, NodeProperties, proto::reapi::GetTreeRequest, requested_function,
@@ -20,8 +21,8 @@ use tonic::Status;
 
 use super::page_token::{PageToken, PageTokens};
 use crate::{
-    Budget, ServiceContext,
-    context::undecodable,
+    Budget, ServiceContext, caller,
+    context::{instance, undecodable},
     status::{IntoStatus as _, internal, not_found},
     wire::{Message, Request, Response, digest_field, spooled, streaming},
 };
@@ -36,11 +37,12 @@ type DirectoryEntry = (Digest, Arc<Directory>);
 
 /// Handles `GetTree`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     context
         .wire
         .one_message(request, async |message, deadline| {
             let request = GetTreeRequest::decode(message).map_err(undecodable)?;
-            let pages = pages(&context, &request).await?;
+            let pages = pages(&context, &caller, &request).await?;
             Ok(spooled(streaming(pages, deadline), &context.replies))
         })
         .await
@@ -63,6 +65,7 @@ struct Position {
 
 async fn pages(
     context: &ServiceContext,
+    caller: &Caller,
     request: &GetTreeRequest,
 ) -> Result<impl Stream<Item = Result<Message, Status>> + use<>, Status> {
     let root = root(request).map_err(|error| error.into_status())?;
@@ -72,7 +75,7 @@ async fn pages(
         Err(_) => return Err(Invalid::new("page_size", "is negative").into_status()),
     };
     let token = PageToken::parse(root, &request.page_token).map_err(|error| error.into_status())?;
-    let stores = context.stores(&request.instance_name)?;
+    let stores = context.stores(caller, &instance(&request.instance_name)?)?;
     let wants_all = token.is_none() && page_size == MAX_PAGE;
     if wants_all && let Some(kept) = stores.trees.kept_pages(root) {
         let missing = stores.cas.find_missing(&kept.directories).await;

@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{Caller, Gate};
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::{Options, Resources};
 use bbb_reapi::{
@@ -11,7 +12,7 @@ use bbb_reapi::{
     requested_function, required_digest,
 };
 use bbb_scheduler::{ActionKey, Demand, InlineBlobs, InputPart, Platform, Submission};
-use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Totals};
+use bbb_store::{CasExt as _, Error, Found, Stores, Totals};
 use bbb_telemetry::Client;
 use bbb_tracker::{Admitted, PendingExecution, Tracker, describe};
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use crate::{
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
 pub(super) struct Admission<'a> {
-    pub(super) instances: &'a Instances,
+    pub(super) gate: &'a Gate,
     pub(super) settings: ExecutionSettings,
     pub(super) tracker: &'a Tracker,
 }
@@ -44,12 +45,13 @@ impl Admission<'_> {
     /// Checks a request.
     pub(super) async fn admit(
         &self,
+        caller: &Caller,
         request: ExecuteRequest,
         metadata: RequestMetadata,
         client: Client,
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
-        let stores = self.instances.get(&instance);
+        let stores = self.gate.writable_stores(caller, &instance).map_err(Error::into_status)?;
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let hints = Hints {
             stdout: request.inline_stdout,

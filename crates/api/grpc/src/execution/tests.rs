@@ -5,6 +5,7 @@ use std::{
     sync::{Mutex, atomic::AtomicUsize, atomic::Ordering},
 };
 
+use bbb_access::AccessRules;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_port::Port;
@@ -29,8 +30,8 @@ use bbb_scheduler::{
     WorkerOffer, core::Limits,
 };
 use bbb_store::{
-    ActionCache, Blob, Cas, Content, Encoding, Error, Source, SourceContent, Stores, TreeCache,
-    Trees, Wanted,
+    ActionCache, Blob, Cas, Content, Encoding, Error, Instances, Source, SourceContent, Stores,
+    TreeCache, Trees, Wanted,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -115,19 +116,19 @@ async fn rig(enabled: bool) -> Rig {
         max_action_timeout: Duration::from_secs(7200),
         enabled,
     };
-    let service = Execution::new(Arc::clone(&instances), Arc::clone(&dispatch), settings);
+    let gate = Gate::new(AccessRules::default(), Arc::clone(&instances));
+    let service = Execution::new(gate.clone(), Arc::clone(&dispatch), settings);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
     let settings = Settings {
         client_results: true,
         exec_enabled: true,
-        access: crate::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     };
-    let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), Arc::clone(&instances))
+    let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), gate.clone())
         .with_service(service.into_server())
-        .with_service(OperationsService::new(dispatch).into_server());
+        .with_service(OperationsService::new(gate, dispatch).into_server());
     Port::new(1 << 20, served).serve(listener, &group);
     let channel =
         Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();

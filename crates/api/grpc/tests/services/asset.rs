@@ -36,7 +36,7 @@ use tokio::{
 use tonic::{Code, Status, transport::Channel};
 use tonic_types::StatusExt as _;
 
-use crate::support::{FUNCTION, settings};
+use crate::support::{FUNCTION, open_gate, settings};
 
 struct Rig {
     fetch: FetchClient<Channel>,
@@ -44,6 +44,25 @@ struct Rig {
     stores: Stores,
     tasks: TaskGroup,
     _folder: tempfile::TempDir,
+}
+
+/// Assets that download only from 127.0.0.1.
+pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGroup) -> Assets {
+    let policy = FetchPolicy::new(
+        vec!["127.0.0.1".parse().unwrap()],
+        Vec::new(),
+        Arc::new(|_: IpAddr| false),
+    );
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    let origins = Origins::with(policy, system_lookup(), Arc::new(tls));
+    let near = Arc::clone(&disk);
+    let records = Box::new(move |name: &InstanceName| near.assets(name));
+    Assets::new(instances, records, disk, origins, 1 << 20, tasks)
 }
 
 impl Rig {
@@ -63,27 +82,14 @@ impl Rig {
             Stores { cas, action_cache: near.action_cache(name), trees }
         }));
         let stores = instances.get(&InstanceName::default());
-        let reach = FetchPolicy::new(
-            vec!["127.0.0.1".parse().unwrap()],
-            Vec::new(),
-            Arc::new(|_: IpAddr| false),
-        );
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(rustls::RootCertStore::empty())
-            .with_no_client_auth();
-        let origins = Origins::with(reach, system_lookup(), Arc::new(tls));
-        let near = Arc::clone(&disk);
-        let records = Box::new(move |name: &InstanceName| near.assets(name));
-        let assets = Assets::new(Arc::clone(&instances), records, disk, origins, 1 << 20, &tasks);
-        let mut asset = Asset::new(assets, takes_pushes);
+        let assets = assets(Arc::clone(&instances), disk, &tasks);
+        let gate = open_gate(instances);
+        let mut asset = Asset::new(gate.clone(), assets, takes_pushes);
         if let Some(forwarder) = forwarder {
             asset = asset.with_forwarder(forwarder);
         }
-        let served = Services::new(settings(), &Budgets::new(64 << 20, 32 << 20), instances)
-            .with_assets(asset);
+        let served =
+            Services::new(settings(), &Budgets::new(64 << 20, 32 << 20), gate).with_assets(asset);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         Port::new(32 << 20, served).serve(listener, &tasks);

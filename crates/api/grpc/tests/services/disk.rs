@@ -15,7 +15,7 @@ use futures::stream;
 use tokio::net::TcpListener;
 use tonic::{Code, Status};
 
-use crate::support::{FUNCTION, noise, settings};
+use crate::support::{FUNCTION, noise, open_gate, settings};
 
 type Client = ByteStreamClient<tonic::transport::Channel>;
 
@@ -34,7 +34,7 @@ async fn start(dir: &std::path::Path, tasks: &TaskGroup) -> Client {
     let served = Services::new(
         settings(),
         &Budgets::new(64 << 20, 32 << 20).with_compressed_blobs(16 << 20),
-        instances,
+        open_gate(instances),
     );
     Port::new(32 << 20, served).serve(listener, tasks);
     Client::connect(format!("http://{address}")).await.unwrap()

@@ -7,6 +7,7 @@
     reason = "what supports tests may fail as they do"
 )]
 
+mod access;
 mod action_cache;
 mod asset;
 mod bytestream;

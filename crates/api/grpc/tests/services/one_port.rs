@@ -5,6 +5,7 @@ use std::{
 };
 
 use axum::{body::Body, response::IntoResponse as _};
+use bbb_access::{AccessRules, Gate};
 use bbb_digest::{Digest, InstanceName};
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
@@ -69,10 +70,10 @@ enum Tls {
 
 impl Rig {
     async fn start(tls: Tls) -> Self {
-        Self::with(tls, settings()).await
+        Self::with(tls, settings(), AccessRules::default()).await
     }
 
-    async fn with(tls: Tls, settings: Settings) -> Self {
+    async fn with(tls: Tls, settings: Settings, rules: AccessRules) -> Self {
         let of_clients = Authority::new("clients");
         let of_nodes = Authority::new("nodes");
         let folder = tempfile::tempdir().unwrap();
@@ -80,15 +81,19 @@ impl Rig {
         let stores: [_; 3] = std::array::from_fn(|_| memories());
         let [long, short, near] = [0, 1, 2].map(|stack: usize| Arc::clone(&stores[stack].1));
         let max = settings.max_blob_bytes;
-        let nodes = Services::for_nodes(max, &budgets, short, None)
+        let nodes = Services::for_nodes(max, &budgets, Gate::for_nodes(short), None)
             .with_service(Echo)
-            .with_services_under("/near", Services::for_nodes_local(max, &budgets, near));
+            .with_services_under(
+                "/near",
+                Services::for_nodes_local(max, &budgets, Gate::for_nodes(near)),
+            );
         let (refused, refusals) = watch::channel(Vec::new());
-        let mut port = Port::new(WINDOW_BYTES, Services::new(settings, &budgets, long))
-            .with_nodes(nodes, of_nodes.server(&of_nodes.leaf(), NODE))
-            .on_refused_node(move |_, error| {
-                refused.send_modify(|all| all.push(error.to_string()));
-            });
+        let mut port =
+            Port::new(WINDOW_BYTES, Services::new(settings, &budgets, Gate::new(rules, long)))
+                .with_nodes(nodes, of_nodes.server(&of_nodes.leaf(), NODE))
+                .on_refused_node(move |_, error| {
+                    refused.send_modify(|all| all.push(error.to_string()));
+                });
         if tls != Tls::No {
             let [cert, key, client_ca] = of_clients.leaf().write(folder.path(), &of_clients);
             let client_ca = (tls == Tls::Mutual).then_some(client_ca);
@@ -276,7 +281,7 @@ async fn clients_and_nodes_get_separate_services() {
 #[tokio::test]
 async fn nodes_are_not_asked_for_the_clients_header() {
     let access = requiring("x-key=secret");
-    let rig = Rig::with(Tls::No, Settings { access, client_results: false, ..settings() }).await;
+    let rig = Rig::with(Tls::No, Settings { client_results: false, ..settings() }, access).await;
     assert_eq!(capabilities(rig.plain().await).await.unwrap_err().code(), Code::Unauthenticated);
     let node = rig.node(Some(&rig.of_nodes.leaf())).await.unwrap();
     assert!(!has(node, "http://node/near", Digest::of(FUNCTION, b"x")).await);

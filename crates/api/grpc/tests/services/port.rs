@@ -57,7 +57,7 @@ async fn reports_health_per_service() {
 #[tokio::test]
 async fn reflection_lists_the_services_without_the_required_header() {
     let access = requiring("x-key=secret");
-    let server = Server::with(Settings { access, ..settings() }).await;
+    let server = Server::with_rules(settings(), access).await;
     let mut client = ServerReflectionClient::new(server.channel.clone());
     let list = ServerReflectionRequest {
         host: String::new(),
@@ -97,7 +97,7 @@ async fn browsers_share_the_port() {
 #[tokio::test]
 async fn the_required_header_is_required_except_for_health() {
     let access = requiring("x-key=secret");
-    let server = Server::with(Settings { access, ..settings() }).await;
+    let server = Server::with_rules(settings(), access).await;
     let mut client = CapabilitiesClient::new(server.channel.clone());
     let refused = client.get_capabilities(GetCapabilitiesRequest::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated);

@@ -25,7 +25,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     bytestream::{compressed_upload, messages, upload},
-    support::{FUNCTION, Memory, memories, noise, settings},
+    support::{FUNCTION, Memory, memories, noise, open_gate, settings},
 };
 
 const SLOW_CLIENTS: usize = 500;
@@ -54,7 +54,8 @@ impl Rig {
         let memory =
             Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
         let budgets = Budgets::new(request_bytes, 24 << 20).with_spools(Arc::clone(&disk));
-        let router = Services::new(settings(), &budgets, instances).into_router(tasks.stop());
+        let router =
+            Services::new(settings(), &budgets, open_gate(instances)).into_router(tasks.stop());
         Self { router, memory, disk, _tasks: tasks, _folder: folder }
     }
 

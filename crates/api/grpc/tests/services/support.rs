@@ -12,6 +12,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_access::{AccessRules, Gate};
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::execution::{Execution, ExecutionSettings};
@@ -169,7 +170,6 @@ pub(crate) struct Server {
     pub(crate) channel: Channel,
     pub(crate) tasks: TaskGroup,
     instances: Memories,
-    _known: Arc<Instances>,
     _spools: Option<TempDir>,
 }
 
@@ -177,7 +177,6 @@ pub(crate) fn settings() -> Settings {
     Settings {
         client_results: true,
         exec_enabled: true,
-        access: bbb_grpc::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     }
@@ -215,18 +214,24 @@ pub(crate) fn memories() -> (Memories, Arc<Instances>) {
     (memories, Arc::new(instances))
 }
 
+/// A gate that lets every client write.
+pub(crate) fn open_gate(instances: Arc<Instances>) -> Gate {
+    Gate::new(AccessRules::default(), instances)
+}
+
 /// The services without a socket, for tests with paused time, and the store of the unnamed instance.
 pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<Memory>) {
     let (memories, instances) = memories();
     let memory = Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
     let tasks = TaskGroup::new("services");
     let timeout = Duration::from_secs(60);
+    let gate = open_gate(instances);
     let execution = Execution::new(
-        Arc::clone(&instances),
+        gate.clone(),
         Scheduler::start(&tasks, Limits::default()),
         ExecutionSettings { action_timeout: timeout, max_action_timeout: timeout, enabled: false },
     );
-    let served = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), instances);
+    let served = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), gate);
     (served.with_service(execution.into_server()).into_router(tasks.stop()), memory)
 }
 
@@ -236,15 +241,25 @@ impl Server {
     }
 
     pub(crate) async fn with(settings: Settings) -> Self {
-        Self::open(MemoryLimits::default(), settings, Some(tempfile::tempdir().unwrap())).await
+        Self::with_rules(settings, AccessRules::default()).await
+    }
+
+    pub(crate) async fn with_rules(settings: Settings, rules: AccessRules) -> Self {
+        Self::open(MemoryLimits::default(), settings, rules, Some(tempfile::tempdir().unwrap()))
+            .await
     }
 
     /// A server without spools, as with a failing disk: its calls wait for memory.
     pub(crate) async fn within(room: MemoryLimits, settings: Settings) -> Self {
-        Self::open(room, settings, None).await
+        Self::open(room, settings, AccessRules::default(), None).await
     }
 
-    async fn open(room: MemoryLimits, settings: Settings, spools: Option<TempDir>) -> Self {
+    async fn open(
+        room: MemoryLimits,
+        settings: Settings,
+        rules: AccessRules,
+        spools: Option<TempDir>,
+    ) -> Self {
         let (memories, instances) = memories();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -254,11 +269,11 @@ impl Server {
             let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
             budgets = budgets.with_spools(disk);
         }
-        let served = Services::new(settings, &budgets, Arc::clone(&instances));
+        let served = Services::new(settings, &budgets, Gate::new(rules, instances));
         Port::new(room.windows, served).serve(listener, &tasks);
         let channel = Endpoint::new(format!("http://{address}")).unwrap();
         let channel = channel.timeout(Duration::from_secs(30)).connect().await.unwrap();
-        Self { address, channel, tasks, instances: memories, _known: instances, _spools: spools }
+        Self { address, channel, tasks, instances: memories, _spools: spools }
     }
 
     /// The stores of the instance without a name.
@@ -299,6 +314,6 @@ pub(crate) async fn all_get_their_turn<F: Future<Output = std::result::Result<()
 }
 
 /// Rules that admit only clients with this header.
-pub(crate) fn requiring(header: &str) -> bbb_grpc::AccessRules {
-    bbb_grpc::AccessRules { writers: vec![header.parse().unwrap()], ..Default::default() }
+pub(crate) fn requiring(header: &str) -> AccessRules {
+    AccessRules { writers: vec![header.parse().unwrap()], ..Default::default() }
 }

@@ -1,7 +1,88 @@
+//! Tests of visitors and of the defences for browsers, and a visitor for the tests of other modules.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bbb_access::{AccessRules, Authenticator, Policy};
+use bbb_digest::{Digest, Function};
+use bbb_store::{
+    ActionCache, ActionResult, Blob, Cas, Content, Encoding, Error, Instances, Result, Source,
+    TreeCache, Trees, Wanted,
+};
+
 use super::*;
 
-fn secret() -> Secret {
-    Secret::new("x-key", "a=b")
+/// The content of every blob in the stores of these tests.
+pub(crate) const CONTENT: &[u8] = b"content";
+
+/// A store that accepts every write, and answers every read of a blob with [`CONTENT`].
+#[derive(Debug)]
+struct Constant;
+
+#[async_trait]
+impl Cas for Constant {
+    async fn get(&self, _: Digest, _: Wanted) -> Result<Blob> {
+        let content = Content::Bytes(CONTENT.into());
+        Ok(Blob { size_bytes: CONTENT.len() as u64, encoding: Encoding::Identity, content })
+    }
+
+    async fn put(&self, _: Digest, _: Source) -> Result<()> {
+        Ok(())
+    }
+
+    async fn find_missing(&self, _: &[Digest]) -> Result<Vec<Digest>> {
+        Ok(Vec::new())
+    }
+}
+
+#[async_trait]
+impl ActionCache for Constant {
+    async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
+        Ok(None)
+    }
+
+    async fn put(&self, _: Digest, _: ActionResult) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl fmt::Display for Constant {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("constant")
+    }
+}
+
+fn instances() -> Arc<Instances> {
+    Arc::new(Instances::new(|name| {
+        let trees = Trees::new(name.clone(), Arc::new(Constant), Arc::new(TreeCache::new(0)));
+        Stores { cas: Arc::new(Constant), action_cache: Arc::new(Constant), trees: Arc::new(trees) }
+    }))
+}
+
+/// Lets everybody read all instances but the one with this name.
+#[derive(Debug)]
+struct AllBut(&'static str);
+
+impl Policy for AllBut {
+    fn role(&self, _: &Caller, instance: &InstanceName) -> Role {
+        if instance.as_str() == self.0 { Role::Anyone } else { Role::Reader }
+    }
+
+    fn highest_role(&self, _: &Caller) -> Role {
+        Role::Reader
+    }
+}
+
+/// A visitor who may read all instances but one.
+pub(crate) fn visitor_refused_in(instance: &'static str) -> Visitor {
+    let gate = Gate::with_policy(Authenticator::default(), AllBut(instance), instances());
+    Visitor::of(&gate, &HeaderMap::new(), 0)
+}
+
+fn protected() -> Gate {
+    let writers = vec!["x-key=a=b".parse().unwrap()];
+    Gate::new(AccessRules { writers, ..AccessRules::default() }, instances())
 }
 
 fn headers(name: &'static str, value: &str) -> HeaderMap {
@@ -9,36 +90,37 @@ fn headers(name: &'static str, value: &str) -> HeaderMap {
 }
 
 #[test]
-fn token_opens_only_its_grant_until_it_expires() {
-    let token = secret().key_typed("a=b").unwrap().issue(Grant::Build("one"), 100);
-    assert!(secret().accepts(&token, Grant::Build("one"), 99));
-    assert!(!secret().accepts(&token, Grant::Build("one"), 100));
-    assert!(!secret().accepts(&format!("9{token}"), Grant::Build("one"), 99));
-    assert!(!secret().accepts(&token, Grant::Build("two"), 99));
-    assert!(!secret().accepts(&token, Grant::Session, 99));
-    assert!(!Secret::new("x-key", "rotated").accepts(&token, Grant::Build("one"), 99));
-    assert!((0..token.len()).all(|end| !secret().accepts(&token[..end], Grant::Build("one"), 0)));
-}
-
-#[test]
 fn header_or_session_makes_a_member() {
-    let access = Access { secret: Some(secret()), ..Access::default() };
-    let cookie = format!(
-        "other=é; bbb_session={}",
-        secret().key_typed("a=b").unwrap().issue(Grant::Session, 100)
-    );
-    assert_eq!(access.reader(&headers("x-key", "a=b"), 0), Reader::Member);
-    assert_eq!(access.reader(&headers("x-key", "a=c"), 0), Reader::Guest);
-    assert_eq!(access.reader(&headers("cookie", &cookie), 99), Reader::SignedIn);
-    assert_eq!(access.reader(&headers("cookie", &cookie), 100), Reader::Guest);
+    let gate = protected();
+    let token = gate.authenticator().sign_in("a=b", 100).unwrap();
+    let cookie = format!("other=é; bbb_session={token}");
+    let reader = |name, value: &str, now| Visitor::of(&gate, &headers(name, value), now).reader();
+    assert_eq!(reader("x-key", "a=b", 0), Reader::Member);
+    assert_eq!(reader("x-key", "a=c", 0), Reader::Guest);
+    assert_eq!(reader("cookie", &cookie, 99), Reader::SignedIn);
+    assert_eq!(reader("cookie", &cookie, 100), Reader::Guest);
 }
 
 #[test]
-fn value_may_be_typed_with_its_name_and_spaces() {
-    assert!(
-        [" a=b\n", "x-key=a=b", "X-Key: a=b"].iter().all(|it| secret().key_typed(it).is_some())
-    );
-    assert!(!["", "b", "x-key="].iter().any(|it| secret().key_typed(it).is_some()));
+fn a_visitor_gets_no_stores_of_a_refused_instance() {
+    let visitor = visitor_refused_in("closed");
+    assert!(visitor.stores(&"open".parse().unwrap()).is_ok());
+    assert!(matches!(visitor.stores(&"closed".parse().unwrap()), Err(Error::Denied(_))));
+}
+
+#[tokio::test]
+async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
+    let gate = protected();
+    let instance = InstanceName::default();
+    assert!(Visitor::of(&gate, &HeaderMap::new(), 0).stores(&instance).is_err());
+    let writer = Visitor::of(&gate, &headers("x-key", "a=b"), 0);
+    let guest = Visitor::guest(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
+    assert_eq!(guest.reader(), Reader::Guest);
+    for visitor in [writer, guest] {
+        let cas = visitor.stores(&instance).unwrap().cas;
+        let put = cas.put(Digest::empty(Function::Sha256), Vec::new().into()).await;
+        assert!(matches!(put, Err(Error::Denied(_))));
+    }
 }
 
 #[test]
@@ -56,14 +138,4 @@ fn forms_must_come_from_the_same_origin() {
     let allows = |origin| Access::default().allows_origin(&headers("origin", origin), &host);
     assert!(allows("http://node:1234"));
     assert!(!["null", "http://node:80", "http://other:1234"].into_iter().any(allows));
-}
-
-#[test]
-fn a_token_ends_with_the_value_that_its_holder_knew() {
-    let both = Secret::new("x-key", "old").or("x-key", "new");
-    let [old, new] = ["old", "new"].map(|it| both.key_typed(it).unwrap().issue(Grant::Session, 9));
-    assert!(both.accepts(&old, Grant::Session, 1));
-    let rotated = Secret::new("x-key", "new");
-    assert!(rotated.accepts(&new, Grant::Session, 1));
-    assert!(!rotated.accepts(&old, Grant::Session, 1));
 }

@@ -11,11 +11,11 @@ use bbb_timeline::Action;
 use futures::TryStreamExt;
 
 use super::invocation::Invocation;
+use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::excerpt::{self, Excerpt};
 use crate::memo::{Version, blocking};
 use crate::secrets::Secrets;
-use crate::site::Site;
 use crate::visit::Visit;
 
 /// Why a file cannot be read.
@@ -50,7 +50,7 @@ impl From<bbb_store::Error> for Unreadable {
 
 /// The last `limit_bytes` of a file.
 pub(super) async fn read_end(
-    site: &Site,
+    visitor: &Visitor,
     file: &File,
     limit_bytes: u64,
 ) -> Result<Vec<u8>, Unreadable> {
@@ -59,7 +59,7 @@ pub(super) async fn read_end(
     }
     let (instance, digest) = file.blob().ok_or(Unreadable::OnClient)?;
     let wanted = Wanted::part(digest.size_bytes().saturating_sub(limit_bytes), None);
-    let mut chunks = site.instances.get(&instance).cas.get(digest, wanted).await?.into_stream();
+    let mut chunks = visitor.stores(&instance)?.cas.get(digest, wanted).await?.into_stream();
     let mut bytes = Vec::with_capacity(digest.size_bytes().min(limit_bytes) as usize);
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk);
@@ -69,14 +69,14 @@ pub(super) async fn read_end(
 
 /// A whole file of at most `limit_bytes`.
 pub(super) async fn read(
-    site: &Site,
+    visitor: &Visitor,
     file: &File,
     limit_bytes: u64,
 ) -> Result<Vec<u8>, Unreadable> {
     if size_bytes(file).is_some_and(|size| size > limit_bytes) {
         return Err(Unreadable::TooLarge(limit_bytes));
     }
-    read_end(site, file, limit_bytes).await
+    read_end(visitor, file, limit_bytes).await
 }
 
 pub(super) fn size_bytes(file: &File) -> Option<u64> {
@@ -114,12 +114,17 @@ pub(super) async fn requested(visit: &Visit, build: &Invocation) -> Result<File>
         let files = events.all_files().filter(|file| is_wanted(file));
         files.min_by_key(|file| file.name.rsplit('/').next() != Some(&name)).cloned()
     });
-    if let Some(file) = named.await? {
-        return Ok(file);
+    let file = match named.await? {
+        Some(file) => Some(file),
+        None => build.actions(&visit.site).await?.all.iter().flat_map(logs_of).find(has_hash),
+    };
+    let unknown = || Error::not_found("No such file", "This build names no file with this hash.");
+    let file = file.ok_or_else(unknown)?;
+    if let Some((instance, _)) = file.blob() {
+        // The page may show a copy that was parsed for another visitor, without reading the store.
+        visit.visitor.stores(&instance)?;
     }
-    let actions = build.actions(&visit.site).await?;
-    let log = actions.all.iter().flat_map(logs_of).find(has_hash);
-    log.ok_or_else(|| Error::not_found("No such file", "This build names no file with this hash."))
+    Ok(file)
 }
 
 /// What to mask in the output of a command, which the cluster knows if it has a `run` of it.
@@ -141,7 +146,7 @@ pub(super) async fn excerpt(
     lines: usize,
 ) -> Excerpt {
     let select = if failed { Excerpt::of_failure } else { Excerpt::of_end };
-    let selected = match ends(&visit.site, file, secrets).await {
+    let selected = match ends(visit, file, secrets).await {
         Ok(screen) => {
             blocking(move || select(&screen, test_log_header(&screen)..screen.len(), lines)).await
         }
@@ -159,18 +164,18 @@ pub(super) async fn excerpt(
 }
 
 /// Both ends of a file, redacted.
-async fn ends(site: &Site, file: &File, secrets: &Secrets) -> Result<Arc<Screen>> {
+async fn ends(visit: &Visit, file: &File, secrets: &Secrets) -> Result<Arc<Screen>> {
     let unreadable = |why: Unreadable| Error::not_found("Not in the cache", why.sentence(file));
     if let Some(text) = &file.contents {
         return Ok(Arc::new(secrets.screen(text.as_bytes())));
     }
     let (instance, digest) = file.blob().ok_or_else(|| unreadable(Unreadable::OnClient))?;
-    let bytes = excerpt::read_ends(&*site.instances.get(&instance).cas, digest).await;
+    let bytes = excerpt::read_ends(&*visit.visitor.stores(&instance)?.cas, digest).await;
     let bytes = bytes.map_err(|error| unreadable(error.into()))?;
     let owned = secrets.clone();
     let parse = blocking(move || owned.screen(&bytes));
     let version = Version { number: secrets.fingerprint(), growing: false };
-    site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
+    visit.site.build_memos.logs.get(&format!("ends {}", file.uri), version, parse).await
 }
 
 /// The number of lines that Bazel puts before the output of a test.
@@ -183,13 +188,13 @@ fn test_log_header(screen: &Screen) -> usize {
 
 /// The cases of an attempt, failures first. They are not redacted. The error is a sentence.
 pub(super) async fn report(
-    site: &Site,
+    visitor: &Visitor,
     attempt: Option<&TestAttempt>,
     limit_bytes: u64,
 ) -> TestReport {
     let Some(file) = attempt.and_then(TestAttempt::xml) else { return TestReport::default() };
     let unread = |why| TestReport { error: Some(why), ..TestReport::default() };
-    let xml = match read(site, file, limit_bytes).await {
+    let xml = match read(visitor, file, limit_bytes).await {
         Ok(xml) => xml,
         Err(error) => return unread(error.sentence(file)),
     };
@@ -205,4 +210,21 @@ pub(super) async fn report(
         report
     });
     parse.await.unwrap_or_else(|error| unread(error.detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_digest::Function;
+
+    use super::*;
+    use crate::access::tests::{CONTENT, visitor_refused_in};
+
+    #[tokio::test]
+    async fn files_of_a_refused_instance_are_not_read() {
+        let visitor = visitor_refused_in("closed");
+        let file = |instance| stored_file("log", instance, &Digest::of(Function::Sha256, CONTENT));
+        assert_eq!(read(&visitor, &file("open"), 100).await.unwrap(), CONTENT);
+        let refused = read(&visitor, &file("closed"), 100).await;
+        assert!(matches!(refused, Err(Unreadable::Fault(bbb_store::Error::Denied(_)))));
+    }
 }

@@ -13,10 +13,10 @@ use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::list::{Paged, Search, Window};
 use super::test_list::attempt_name;
+use crate::access::Visitor;
 use crate::error::{Error, Result};
 use crate::memo::blocking;
 use crate::raw;
-use crate::site::Site;
 use crate::visit::{Answer, Visit};
 
 /// Files with these endings open in the log viewer.
@@ -75,7 +75,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         blocking(move || list(&visit, &build))
     };
     let mut view = View { files: listing.await?? };
-    check_presence(&visit.site, &mut view.files.items).await?;
+    check_presence(&visit.visitor, &mut view.files.items).await?;
     frame::answer(&visit, &build, Tab::Files, &view, |page| {
         let none = frame::no_rows(&visit, &build, "files", "No target of this build has outputs.");
         let on_client = view.files.items.iter().any(|file| file.location == Location::Client);
@@ -93,7 +93,7 @@ pub(super) async fn download(visit: Visit, build: Invocation) -> Answer {
     let file = attachment::requested(&visit, &build).await?;
     let (instance, digest) =
         file.blob().ok_or_else(|| Error::bad_request("The file is on the client."))?;
-    raw::blob(&visit.site.instances.get(&instance), &digest, &file.name).await
+    raw::blob(&visit.visitor.stores(&instance)?, &digest, &file.name).await
 }
 
 fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
@@ -128,14 +128,14 @@ fn list(visit: &Visit, build: &Invocation) -> Result<Paged<ListedFile>> {
 }
 
 /// Removes the links of files that the cluster lacks. Bazel also names blobs it never uploaded.
-pub(super) async fn check_presence(site: &Site, files: &mut [ListedFile]) -> Result<()> {
+pub(super) async fn check_presence(visitor: &Visitor, files: &mut [ListedFile]) -> Result<()> {
     let mut by_instance = BTreeMap::<_, Vec<_>>::new();
     for (instance, digest) in files.iter().filter_map(|file| file.blob.clone()) {
         by_instance.entry(instance).or_default().push(digest);
     }
     let mut missing = HashSet::new();
     for (instance, digests) in by_instance {
-        let digests = site.instances.get(&instance).cas.find_missing(&digests).await?;
+        let digests = visitor.stores(&instance)?.cas.find_missing(&digests).await?;
         missing.extend(digests.into_iter().map(|digest| Some((instance.clone(), digest))));
     }
     for file in files.iter_mut().filter(|file| missing.contains(&file.blob)) {

@@ -1,0 +1,183 @@
+//! Turns the credentials of a request into a `Caller`, and issues the tokens of sessions and share links.
+//!
+//! Client certificates are verified earlier, in the port's TLS handshake. Times are in Unix seconds.
+
+use std::{fmt, sync::Arc};
+
+use http::{HeaderMap, header};
+
+use crate::{
+    caller::{Caller, Credential, Interface, KnownHeader},
+    header::RequiredHeader,
+    rules::AccessRules,
+    token::{Grant, TokenKey},
+};
+
+/// The name of the cookie that holds a session's token.
+pub const SESSION_COOKIE: &str = "bbb_session";
+
+/// Checks credentials. It knows no instance and grants no role.
+#[derive(Debug, Default)]
+pub struct Authenticator {
+    /// Those of writers come first, so a request with several gets the highest role.
+    secrets: Vec<Secret>,
+    protects_pages: bool,
+}
+
+/// A configured header, and the key of the tokens that its value buys.
+struct Secret {
+    id: KnownHeader,
+    header: RequiredHeader,
+    key: TokenKey,
+}
+
+impl Authenticator {
+    /// Accepts the headers of `rules`.
+    pub fn new(rules: &AccessRules) -> Self {
+        let writers = (0..).map(KnownHeader::Writer).zip(&rules.writers);
+        let readers = (0..).map(KnownHeader::Reader).zip(&rules.readers);
+        let secrets = writers.chain(readers).map(|(id, header)| Secret {
+            id,
+            header: header.clone(),
+            key: TokenKey::derive(header.value()),
+        });
+        Self { secrets: secrets.collect(), protects_pages: rules.protects_pages() }
+    }
+
+    /// The name of the header that advice to clients mentions, if any header is configured.
+    pub fn header_name(&self) -> Option<&str> {
+        self.secrets.first().map(|secret| secret.header.name())
+    }
+
+    /// The name of the header whose value the sign-in form asks for. `None` if the pages need no sign-in.
+    pub fn sign_in_header_name(&self) -> Option<&str> {
+        self.page_secrets().first().map(|secret| secret.header.name())
+    }
+
+    /// The sender of a request to the API. Cookies do not count there. Does not allocate.
+    pub fn client(&self, headers: &HeaderMap, certificate_name: Option<Arc<str>>) -> Caller {
+        let credential = sent_header(&self.secrets, headers).unwrap_or(Credential::None);
+        Caller { interface: Interface::Api, credential, certificate_name }
+    }
+
+    /// The sender of a request for a page.
+    pub fn visitor(&self, headers: &HeaderMap, now: u64) -> Caller {
+        let secrets = self.page_secrets();
+        let has_session = |secret: &&Secret| {
+            cookies(headers, SESSION_COOKIE)
+                .any(|token| secret.key.accepts(token, Grant::Session, now))
+        };
+        let session = || secrets.iter().find(has_session).map(|one| Credential::Session(one.id));
+        on_pages(sent_header(secrets, headers).or_else(session).unwrap_or(Credential::None))
+    }
+
+    /// The holder of a share link, if its `token` opens the build with the id `build`.
+    pub fn guest(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
+        let accepts = |secret: &Secret| secret.key.accepts(token, Grant::Build(build), now);
+        self.page_secrets().iter().any(accepts).then(|| on_pages(Credential::ShareLink))
+    }
+
+    /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or as `name: value`.
+    pub fn sign_in(&self, typed: &str, expires: u64) -> Option<String> {
+        let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
+        let typed = [typed, after_name].map(|text| TokenKey::derive(text.trim().as_bytes()));
+        let secret = self.page_secrets().iter().find(|secret| typed.contains(&secret.key))?;
+        Some(secret.key.issue(Grant::Session, expires))
+    }
+
+    /// The token of a share link for `build`, signed with the value that `caller` knows. `None` if it knows none.
+    pub fn share(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
+        let (Credential::Header(id) | Credential::Session(id)) = caller.credential else {
+            return None;
+        };
+        let secret = self.page_secrets().iter().find(|secret| secret.id == id)?;
+        Some(secret.key.issue(Grant::Build(build), expires))
+    }
+
+    fn page_secrets(&self) -> &[Secret] {
+        if self.protects_pages { &self.secrets } else { &[] }
+    }
+}
+
+/// Leaves out the key.
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.header.fmt(f)
+    }
+}
+
+/// The values of the cookies called `name`. One cookie may hold several, separated by dots.
+pub fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let lines = headers.get_all(header::COOKIE).into_iter();
+    let pairs = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
+    let pairs = pairs.filter_map(|pair| str::from_utf8(pair).ok()?.trim().split_once('='));
+    pairs.filter(move |(key, _)| *key == name).flat_map(|(_, values)| values.split('.'))
+}
+
+fn sent_header(secrets: &[Secret], headers: &HeaderMap) -> Option<Credential> {
+    let secret = secrets.iter().find(|secret| secret.header.is_in(headers))?;
+    Some(Credential::Header(secret.id))
+}
+
+fn on_pages(credential: Credential) -> Caller {
+    Caller { interface: Interface::Pages, credential, certificate_name: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(values: &[&str]) -> AccessRules {
+        let writers = values.iter().map(|value| format!("x-key={value}").parse().unwrap());
+        AccessRules { writers: writers.collect(), ..AccessRules::default() }
+    }
+
+    fn accepting(values: &[&str]) -> Authenticator {
+        Authenticator::new(&rules(values))
+    }
+
+    fn session(token: &str) -> HeaderMap {
+        HeaderMap::from_iter([(header::COOKIE, format!("bbb_session={token}").parse().unwrap())])
+    }
+
+    #[test]
+    fn value_may_be_typed_with_its_name_and_spaces() {
+        let signs_in = |typed| accepting(&["a=b"]).sign_in(typed, 1).is_some();
+        assert!([" a=b\n", "x-key=a=b", "X-Key: a=b"].into_iter().all(signs_in));
+        assert!(!["", "b", "x-key="].into_iter().any(signs_in));
+    }
+
+    #[test]
+    fn a_token_ends_with_the_value_that_its_holder_knew() {
+        let both = accepting(&["old", "new"]);
+        let rotated = accepting(&["new"]);
+        for (value, survives) in [("old", false), ("new", true)] {
+            let cookie = session(&both.sign_in(value, 9).unwrap());
+            let caller = both.visitor(&cookie, 1);
+            assert!(matches!(caller.credential, Credential::Session(_)));
+            assert_eq!(rotated.visitor(&cookie, 1).credential != Credential::None, survives);
+            let link = both.share(&caller, "one", 9).unwrap();
+            assert_eq!(rotated.guest(&link, "one", 1).is_some(), survives);
+        }
+    }
+
+    #[test]
+    fn a_session_does_not_open_the_api_and_a_share_link_makes_no_other() {
+        let authenticator = accepting(&["secret"]);
+        let cookie = session(&authenticator.sign_in("secret", 9).unwrap());
+        assert_eq!(authenticator.client(&cookie, None), Caller::ANONYMOUS);
+        let link = authenticator.share(&authenticator.visitor(&cookie, 1), "one", 9).unwrap();
+        assert_eq!(authenticator.guest(&link, "two", 1), None);
+        let guest = authenticator.guest(&link, "one", 1).unwrap();
+        assert_eq!(authenticator.share(&guest, "two", 9), None);
+    }
+
+    #[test]
+    fn open_pages_have_no_sign_in_and_no_tokens() {
+        let open = Authenticator::new(&AccessRules { open_pages: true, ..rules(&["secret"]) });
+        assert_eq!((open.header_name(), open.sign_in_header_name()), (Some("x-key"), None));
+        let headers = HeaderMap::from_iter([("x-key".parse().unwrap(), "secret".parse().unwrap())]);
+        assert_eq!(open.share(&open.visitor(&headers, 1), "one", 9), None);
+        assert_eq!(open.sign_in("secret", 9), None);
+    }
+}

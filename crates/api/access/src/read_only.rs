@@ -1,0 +1,67 @@
+//! The layer through which the `Gate` gives readers their stores: it passes reads on and refuses writes.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bbb_digest::Digest;
+use bbb_store::{
+    ActionCache, ActionResult, Blob, Cas, Error, Result, Source, SourceStream, Stores, Wanted,
+};
+
+/// The same stores, with every write refused. Trees need no layer, because they only read.
+pub(crate) fn read_only(stores: Stores) -> Stores {
+    Stores {
+        cas: Arc::new(ReadOnly(Arc::clone(&stores.cas))),
+        action_cache: Arc::new(ReadOnly(Arc::clone(&stores.action_cache))),
+        ..stores
+    }
+}
+
+#[derive(Debug)]
+struct ReadOnly<S: ?Sized>(Arc<S>);
+
+fn refusal() -> Error {
+    Error::Denied("this client may only read the cache".to_owned())
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Cas for ReadOnly<dyn Cas> {
+    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+        self.0.get(digest, wanted).await
+    }
+
+    async fn put(&self, _: Digest, _: Source) -> Result<()> {
+        Err(refusal())
+    }
+
+    async fn put_verified(&self, _: Digest, _: SourceStream) -> Result<()> {
+        Err(refusal())
+    }
+
+    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+        self.0.find_missing(digests).await
+    }
+
+    fn verifies_reads(&self) -> bool {
+        self.0.verifies_reads()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ActionCache for ReadOnly<dyn ActionCache> {
+    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
+        self.0.get(action).await
+    }
+
+    async fn put(&self, _: Digest, _: ActionResult) -> Result<()> {
+        Err(refusal())
+    }
+}
+
+impl<S: fmt::Display + ?Sized> fmt::Display for ReadOnly<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "read-only {}", self.0)
+    }
+}
