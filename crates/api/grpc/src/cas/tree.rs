@@ -7,16 +7,13 @@ use std::{collections::HashSet, sync::Arc};
 use bbb_access::Caller;
 use bbb_digest::Digest;
 use bbb_reapi::{
-    Directory, Invalid, NodeProperties, proto::reapi::GetTreeRequest, requested_function,
+    Directory, Invalid, ToProto as _, proto::reapi::GetTreeRequest, requested_function,
     required_digest,
 };
 use bbb_store::{CasExt as _, MAX_MESSAGE_BYTES, Stores, Walk};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use prost::{
-    Message as _,
-    encoding::{WireType, encode_key, encode_varint},
-};
+use prost::Message as _;
 use tonic::Status;
 
 use super::page_token::{PageToken, PageTokens};
@@ -24,7 +21,7 @@ use crate::{
     Budget, ServiceContext, caller,
     context::{instance, undecodable},
     status::{IntoStatus as _, internal, not_found},
-    wire::{Message, Request, Response, digest_field, spooled, streaming},
+    wire::{Message, Request, Response, spooled, streaming},
 };
 
 /// The maximum number of directories per page.
@@ -34,6 +31,15 @@ const MAX_PAGE: usize = 1_000;
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 type DirectoryEntry = (Digest, Arc<Directory>);
+
+/// `GetTreeResponse` with encoded directories, because a client must get the bytes that each digest names.
+#[derive(Clone, PartialEq, prost::Message)]
+struct TreePage {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    directories: Vec<Bytes>,
+    #[prost(string, tag = "2")]
+    next_page_token: String,
+}
 
 /// Handles `GetTree`.
 pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
@@ -143,21 +149,21 @@ impl Position {
         let entries = self.walk.directories[start..end].to_vec();
         let memory = self.replies.reserve_reply(page_bytes(&entries)).await?;
         let encoded = bbb_sync::spawn_blocking(move || encode_page(&entries)).await;
-        let (mut page, taken, noncanonical) =
+        let (mut page, noncanonical) =
             encoded.map_err(|error| internal(format!("encoding a tree: {error}")))?;
         for digest in noncanonical {
             let bytes = self.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await;
-            put_bytes(1, &bytes.map_err(|error| error.into_status())?, &mut page);
+            page.directories.push(bytes.map_err(|error| error.into_status())?);
         }
-        self.next = start + taken;
+        self.next = start + page.directories.len();
         self.ended = self.next >= self.walk.directories.len();
         if !self.ended {
-            put_bytes(2, self.tokens.of(self.next).text(self.root).as_bytes(), &mut page);
+            page.next_page_token = self.tokens.of(self.next).text(self.root);
         }
-        page.shrink_to_fit();
-        let page = Bytes::from(page);
-        self.keep(page.clone()).await;
-        Ok(Message::encoded(memory.holding(page)))
+        let encoded = Bytes::from(page.encode_to_vec());
+        drop(page);
+        self.keep(encoded.clone()).await;
+        Ok(Message::encoded(memory.holding(encoded)))
     }
 
     /// Collects the pages, and hands them to the tree cache after the last one.
@@ -180,69 +186,26 @@ fn page_bytes(entries: &[DirectoryEntry]) -> u64 {
     sizes().sum::<u64>().min(MAX_PAGE_BYTES as u64).max(sizes().next().unwrap_or(0))
 }
 
-/// Encodes directories until the page is full. Returns the page, the number of directories
-/// consumed, and the digests of non-canonical ones, whose stored bytes the caller must append.
-fn encode_page(entries: &[DirectoryEntry]) -> (Vec<u8>, usize, Vec<Digest>) {
-    let mut page = Vec::with_capacity(64 << 10);
+/// Encodes directories until the page is full. Also returns the digests of non-canonical ones, whose stored bytes
+/// the caller must add to the page.
+fn encode_page(entries: &[DirectoryEntry]) -> (TreePage, Vec<Digest>) {
+    let mut page = TreePage::default();
     let mut noncanonical = Vec::new();
-    let mut encoded = Vec::new();
-    let mut noncanonical_bytes = 0;
-    for (taken, (digest, directory)) in entries.iter().enumerate() {
-        if page.len() + noncanonical_bytes > 0
-            && page.len() + noncanonical_bytes + digest.size_bytes() as usize > MAX_PAGE_BYTES
-        {
-            return (page, taken, noncanonical);
+    let mut page_bytes = 0;
+    for (digest, directory) in entries {
+        let size_bytes = digest.size_bytes() as usize;
+        if page_bytes > 0 && page_bytes + size_bytes > MAX_PAGE_BYTES {
+            break;
         }
-        encoded.clear();
-        encode(directory, &mut encoded);
+        page_bytes += size_bytes;
+        let encoded = directory.to_proto().encode_to_vec();
         if Digest::of(digest.function(), &encoded) == *digest {
-            put_bytes(1, &encoded, &mut page);
+            // The field's key takes one byte.
+            page_bytes += 1 + prost::length_delimiter_len(size_bytes);
+            page.directories.push(encoded.into());
         } else {
-            noncanonical_bytes += digest.size_bytes() as usize;
             noncanonical.push(*digest);
         }
     }
-    (page, entries.len(), noncanonical)
-}
-
-/// Writes a `Directory` in its canonical form.
-fn encode(directory: &Directory, buffer: &mut Vec<u8>) {
-    let mut node = Vec::with_capacity(256);
-    for file in &directory.files {
-        node.clear();
-        put_bytes(1, file.name.as_str().as_bytes(), &mut node);
-        digest_field(2, &file.digest, &mut node);
-        if file.is_executable {
-            encode_key(4, WireType::Varint, &mut node);
-            encode_varint(1, &mut node);
-        }
-        put_properties(6, file.properties, &mut node);
-        put_bytes(1, &node, buffer);
-    }
-    for below in &directory.directories {
-        node.clear();
-        put_bytes(1, below.name.as_str().as_bytes(), &mut node);
-        digest_field(2, &below.digest, &mut node);
-        put_bytes(2, &node, buffer);
-    }
-    for link in &directory.symlinks {
-        node.clear();
-        put_bytes(1, link.name.as_str().as_bytes(), &mut node);
-        put_bytes(2, link.target.as_bytes(), &mut node);
-        put_properties(4, link.properties, &mut node);
-        put_bytes(3, &node, buffer);
-    }
-    put_properties(5, directory.properties, buffer);
-}
-
-fn put_properties(field: u32, properties: NodeProperties, buffer: &mut Vec<u8>) {
-    if let Some(message) = properties.to_proto() {
-        put_bytes(field, &message.encode_to_vec(), buffer);
-    }
-}
-
-fn put_bytes(field: u32, bytes: &[u8], buffer: &mut Vec<u8>) {
-    encode_key(field, WireType::LengthDelimited, buffer);
-    encode_varint(bytes.len() as u64, buffer);
-    buffer.extend_from_slice(bytes);
+    (page, noncanonical)
 }
