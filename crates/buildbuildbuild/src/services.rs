@@ -85,8 +85,10 @@ impl Dependencies<'_> {
             .with_spools(Arc::clone(self.disk))
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
-        let clients =
-            self.clients(&budgets, gate).with_pages(self.pages(calls.clone())).with_site(site);
+        let clients = self
+            .clients(&budgets, gate)
+            .with_operator_routes(self.operator_routes(calls.clone()))
+            .with_site(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
             .with_open_files(crate::open_files::limit());
@@ -138,7 +140,7 @@ impl Dependencies<'_> {
             .with_assets(self.asset(gate))
     }
 
-    /// The assets, fetched by whichever node owns them.
+    /// The Remote Asset API. Assets are fetched by whichever node owns them.
     fn asset(&self, gate: Gate) -> Asset {
         let asset = Asset::new(gate, self.assets.clone(), self.settings.client_results);
         match self.cluster {
@@ -183,8 +185,8 @@ impl Dependencies<'_> {
         )
     }
 
-    /// The pages of the node.
-    fn pages(&self, calls: CallMetrics) -> Router {
+    /// The HTTP routes for operators and for the subcommands.
+    fn operator_routes(&self, calls: CallMetrics) -> Router {
         let settings = self.settings;
         let state = NodeState {
             offer: self.offer.clone(),

@@ -21,12 +21,12 @@ use tonic::Status;
 use crate::{
     ServiceContext, caller,
     context::{check_parts, instance, undecodable},
-    inline::{Hints, Inlining},
+    inline::{InlineHints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
 };
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ActionCache";
 
 /// The routes of the service. Without `client_results` clients may read results but not write any.
@@ -70,7 +70,7 @@ async fn look_up(
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
     let unknown = || not_found(format!("no cached result for action {action}"));
-    let hints = Hints {
+    let hints = InlineHints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
         files: request.inline_output_files,

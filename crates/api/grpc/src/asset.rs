@@ -57,15 +57,15 @@ pub struct Asset {
     gate: Gate,
     assets: Assets,
     /// Whether clients may push.
-    takes_pushes: bool,
+    accepts_pushes: bool,
     /// `None` if this node performs all fetches itself.
     forwarder: Option<Arc<dyn AssetForwarder>>,
 }
 
 impl Asset {
-    /// The services over `assets`. Clients may push if `takes_pushes`.
-    pub fn new(gate: Gate, assets: Assets, takes_pushes: bool) -> Self {
-        Self { gate, assets, takes_pushes, forwarder: None }
+    /// The services over `assets`. Clients may push if `accepts_pushes`.
+    pub fn new(gate: Gate, assets: Assets, accepts_pushes: bool) -> Self {
+        Self { gate, assets, accepts_pushes, forwarder: None }
     }
 
     /// Forwards fetches that another node owns to that node.
@@ -123,7 +123,7 @@ impl Asset {
     ) -> Result<(), Status> {
         let push = parse::push(kind, &request).map_err(Invalid::into_status)?;
         self.authorize(caller, &push.instance)?;
-        if !self.takes_pushes {
+        if !self.accepts_pushes {
             return Err(permission_denied("clients may not push here (--client_results)"));
         }
         let pushed = self.assets.push(push, SystemTime::now()).await;

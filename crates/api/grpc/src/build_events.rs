@@ -12,7 +12,7 @@ use crate::{
     wire::{self, Message, Request, Response},
 };
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "google.devtools.build.v1.PublishBuildEvent";
 
 /// The most bytes that are parsed without yielding.

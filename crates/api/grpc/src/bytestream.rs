@@ -40,7 +40,7 @@ pub(crate) use compressed::CompressedBlobs;
 pub(crate) use memory::UploadMemory;
 pub use uploads::Uploads;
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "google.bytestream.ByteStream";
 
 /// The routes of the service.
@@ -53,7 +53,7 @@ pub(crate) fn routes(
     let service = Arc::new(ByteStream { context, uploads, compressed, logs });
     let reader = Arc::clone(&service);
     let writer = Arc::clone(&service);
-    let asker = service;
+    let querier = service;
     Router::new()
         .route(
             &format!("/{NAME}/Read"),
@@ -65,7 +65,7 @@ pub(crate) fn routes(
         )
         .route(
             &format!("/{NAME}/QueryWriteStatus"),
-            any(move |request: Request| async move { asker.query(request).await }),
+            any(move |request: Request| async move { querier.query(request).await }),
         )
 }
 

@@ -27,7 +27,7 @@ use crate::{
     wire::{Message, Request},
 };
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.Capabilities";
 
 /// The oldest supported API version. Bazel up to 6 requires exactly this one.

@@ -21,7 +21,7 @@ mod page_token;
 mod splitter;
 mod tree;
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ContentAddressableStorage";
 
 /// How many blobs of one call are read or written at once.
@@ -34,10 +34,10 @@ pub fn routes(context: ServiceContext) -> Router {
     let context = Arc::new(context);
     let splitting = Arc::new(chunks::Splitting::new(Arc::clone(&context)));
     let router = Router::new();
-    let router = method(router, "FindMissingBlobs", &context, find_missing::answer);
-    let router = method(router, "BatchUpdateBlobs", &updating, batch_update::answer);
-    let router = method(router, "BatchReadBlobs", &context, batch_read::answer);
-    let router = method(router, "GetTree", &context, tree::answer);
+    let router = method(router, "FindMissingBlobs", &context, find_missing::handle);
+    let router = method(router, "BatchUpdateBlobs", &updating, batch_update::handle);
+    let router = method(router, "BatchReadBlobs", &context, batch_read::handle);
+    let router = method(router, "GetTree", &context, tree::handle);
     let router = method(router, "SplitBlob", &splitting, chunks::split);
     let router = method(router, "SpliceBlob", &context, chunks::splice);
     let router = method(router, "GetChunkMapping", &splitting, chunks::get_mapping);
@@ -48,11 +48,11 @@ fn method<S: Send + Sync + 'static, F>(
     router: Router,
     name: &str,
     state: &Arc<S>,
-    answer: impl FnOnce(Arc<S>, Request) -> F + Copy + Send + Sync + 'static,
+    handle: impl FnOnce(Arc<S>, Request) -> F + Copy + Send + Sync + 'static,
 ) -> Router
 where
     F: Future<Output = Response> + Send + 'static,
 {
     let state = Arc::clone(state);
-    router.route(&format!("/{NAME}/{name}"), any(move |request| answer(state, request)))
+    router.route(&format!("/{NAME}/{name}"), any(move |request| handle(state, request)))
 }

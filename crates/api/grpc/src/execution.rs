@@ -60,7 +60,7 @@ pub struct ExecutionSettings {
     pub enabled: bool,
 }
 
-/// The service.
+/// The `Execution` service for clients. tonic frames its messages.
 #[derive(Clone, Debug)]
 pub struct Execution {
     gate: Gate,
@@ -155,42 +155,43 @@ fn updates(
     tracked: Option<TrackedExecution>,
 ) -> Operations {
     watch.on_drop(Absence::Left);
-    let begin = Update { watch, inlining, tracked, next: Next::Current };
-    stream::unfold(begin, |mut update| async move {
-        let state = match update.next {
-            Next::Current => Some(update.watch.current()),
-            Next::Changed => update.changed().await,
-            Next::End => return None,
+    let begin = OperationStream { watch, inlining, tracked, next: NextUpdate::Current };
+    stream::unfold(begin, |mut stream_state| async move {
+        let state = match stream_state.next {
+            NextUpdate::Current => Some(stream_state.watch.current()),
+            NextUpdate::Changed => stream_state.changed().await,
+            NextUpdate::End => return None,
         };
         let Some(state) = state else {
-            update.next = Next::End;
+            stream_state.next = NextUpdate::End;
             let gone = "the scheduler is gone or has forgotten the operation: call Execute again";
-            return Some((Err(status::unavailable(gone)), update));
+            return Some((Err(status::unavailable(gone)), stream_state));
         };
-        if let Some(tracked) = &mut update.tracked {
+        if let Some(tracked) = &mut stream_state.tracked {
             tracked.observe(&state);
         }
-        update.next = if state.stage.is_completed() { Next::End } else { Next::Changed };
-        let operation = update.operation(&state).await;
-        Some((Ok(operation), update))
+        stream_state.next =
+            if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };
+        let operation = stream_state.operation(&state).await;
+        Some((Ok(operation), stream_state))
     })
     .boxed()
 }
 
-struct Update {
+struct OperationStream {
     watch: Watch,
     inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
-    next: Next,
+    next: NextUpdate,
 }
 
-enum Next {
+enum NextUpdate {
     Current,
     Changed,
     End,
 }
 
-impl Update {
+impl OperationStream {
     /// The next state, or the current one after [`KEEP_ALIVE`].
     async fn changed(&mut self) -> Option<Arc<OperationState>> {
         match time::timeout(KEEP_ALIVE, self.watch.changed()).await {

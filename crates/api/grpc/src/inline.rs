@@ -20,11 +20,11 @@ use crate::limits::MAX_REPLY_BYTES;
 const MAX_INLINED_BYTES: u64 = 1 << 20;
 
 /// The bytes of a response that are reserved for fields around the result.
-const KEPT_FREE_BYTES: usize = 64 << 10;
+const ENVELOPE_BYTES: usize = 64 << 10;
 
 /// The outputs that a client wants inlined.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Hints {
+pub(crate) struct InlineHints {
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
     /// The files, by their paths in the result.
@@ -43,8 +43,8 @@ pub(crate) struct Inlining {
 
 impl Inlining {
     /// Returns `None` if `hints` requests nothing.
-    pub(crate) fn new(cas: &Arc<dyn Cas>, function: Function, hints: Hints) -> Option<Self> {
-        let Hints { stdout, stderr, files } = hints;
+    pub(crate) fn new(cas: &Arc<dyn Cas>, function: Function, hints: InlineHints) -> Option<Self> {
+        let InlineHints { stdout, stderr, files } = hints;
         (stdout || stderr || !files.is_empty()).then(|| {
             let files = files.into_iter().collect();
             Self { cas: Arc::clone(cas), function, stdout, stderr, files }
@@ -70,9 +70,9 @@ impl Inlining {
         sizes.filter(|size| *size <= MAX_INLINED_BYTES).sum::<u64>().min(MAX_REPLY_BYTES as u64)
     }
 
-    /// Inlines into a result: stdout first, then stderr, then files in their order, as far as there is room.
+    /// Inlines into a result: stdout first, then stderr, then files in their order, while they fit into a reply.
     pub(crate) async fn fill(&self, result: &mut ActionResult) {
-        let free = MAX_REPLY_BYTES.saturating_sub(KEPT_FREE_BYTES + result.encoded_len());
+        let free = MAX_REPLY_BYTES.saturating_sub(ENVELOPE_BYTES + result.encoded_len());
         let mut free = free as u64;
         if self.stdout {
             self.read(result.stdout_digest.as_ref(), &mut result.stdout_raw, &mut free).await;

@@ -15,6 +15,7 @@
 
 pub mod action_cache;
 pub mod asset;
+mod budget;
 pub mod build_events;
 pub mod bytestream;
 mod caller;
@@ -26,6 +27,7 @@ pub mod execution;
 mod inline;
 pub mod limits;
 pub mod logstream;
+mod memory;
 mod methods;
 pub mod operations;
 pub mod reflection;
@@ -36,7 +38,8 @@ mod spool;
 pub mod status;
 pub mod wire;
 
+pub use budget::{Budget, Reservation};
 pub use context::ServiceContext;
-pub use limits::{Budget, Reservation};
-pub use services::{Budgets, Services};
+pub use memory::Budgets;
+pub use services::Services;
 pub use settings::Settings;

@@ -47,7 +47,7 @@ const MAX_PAGE_BYTES: usize = 2 << 20;
 /// The longest wait of `WaitOperation`. Its specification allows returning early.
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
-/// The service.
+/// The `Operations` service for clients. tonic frames its messages.
 #[derive(Clone, Debug)]
 pub struct Operations {
     gate: Gate,

@@ -1,7 +1,7 @@
 //! Assembles gRPC services and HTTP pages into routers, which the node passes to a port.
 //!
 //! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
-//! Neither can reach the other's services. All routers of a process share one [`Budgets`].
+//! Neither can reach the other's services.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -14,7 +14,6 @@ use axum::{
 };
 use bbb_access::{Caller, Gate};
 use bbb_build_events::Ingest;
-use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
 use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
@@ -26,76 +25,20 @@ use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
 use crate::{
-    Budget, ServiceContext, Settings, action_cache,
+    Budget, Budgets, ServiceContext, Settings, action_cache,
     asset::Asset,
     build_events,
-    bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
+    bytestream::{self, Uploads},
     capabilities, cas,
     early_refusal::EarlyRefusal,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    methods, reflection, request_metadata,
-    spool::SpoolSpace,
-    status,
+    methods, reflection, request_metadata, status,
     wire::{Wire, counted, inflated, refuse},
 };
 
 /// The interval at which expired uploads are dropped.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
-
-/// The memory budgets that all services of a process share.
-#[derive(Clone, Debug)]
-pub struct Budgets {
-    requests: Budget,
-    /// Separate from `requests`, so that slow readers cannot block new requests, and because a call
-    /// holds request memory while it waits for reply memory.
-    replies: Budget,
-    uploads: UploadMemory,
-    /// Requests compressed with gzip, until they are inflated.
-    gzip: Budget,
-    compressed: CompressedBlobs,
-}
-
-/// Replies get one part in this many of the request memory.
-const REPLIES_PART: u64 = 4;
-
-/// Compressed requests get this fraction of the memory of requests.
-const GZIP_PART: u64 = 8;
-
-impl Budgets {
-    /// `request_bytes` covers requests and their replies. `upload_bytes` covers the memory that
-    /// unfinished uploads hold while they wait for their next message.
-    pub fn new(request_bytes: u64, upload_bytes: u64) -> Self {
-        let reply_bytes = request_bytes / REPLIES_PART;
-        let gzip_bytes = request_bytes / GZIP_PART;
-        Self {
-            requests: Budget::new(request_bytes - reply_bytes - gzip_bytes),
-            replies: Budget::new(reply_bytes),
-            uploads: UploadMemory::new(upload_bytes),
-            gzip: Budget::new(gzip_bytes),
-            compressed: CompressedBlobs::new(0),
-        }
-    }
-
-    /// Keeps the data of slow clients in scratch files of `disk`. Without them it holds memory, and
-    /// other calls may have to wait.
-    #[must_use]
-    pub fn with_spools(self, disk: Arc<Disk>) -> Self {
-        let spools = SpoolSpace::new(disk);
-        Self {
-            requests: self.requests.with_spools(&spools),
-            replies: self.replies.with_spools(&spools),
-            gzip: self.gzip.with_spools(&spools),
-            ..self
-        }
-    }
-
-    /// Keeps up to `bytes` of blobs that were compressed for a reader, for the next one.
-    #[must_use]
-    pub fn with_compressed_blobs(self, bytes: u64) -> Self {
-        Self { compressed: CompressedBlobs::new(bytes), ..self }
-    }
-}
 
 /// The services and pages for one kind of caller.
 pub struct Services {
@@ -144,8 +87,8 @@ impl Services {
         gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let served =
-            Self::over_blobs(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
+        let services =
+            Self::blob_services(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
         let context = |max_message_bytes| ServiceContext {
             wire: Wire::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
@@ -153,20 +96,20 @@ impl Services {
             max_blob_bytes: settings.max_blob_bytes,
             tracker: settings.tracker.clone(),
         };
-        let router = (served.router)
+        let router = (services.router)
             .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
             .merge(action_cache::routes(context(MAX_MESSAGE_BYTES), settings.client_results));
         let (reporter, health_service) = tonic_health::server::health_reporter();
-        let services = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
+        let names = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
         Self {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
             callers: Callers::Clients(gate),
-            uploads: served.uploads,
-            health: served.health,
-            grpc_health: Some(GrpcHealth::new(reporter, services)),
+            uploads: services.uploads,
+            health: services.health,
+            grpc_health: Some(GrpcHealth::new(reporter, names)),
         }
         .with_reflection()
         .with_service(health_service)
@@ -197,23 +140,23 @@ impl Services {
         gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let mut served =
-            Self::over_blobs(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
+        let mut services =
+            Self::blob_services(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
         let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
         let context =
             ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
-        served.router = served.router.merge(action_cache::routes(context, true));
-        served
+        services.router = services.router.merge(action_cache::routes(context, true));
+        services
     }
 
     /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
     /// its local cache.
     pub fn for_nodes_local(max_blob_bytes: u64, budgets: &Budgets, gate: Gate) -> Self {
-        Self::over_blobs(max_blob_bytes, budgets, &gate, None, &Tracker::default())
+        Self::blob_services(max_blob_bytes, budgets, &gate, None, &Tracker::default())
     }
 
-    fn over_blobs(
+    fn blob_services(
         max_blob_bytes: u64,
         budgets: &Budgets,
         gate: &Gate,
@@ -294,21 +237,21 @@ impl Services {
         Self { health, ..self }
     }
 
-    /// Adds HTTP pages.
+    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls.
     #[must_use]
-    pub fn with_pages(mut self, pages: Router) -> Self {
-        self.router = self.router.merge(pages);
+    pub fn with_operator_routes(mut self, routes: Router) -> Self {
+        self.router = self.router.merge(routes);
         self
     }
 
-    /// Lets `site` answer every other HTTP request. The early refusal does not apply to it,
+    /// Lets `site`, the pages for browsers, answer every other HTTP request. The early refusal does not apply to it,
     /// because browsers cannot send a header: `site` must authenticate its callers itself.
     #[must_use]
     pub fn with_site(self, site: Option<Router>) -> Self {
         Self { site, ..self }
     }
 
-    /// The router of a port that serves nothing but `site`.
+    /// The services of a port that serves nothing but `site`.
     pub fn only_site(site: Router) -> Self {
         Self {
             router: Router::new(),
@@ -331,8 +274,8 @@ impl Services {
         self
     }
 
-    /// Builds the final router, for a port, a test or a custom listener. Adds `/healthz` for
-    /// clients.
+    /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a port starts the
+    /// services instead.
     pub fn into_router(self, stop: Stop) -> Router {
         let health = self.health;
         let page = async move |uri: Uri| health.page(&uri, stop.is_requested());

@@ -34,10 +34,10 @@ const STEP_BYTES: u64 = 64 << 10;
 
 /// The space that all spools of a node share. The default has none, so every append fails.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SpoolSpace(Option<Arc<Shared>>);
+pub(crate) struct SpoolSpace(Option<Arc<SpoolDisk>>);
 
 #[derive(Debug)]
-struct Shared {
+struct SpoolDisk {
     disk: Arc<Disk>,
     quota: bbb_sync::Budget,
 }
@@ -70,7 +70,7 @@ impl SpoolSpace {
     /// Space in the scratch folder of `disk`.
     pub(crate) fn new(disk: Arc<Disk>) -> Self {
         let quota = bbb_sync::Budget::new(disk.external_entries().limit_bytes() / STORE_PART);
-        Self(Some(Arc::new(Shared { disk, quota })))
+        Self(Some(Arc::new(SpoolDisk { disk, quota })))
     }
 
     /// Whether appends can succeed at all.
@@ -95,13 +95,13 @@ impl Spool {
     /// # Errors
     /// If there is no space, or the disk fails. Earlier bytes stay readable.
     pub(crate) async fn append(&mut self, pieces: Vec<Bytes>) -> io::Result<()> {
-        let shared = self.space.0.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        let spool_disk = self.space.0.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         let end = self.len_bytes + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
         if end == self.len_bytes {
             return Ok(());
         }
-        let file = Arc::clone(self.file.get_or_insert_with(|| SpoolFile::new(shared)));
-        file.charge_up_to(end, shared).await?;
+        let file = Arc::clone(self.file.get_or_insert_with(|| SpoolFile::new(spool_disk)));
+        file.charge_up_to(end, spool_disk).await?;
         let offset = self.len_bytes;
         let mut checksum = Crc::new();
         if let Some(earlier) = &self.checksum {
@@ -143,25 +143,25 @@ impl Spool {
 }
 
 impl SpoolFile {
-    fn new(shared: &Shared) -> Arc<Self> {
+    fn new(spool_disk: &SpoolDisk) -> Arc<Self> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let name = format!("spool-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let path = shared.disk.scratch().join(name);
+        let path = spool_disk.disk.scratch().join(name);
         Arc::new(Self { path, created: Instant::now(), charge: Mutex::default() })
     }
 
-    async fn charge_up_to(&self, len_bytes: u64, shared: &Shared) -> io::Result<()> {
+    async fn charge_up_to(&self, len_bytes: u64, spool_disk: &SpoolDisk) -> io::Result<()> {
         let charged = lock(&self.charge).store.as_ref().map_or(0, bbb_disk::Reservation::bytes);
         let more = len_bytes.next_multiple_of(STEP_BYTES).saturating_sub(charged);
         if more == 0 {
             return Ok(());
         }
         let is_young = self.created.elapsed() < YOUNG_FOR;
-        let left_free = if is_young { 0 } else { shared.quota.total_bytes() / YOUNG_PART };
-        let fits = shared.quota.free_bytes() >= more + left_free;
-        let quota = fits.then(|| shared.quota.try_reserve(more)).flatten();
+        let left_free = if is_young { 0 } else { spool_disk.quota.total_bytes() / YOUNG_PART };
+        let fits = spool_disk.quota.free_bytes() >= more + left_free;
+        let quota = fits.then(|| spool_disk.quota.try_reserve(more)).flatten();
         let quota = quota.ok_or(io::ErrorKind::QuotaExceeded)?;
-        let mut store = shared.disk.reserve(more).await.map_err(io::Error::other)?;
+        let mut store = spool_disk.disk.reserve(more).await.map_err(io::Error::other)?;
         let mut charge = lock(&self.charge);
         charge.quota.merge(quota);
         if let Some(earlier) = charge.store.take() {
@@ -250,8 +250,8 @@ mod tests {
         new.append(mebibyte()).await.unwrap();
         assert!(new.append(vec!["x".into()]).await.is_err(), "half of the store is taken");
         drop((old, new));
-        let shared = space.0.unwrap();
-        drop(shared.quota.reserve(u64::MAX).await);
-        assert_eq!(fs::read_dir(shared.disk.scratch()).unwrap().count(), 0);
+        let spool_disk = space.0.unwrap();
+        drop(spool_disk.quota.reserve(u64::MAX).await);
+        assert_eq!(fs::read_dir(spool_disk.disk.scratch()).unwrap().count(), 0);
     }
 }

@@ -10,9 +10,11 @@
 mod body;
 mod call;
 mod counted;
+mod digests;
 mod fields;
 mod frames;
 mod gzip;
+mod message;
 mod reply;
 mod requests;
 mod rope;
@@ -20,10 +22,12 @@ mod spooled;
 
 pub use call::{Request, Wire};
 pub(crate) use counted::counted;
+pub use digests::{digest_field, digest_len};
 pub use fields::{Fields, Value, WireError};
 pub use frames::{FrameError, Frames};
 pub use gzip::inflated;
-pub use reply::{Message, Response, digest_field, digest_len, refuse, streaming, unary};
+pub use message::Message;
+pub use reply::{Response, refuse, streaming, unary};
 pub use requests::Requests;
 pub use rope::Rope;
 pub(crate) use spooled::spooled;

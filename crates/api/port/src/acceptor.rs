@@ -21,11 +21,11 @@ use crate::{
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
     status::{self, is_grpc},
-    windows::{MIN_WINDOW_BYTES, Side, Window, Windows},
+    windows::{MIN_WINDOW_BYTES, Remote, Window, Windows},
 };
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after `accept` has failed.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many connections without a slot get an error response at once, and for how long. Further ones are just closed.
 const MAX_REFUSING: usize = 64;
-const REFUSING_FOR: Duration = Duration::from_secs(2);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The accept loop of a port and the state that its connections share.
 pub(crate) struct Acceptor {
@@ -112,15 +112,15 @@ impl Acceptor {
 
     /// Identifies a connection and gets it a slot. Returns `None` if the connection is to be closed.
     async fn admit(&self, stream: TcpStream, from: SocketAddr) -> Option<(Identified, Window)> {
-        let Ok(arrival) = timeout(ARRIVAL_TIMEOUT, self.routers.identify(stream)).await else {
+        let Ok(identified) = timeout(IDENTIFY_TIMEOUT, self.routers.identify(stream)).await else {
             tracing::debug!(%from, "Closing a connection that did not identify its protocol in time");
             return None;
         };
-        let identified = arrival.inspect_err(|refused| self.log.refused(from, refused)).ok()?;
+        let identified = identified.inspect_err(|refused| self.log.refused(from, refused)).ok()?;
         if identified.is_plain() && self.routers.requires_tls() {
             self.log.plain(from);
         }
-        if let Some(window) = self.window(identified.side).await {
+        if let Some(window) = self.window(identified.remote).await {
             return Some((identified, window));
         }
         let limit = self.windows.client_limit();
@@ -128,13 +128,13 @@ impl Acceptor {
         let _permit = self.refusing.try_acquire().ok()?;
         let routes = identified.routes.answered_by(refusing_router(limit));
         let refused = Identified { routes, ..identified };
-        let _ = timeout(REFUSING_FOR, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
+        let _ = timeout(REFUSAL_TIMEOUT, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
         None
     }
 
     /// Waits for a slot, asking idle connections to close meanwhile.
-    async fn window(&self, side: Side) -> Option<Window> {
-        if let Some(window) = self.windows.try_open(side) {
+    async fn window(&self, remote: Remote) -> Option<Window> {
+        if let Some(window) = self.windows.try_open(remote) {
             return Some(window);
         }
         let evicting = async {
@@ -145,13 +145,13 @@ impl Acceptor {
         };
         tokio::select! {
             biased;
-            window = self.windows.open(side) => window,
+            window = self.windows.open(remote) => window,
             _ = timeout(SLOT_TIMEOUT, evicting) => None,
         }
     }
 
     async fn serve(&self, identified: Identified, from: SocketAddr, window_bytes: u32) {
-        let is_client = identified.side == Side::Clients;
+        let is_client = identified.remote == Remote::Client;
         let connection = Connection {
             version: identified.version,
             from,

@@ -85,13 +85,13 @@ impl OpenCall {
 
     /// Keeps the call open for as long as the body of `response` is being sent.
     pub(crate) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
-        self.see(response.headers());
+        self.note_status(response.headers());
         response.map(|body| TrackedBody { body, call: self })
     }
 
-    fn see(&mut self, headers: &HeaderMap) {
+    fn note_status(&mut self, headers: &HeaderMap) {
         if let Some(measurement) = &mut self.measurement {
-            measurement.see(headers);
+            measurement.note_status(headers);
         }
     }
 }
@@ -128,7 +128,7 @@ impl http_body::Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             if let Some(trailers) = frame.iter().flatten().find_map(Frame::trailers_ref) {
-                self.call.see(trailers);
+                self.call.note_status(trailers);
             }
             return Poll::Ready(frame);
         }
@@ -138,7 +138,7 @@ impl http_body::Body for TrackedBody {
         self.body = Body::empty();
         let mut trailers = HeaderMap::new();
         let written = status.add_header(&mut trailers).map_err(axum::Error::new);
-        self.call.see(&trailers);
+        self.call.note_status(&trailers);
         Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))))
     }
 

@@ -39,7 +39,7 @@ pub(crate) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<
 
 impl<I: AsyncWrite + Unpin> Flusher<I> {
     /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While
-    /// `expects_more` holds, tasks that are ready to run get one turn to add to the write.
+    /// `expects_more` holds, tasks that are ready to run may run once to add to the write.
     ///
     /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does not accept at once is lost.
     pub(crate) async fn run<T>(
@@ -56,8 +56,8 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
                 let _best_effort = buffered.poll_flush(context);
                 return Poll::Ready(Ok(ended));
             }
-            let is_little = (1..MAX_COPIED_BYTES).contains(&buffered.unsent.len());
-            if is_little && !has_yielded && expects_more() {
+            let is_small = (1..MAX_COPIED_BYTES).contains(&buffered.unsent.len());
+            if is_small && !has_yielded && expects_more() {
                 has_yielded = true;
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -194,8 +194,8 @@ mod tests {
     /// Paused time advances only while no task is ready, so the timeout shows that the task sleeps.
     #[tokio::test(start_paused = true)]
     async fn a_full_socket_does_not_keep_the_task_busy() {
-        let (near, _far) = duplex(4);
-        let (mut io, flusher) = coalesce(near, 1 << 10);
+        let (server_io, _client_io) = duplex(4);
+        let (mut io, flusher) = coalesce(server_io, 1 << 10);
         io.write_all(b"more than fits").await.unwrap();
         let running = flusher.run(pending::<()>(), || true);
         assert!(timeout(Duration::from_secs(1), running).await.is_err());
@@ -218,8 +218,8 @@ mod tests {
             socket_bytes in 1_000..100_000_usize,
             expects_more: bool,
         ) {
-            let (near, mut far) = duplex(socket_bytes);
-            let (mut io, flusher) = coalesce(near, limit_bytes);
+            let (server_io, mut client_io) = duplex(socket_bytes);
+            let (mut io, flusher) = coalesce(server_io, limit_bytes);
             let piece = |len: &usize| vec![*len as u8; *len];
             let connection = async {
                 for round in &rounds {
@@ -233,9 +233,9 @@ mod tests {
                 for round in &rounds {
                     let expected: Vec<u8> = round.iter().flat_map(piece).collect();
                     let mut found = vec![0; expected.len()];
-                    far.read_exact(&mut found).await.unwrap();
+                    client_io.read_exact(&mut found).await.unwrap();
                     assert!(found == expected);
-                    far.write_u8(0).await.unwrap();
+                    client_io.write_u8(0).await.unwrap();
                 }
             };
             let both = async { tokio::join!(flusher.run(connection, || expects_more), client).0 };

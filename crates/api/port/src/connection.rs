@@ -59,14 +59,14 @@ const FLUSH_GRACE: Duration = Duration::from_secs(2);
 
 /// The version of HTTP that a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Version {
+pub(crate) enum HttpVersion {
     Http1,
     Http2,
 }
 
 /// The parameters of one connection.
 pub(crate) struct Connection<'a> {
-    pub(crate) version: Version,
+    pub(crate) version: HttpVersion,
     pub(crate) from: SocketAddr,
     pub(crate) certificate_name: Option<CertificateName>,
     /// `None` for other nodes.
@@ -179,7 +179,7 @@ fn log_end(from: SocketAddr, ended: io::Result<Result<(), BoxError>>) {
 }
 
 fn builder(
-    version: Version,
+    version: HttpVersion,
     window_bytes: u32,
     executor: CallExecutor,
 ) -> auto::Builder<CallExecutor> {
@@ -200,7 +200,7 @@ fn builder(
         .keep_alive_timeout(KEEP_ALIVE);
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     match version {
-        Version::Http1 => builder.http1_only(),
-        Version::Http2 => builder.http2_only(),
+        HttpVersion::Http1 => builder.http1_only(),
+        HttpVersion::Http2 => builder.http2_only(),
     }
 }

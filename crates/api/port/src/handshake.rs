@@ -19,11 +19,11 @@ use tokio_rustls::{
 use crate::{
     application::Routes,
     client::CertificateName,
-    connection::Version,
-    sniff::{Opening, Rewound, opening},
+    connection::HttpVersion,
+    sniff::{Protocol, Rewound, detect_protocol},
     status::{self, is_grpc},
     tls::{ClientTls, common_name},
-    windows::Side,
+    windows::Remote,
 };
 
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
@@ -42,8 +42,8 @@ pub(crate) struct Routers {
 
 /// An identified connection.
 pub(crate) struct Identified {
-    pub(crate) side: Side,
-    pub(crate) version: Version,
+    pub(crate) remote: Remote,
+    pub(crate) version: HttpVersion,
     pub(crate) routes: Routes,
     pub(crate) certificate_name: Option<CertificateName>,
     pub(crate) io: Io,
@@ -115,15 +115,15 @@ impl Routers {
     pub(crate) async fn identify(&self, stream: TcpStream) -> Result<Identified, Refused> {
         // Nagle's algorithm would delay small responses.
         stream.set_nodelay(true).map_err(Refused::Broken)?;
-        let (opening, stream) = opening(stream).await.map_err(Refused::Broken)?;
-        let version = match opening {
-            Opening::Tls => return self.identify_tls(stream).await,
-            Opening::Http1 => Version::Http1,
-            Opening::Http2 => Version::Http2,
+        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        let version = match protocol {
+            Protocol::Tls => return self.identify_tls(stream).await,
+            Protocol::Http1 => HttpVersion::Http1,
+            Protocol::Http2 => HttpVersion::Http2,
         };
         let routes = self.plain.clone();
         Ok(Identified {
-            side: Side::Clients,
+            remote: Remote::Client,
             version,
             routes,
             certificate_name: None,
@@ -140,11 +140,11 @@ impl Routers {
             tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
         };
         type Failed = fn(io::Error) -> Refused;
-        let (side, routes, tls, failed): (_, _, _, Failed) =
+        let (remote, routes, tls, failed): (_, _, _, Failed) =
             match (self.nodes.as_ref().filter(of_nodes), &self.clients) {
-                (Some((routes, tls)), _) => (Side::Nodes, routes, Arc::clone(tls), Refused::Node),
+                (Some((routes, tls)), _) => (Remote::Node, routes, Arc::clone(tls), Refused::Node),
                 (None, Some((routes, tls))) => {
-                    (Side::Clients, routes, tls.config(), Refused::Client)
+                    (Remote::Client, routes, tls.config(), Refused::Client)
                 }
                 (None, None) => {
                     // Best effort: the client may be gone.
@@ -157,13 +157,13 @@ impl Routers {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let name = certificate.and_then(|certificate| common_name(certificate));
         let certificate_name = name.map(CertificateName);
-        let (opening, stream) = opening(stream).await.map_err(Refused::Broken)?;
-        let version = match opening {
-            Opening::Http2 => Version::Http2,
-            Opening::Http1 | Opening::Tls => Version::Http1,
+        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        let version = match protocol {
+            Protocol::Http2 => HttpVersion::Http2,
+            Protocol::Http1 | Protocol::Tls => HttpVersion::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(Identified { side, version, routes: routes.clone(), certificate_name, io })
+        Ok(Identified { remote, version, routes: routes.clone(), certificate_name, io })
     }
 }
 

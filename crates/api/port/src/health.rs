@@ -78,7 +78,7 @@ impl fmt::Display for HealthState {
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     state: watch::Sender<HealthState>,
-    asked: Arc<Mutex<Option<Instant>>>,
+    last_asked: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Health {
@@ -89,13 +89,13 @@ impl Health {
 
     /// The current state, for an answer to an operator or a probe.
     pub fn ask(&self) -> HealthState {
-        *lock(&self.asked) = Some(Instant::now());
+        *lock(&self.last_asked) = Some(Instant::now());
         self.state()
     }
 
     /// When [`Health::ask`] was last called. Checks that cost money can pause while nobody asks.
     pub fn last_asked(&self) -> Option<Instant> {
-        *lock(&self.asked)
+        *lock(&self.last_asked)
     }
 
     /// Changes the state, unless the node is already stopping.

@@ -65,7 +65,7 @@ pub(crate) struct Measurement {
 
 impl Measurement {
     /// Notes the status in the response's headers or trailers, if they have one.
-    pub(crate) fn see(&mut self, headers: &HeaderMap) {
+    pub(crate) fn note_status(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get("grpc-status") {
             self.code = Code::from_bytes(status.as_bytes());
         }

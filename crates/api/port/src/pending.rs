@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 
 /// The senders of all pending connections, oldest first. Dropping a sender evicts its connection.
 #[derive(Clone, Debug, Default)]
-struct Table(Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>);
+struct EvictionSenders(Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>);
 
-impl Table {
+impl EvictionSenders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -25,24 +25,24 @@ impl Table {
 pub(crate) struct PendingConnections {
     limit: usize,
     last_id: u64,
-    table: Table,
+    senders: EvictionSenders,
 }
 
 impl PendingConnections {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, last_id: 0, table: Table::default() }
+        Self { limit, last_id: 0, senders: EvictionSenders::default() }
     }
 
     /// Adds a connection, evicting the oldest one at the limit.
     pub(crate) fn add(&mut self) -> PendingConnection {
         self.last_id += 1;
         let (sender, evicted) = oneshot::channel();
-        let mut table = self.table.lock();
-        if table.len() >= self.limit {
-            table.pop_first();
+        let mut senders = self.senders.lock();
+        if senders.len() >= self.limit {
+            senders.pop_first();
         }
-        table.insert(self.last_id, sender);
-        PendingConnection { id: self.last_id, evicted, table: self.table.clone() }
+        senders.insert(self.last_id, sender);
+        PendingConnection { id: self.last_id, evicted, senders: self.senders.clone() }
     }
 }
 
@@ -51,7 +51,7 @@ impl PendingConnections {
 pub(crate) struct PendingConnection {
     id: u64,
     evicted: oneshot::Receiver<()>,
-    table: Table,
+    senders: EvictionSenders,
 }
 
 impl PendingConnection {
@@ -67,7 +67,7 @@ impl PendingConnection {
 
 impl Drop for PendingConnection {
     fn drop(&mut self) {
-        self.table.lock().remove(&self.id);
+        self.senders.lock().remove(&self.id);
     }
 }
 

@@ -101,7 +101,7 @@ impl Port {
         if let Some(tls) = self.client_tls.clone() {
             let stop = tasks.stop();
             tasks.spawn("certificates", async move {
-                stop.until_requested(tls.keep_current()).await;
+                stop.until_requested(tls.reload_periodically()).await;
             });
         }
         let health = self.health();

@@ -17,7 +17,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The protocol that a connection starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub(crate) enum Protocol {
     /// A TLS handshake begins.
     Tls,
     /// The complete HTTP/2 preface was received.
@@ -30,25 +30,25 @@ pub(crate) enum Opening {
 ///
 /// # Errors
 /// If the connection fails or ends first.
-pub(crate) async fn opening<I>(mut io: I) -> io::Result<(Opening, Rewound<I>)>
+pub(crate) async fn detect_protocol<I>(mut io: I) -> io::Result<(Protocol, Rewound<I>)>
 where
     I: AsyncRead + Unpin,
 {
     let mut head = [0; PREFACE.len()];
     let mut read = 0;
-    let opening = loop {
+    let protocol = loop {
         match io.read(&mut head[read..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             len => read += len,
         }
         match &head[..read] {
-            [TLS_HANDSHAKE, ..] => break Opening::Tls,
-            all if all == PREFACE => break Opening::Http2,
+            [TLS_HANDSHAKE, ..] => break Protocol::Tls,
+            all if all == PREFACE => break Protocol::Http2,
             part if PREFACE.starts_with(part) => {}
-            _ => break Opening::Http1,
+            _ => break Protocol::Http1,
         }
     };
-    Ok((opening, Rewound { head, next: 0, end: read, io }))
+    Ok((protocol, Rewound { head, next: 0, end: read, io }))
 }
 
 /// A connection whose first bytes are read again.
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     /// Sends `pieces`, and returns the detected protocol and all bytes read afterwards.
-    async fn detect(pieces: &[&[u8]]) -> io::Result<(Opening, Vec<u8>)> {
+    async fn detect(pieces: &[&[u8]]) -> io::Result<(Protocol, Vec<u8>)> {
         let (mut client, server) = tokio::io::duplex(64);
         let write = async {
             for piece in pieces {
@@ -124,10 +124,10 @@ mod tests {
             drop(client);
         };
         let read = async {
-            let (opening, mut io) = opening(server).await?;
+            let (protocol, mut io) = detect_protocol(server).await?;
             let mut all = Vec::new();
             io.read_to_end(&mut all).await?;
-            Ok((opening, all))
+            Ok((protocol, all))
         };
         tokio::join!(write, read).1
     }
@@ -135,12 +135,12 @@ mod tests {
     #[tokio::test]
     async fn detects_the_protocol_from_the_first_bytes() {
         for (bytes, expected) in [
-            (b"\x16\x03\x01".as_slice(), Opening::Tls),
-            (PREFACE, Opening::Http2),
-            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nmore", Opening::Http2),
-            (b"PUT / HTTP/1.1\r\n", Opening::Http1),
-            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r!", Opening::Http1),
-            (b"\0", Opening::Http1),
+            (b"\x16\x03\x01".as_slice(), Protocol::Tls),
+            (PREFACE, Protocol::Http2),
+            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nmore", Protocol::Http2),
+            (b"PUT / HTTP/1.1\r\n", Protocol::Http1),
+            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r!", Protocol::Http1),
+            (b"\0", Protocol::Http1),
         ] {
             assert_eq!(detect(&[bytes]).await.unwrap(), (expected, bytes.to_vec()));
             let (a, b) = bytes.split_at(bytes.len() / 2);

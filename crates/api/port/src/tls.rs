@@ -98,17 +98,17 @@ pub struct ClientTls {
     /// The interval at which the files are reloaded.
     pub check_every: Duration,
     files: TlsFiles,
-    current: RwLock<Current>,
+    current: RwLock<LoadedTls>,
 }
 
-struct Current {
-    texts: Texts,
+struct LoadedTls {
+    texts: PemTexts,
     config: Arc<ServerConfig>,
 }
 
 /// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
-struct Texts {
+struct PemTexts {
     cert: Vec<u8>,
     key: Vec<u8>,
     client_ca: Option<Vec<u8>>,
@@ -125,7 +125,7 @@ impl ClientTls {
         Ok(Self {
             check_every: CHECK_EVERY,
             files,
-            current: RwLock::new(Current { texts, config }),
+            current: RwLock::new(LoadedTls { texts, config }),
         })
     }
 
@@ -141,27 +141,27 @@ impl ClientTls {
     }
 
     /// Reloads the files periodically. Never returns.
-    pub(crate) async fn keep_current(self: Arc<Self>) {
-        let mut complaint = String::new();
+    pub(crate) async fn reload_periodically(self: Arc<Self>) {
+        let mut last_error = String::new();
         loop {
             sleep(self.check_every).await;
             let tls = Arc::clone(&self);
-            let checked = bbb_sync::spawn_blocking(move || tls.check(SystemTime::now())).await;
-            let Ok(checked) = checked else { continue };
-            match checked {
-                Ok(Checked::Same) => complaint.clear(),
-                Ok(Checked::Renewed) => {
-                    complaint.clear();
+            let reloaded = bbb_sync::spawn_blocking(move || tls.reload(SystemTime::now())).await;
+            let Ok(reloaded) = reloaded else { continue };
+            match reloaded {
+                Ok(Reload::Unchanged) => last_error.clear(),
+                Ok(Reload::Renewed) => {
+                    last_error.clear();
                     tracing::info!(cert = %self.files.cert.display(), "Loaded the renewed TLS certificate");
                 }
                 Err(error) => {
                     let error = with_causes(&error);
-                    if error != complaint {
+                    if error != last_error {
                         tracing::warn!(
                             error,
                             "Failed to reload the TLS files; keeping the old certificate"
                         );
-                        complaint = error;
+                        last_error = error;
                     }
                 }
             }
@@ -169,22 +169,22 @@ impl ClientTls {
     }
 
     /// Applies the files if they have changed and are valid at `now`.
-    fn check(&self, now: SystemTime) -> Result<Checked, TlsError> {
+    fn reload(&self, now: SystemTime) -> Result<Reload, TlsError> {
         let texts = self.files.read()?;
         let config = Arc::new(self.files.config(&texts, now)?);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         if current.texts == texts {
-            return Ok(Checked::Same);
+            return Ok(Reload::Unchanged);
         }
-        *current = Current { texts, config };
-        Ok(Checked::Renewed)
+        *current = LoadedTls { texts, config };
+        Ok(Reload::Renewed)
     }
 }
 
 /// The result of a reload.
 #[derive(Debug, PartialEq, Eq)]
-enum Checked {
-    Same,
+enum Reload {
+    Unchanged,
     Renewed,
 }
 
@@ -207,15 +207,15 @@ impl TlsFiles {
         self.client_ca.clone().map(|path| TlsFile { flag: "tls_client_ca", path })
     }
 
-    fn read(&self) -> Result<Texts, TlsError> {
-        Ok(Texts {
+    fn read(&self) -> Result<PemTexts, TlsError> {
+        Ok(PemTexts {
             cert: self.cert_file().read()?,
             key: self.key_file().read()?,
             client_ca: self.client_ca_file().map(|file| file.read()).transpose()?,
         })
     }
 
-    fn config(&self, texts: &Texts, now: SystemTime) -> Result<ServerConfig, TlsError> {
+    fn config(&self, texts: &PemTexts, now: SystemTime) -> Result<ServerConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let certified = self.certified(texts, now, &provider)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -240,7 +240,7 @@ impl TlsFiles {
 
     fn certified(
         &self,
-        texts: &Texts,
+        texts: &PemTexts,
         now: SystemTime,
         provider: &CryptoProvider,
     ) -> Result<CertifiedKey, TlsError> {
@@ -255,7 +255,7 @@ impl TlsFiles {
         chain[..=own.unwrap_or(0)].reverse();
         let leaf = &chain[0];
         if let Some(age) = certificate::expired_for(leaf, now) {
-            return Err(TlsError::Expired(cert, rough(age)));
+            return Err(TlsError::Expired(cert, in_largest_unit(age)));
         }
         if let Some(found) = diagnosis::version_1(leaf) {
             return Err(TlsError::Unsupported(cert, found));
@@ -323,7 +323,7 @@ fn authorities(file: &TlsFile, text: &[u8]) -> Result<RootCertStore, TlsError> {
 }
 
 /// Formats a duration in its largest whole unit.
-fn rough(duration: Duration) -> String {
+fn in_largest_unit(duration: Duration) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400, "days"), (3_600, "hours"), (60, "minutes"), (1, "seconds")];
     let seconds = duration.as_secs();

@@ -24,7 +24,7 @@ pub(crate) const MAX_WINDOW_BYTES: u64 = 16 << 20;
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// A connection takes at most one part in this many of the spare memory.
-const PART: u64 = 4;
+const SPARE_PART: u64 = 4;
 
 /// The unit in which memory is counted, in bytes.
 const UNIT_BYTES: u64 = 1 << 10;
@@ -32,11 +32,11 @@ const UNIT_BYTES: u64 = 1 << 10;
 /// In a cluster, one slot in this many is reserved for other nodes.
 const NODES_PART: u64 = 4;
 
-/// The kind of caller on a connection.
+/// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
-    Clients,
-    Nodes,
+pub(crate) enum Remote {
+    Client,
+    Node,
 }
 
 /// The memory that all windows share.
@@ -94,24 +94,25 @@ impl Windows {
     }
 
     /// Waits for a slot and returns its window. `None` if a semaphore is closed.
-    pub(crate) async fn open(&self, side: Side) -> Option<Window> {
-        let of_clients = match side {
-            Side::Clients => Some(Arc::clone(&self.client_slots).acquire_owned().await.ok()?),
-            Side::Nodes => None,
+    pub(crate) async fn open(&self, remote: Remote) -> Option<Window> {
+        let of_clients = match remote {
+            Remote::Client => Some(Arc::clone(&self.client_slots).acquire_owned().await.ok()?),
+            Remote::Node => None,
         };
         let of_all = Arc::clone(&self.slots).acquire_owned().await.ok()?;
         Some(self.window(Slot { _of_all: of_all, _of_clients: of_clients }))
     }
 
     /// Returns a window if a slot is free now.
-    pub(crate) fn try_open(&self, side: Side) -> Option<Window> {
-        self.open(side).now_or_never().flatten()
+    pub(crate) fn try_open(&self, remote: Remote) -> Option<Window> {
+        self.open(remote).now_or_never().flatten()
     }
 
     /// Sizes the window of a connection that has a slot.
     fn window(&self, slot: Slot) -> Window {
         let free_bytes = self.spare_units.available_permits() as u64 * UNIT_BYTES;
-        let wanted = (free_bytes / PART).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES) / UNIT_BYTES;
+        let wanted =
+            (free_bytes / SPARE_PART).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES) / UNIT_BYTES;
         // If another connection took the spare memory meanwhile, this one gets the minimum.
         let spare = match u32::try_from(wanted) {
             Ok(0) | Err(_) => None,
@@ -166,7 +167,7 @@ mod tests {
 
     /// As many windows as are given without waiting.
     fn open_all(windows: &Windows) -> Vec<Window> {
-        std::iter::from_fn(|| windows.try_open(Side::Clients)).collect()
+        std::iter::from_fn(|| windows.try_open(Remote::Client)).collect()
     }
 
     fn sum(windows: &[Window]) -> u64 {
@@ -197,7 +198,7 @@ mod tests {
         for bytes in [1, 2 * MIN_WINDOW_BYTES, 1 << 20, 1 << 30] {
             let windows = Windows::new(bytes, 4096, true);
             let clients = open_all(&windows).len();
-            let open: Vec<_> = std::iter::from_fn(|| windows.try_open(Side::Nodes)).collect();
+            let open: Vec<_> = std::iter::from_fn(|| windows.try_open(Remote::Node)).collect();
             assert!(open.len() >= 1.max(clients / 4), "{bytes}: {clients} and {}", open.len());
         }
     }

@@ -1,4 +1,4 @@
-//! Keeps the zstd form of recently read blobs, for `read`. Many machines download the same outputs,
+//! Caches the zstd form of recently read blobs, for `read`. Many machines download the same outputs,
 //! and compressing a blob costs several times as much as sending it.
 //!
 //! The caller has just got the blob from its store, so an entry never outlives its blob in an answer.
@@ -10,7 +10,7 @@ use bbb_store::{Blob, Content, Encoding, Error, Result, blocking, zstd};
 use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
 
-/// Larger blobs are compressed while they are sent, and not kept.
+/// Larger blobs are compressed while they are sent, and not cached.
 const MAX_BLOB_BYTES: u64 = 4 << 20;
 
 /// Smaller blobs are compressed on the async thread, in a fraction of a millisecond.
@@ -20,26 +20,26 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 const ENTRY_BYTES: usize = 256;
 
 /// Has the instance, because a client could forge a blob with the SHA-1 of another instance's.
-type Key = (InstanceName, Digest);
+type BlobKey = (InstanceName, Digest);
 
 /// Compressed blobs within a memory limit. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct CompressedBlobs(Arc<Cache<Key, Bytes, Memory>>);
+pub(crate) struct CompressedBlobs(Arc<Cache<BlobKey, Bytes, EntryWeight>>);
 
 #[derive(Clone)]
-struct Memory;
+struct EntryWeight;
 
-impl Weighter<Key, Bytes> for Memory {
-    fn weight(&self, (instance, _): &Key, frame: &Bytes) -> u64 {
+impl Weighter<BlobKey, Bytes> for EntryWeight {
+    fn weight(&self, (instance, _): &BlobKey, frame: &Bytes) -> u64 {
         (ENTRY_BYTES + instance.as_str().len() + frame.len()) as u64
     }
 }
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        // The cache has few shards for few entries, so that each shard has room for the largest.
+        // The cache has few shards for few entries, so that each shard can hold the largest.
         let entries = (limit_bytes / (MAX_BLOB_BYTES / 16)) as usize;
-        Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, Memory)))
+        Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, EntryWeight)))
     }
 
     /// The memory that [`Self::get`] needs for this blob, or `None` if the blob must be streamed instead.
@@ -50,12 +50,12 @@ impl CompressedBlobs {
             Content::Stream(_) => false,
         };
         let qualifies = is_whole && blob.encoding == Encoding::Identity;
-        // The blob, zstd's buffer and the copy that is kept.
+        // The blob, zstd's buffer and the copy that is cached.
         (qualifies && blob.size_bytes <= MAX_BLOB_BYTES).then_some(3 * blob.size_bytes)
     }
 
     /// Returns a blob for which [`Self::needed_bytes`] is known as one zstd frame. Concurrent readers compress it once.
-    pub(super) async fn get(&self, key: Key, blob: Blob) -> Result<Bytes> {
+    pub(super) async fn get(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
         self.0.get_or_insert_async(&key, compress(blob)).await
     }
 }
@@ -86,24 +86,24 @@ mod tests {
     }
 
     /// Offers `content` under the digest of "one", which shows whether it is used.
-    async fn read(kept: &CompressedBlobs, instance: &str, content: &[u8; 3]) -> Bytes {
+    async fn read(cache: &CompressedBlobs, instance: &str, content: &[u8; 3]) -> Bytes {
         let key = (instance.parse().unwrap(), Digest::of(Function::Sha1, b"one"));
-        zstd::decode_bytes(&kept.get(key, blob(content)).await.unwrap(), 3).unwrap()
+        zstd::decode_bytes(&cache.get(key, blob(content)).await.unwrap(), 3).unwrap()
     }
 
     #[tokio::test]
     async fn a_blob_is_compressed_once_for_each_instance() {
-        let kept = CompressedBlobs::new(1 << 20);
-        assert_eq!(read(&kept, "a", b"one").await, "one");
-        assert_eq!(read(&kept, "a", b"two").await, "one");
-        assert_eq!(read(&kept, "b", b"two").await, "two");
+        let cache = CompressedBlobs::new(1 << 20);
+        assert_eq!(read(&cache, "a", b"one").await, "one");
+        assert_eq!(read(&cache, "a", b"two").await, "one");
+        assert_eq!(read(&cache, "b", b"two").await, "two");
     }
 
     #[tokio::test]
     async fn nothing_is_kept_without_memory() {
-        let kept = CompressedBlobs::new(0);
-        assert_eq!(read(&kept, "a", b"one").await, "one");
-        assert_eq!(read(&kept, "a", b"two").await, "two");
+        let cache = CompressedBlobs::new(0);
+        assert_eq!(read(&cache, "a", b"one").await, "one");
+        assert_eq!(read(&cache, "a", b"two").await, "two");
     }
 
     #[test]

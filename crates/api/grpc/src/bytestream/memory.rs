@@ -15,7 +15,7 @@ const SMALL_BLOB_BYTES: u64 = 64 << 10;
 
 /// A half of the memory. The two are separate, so that no client's pace can delay a complete upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Share {
+pub(super) enum MemoryPool {
     /// For uploads whose data still arrives.
     Streaming,
     /// For uploads that wait for the store alone.
@@ -29,9 +29,9 @@ pub(crate) struct UploadMemory {
     storing: Budget,
 }
 
-/// Memory of one share, until this is dropped.
-pub(super) struct Grant {
-    pub(super) share: Share,
+/// Memory of one pool, until this is dropped.
+pub(super) struct UploadReservation {
+    pub(super) pool: MemoryPool,
     pub(super) _memory: Reservation,
 }
 
@@ -49,24 +49,27 @@ impl UploadMemory {
         Self { streaming: Budget::new(bytes / 2), storing: Budget::new(bytes / 2) }
     }
 
-    pub(super) fn budget(&self, share: Share) -> &Budget {
-        match share {
-            Share::Streaming => &self.streaming,
-            Share::Storing => &self.storing,
+    pub(super) fn budget(&self, pool: MemoryPool) -> &Budget {
+        match pool {
+            MemoryPool::Streaming => &self.streaming,
+            MemoryPool::Storing => &self.storing,
         }
     }
 
-    /// Reserves `bytes` of one share if that is possible without waiting.
-    pub(super) fn try_reserve(&self, share: Share, bytes: u64) -> Option<Grant> {
-        self.budget(share).try_reserve(bytes).map(|_memory| Grant { share, _memory })
+    /// Reserves `bytes` of one pool if that is possible without waiting.
+    pub(super) fn try_reserve(&self, pool: MemoryPool, bytes: u64) -> Option<UploadReservation> {
+        self.budget(pool).try_reserve(bytes).map(|_memory| UploadReservation { pool, _memory })
     }
 
-    /// As [`Self::try_reserve`], of either share, for work that does not depend on a client's pace.
-    pub(super) fn try_reserve_briefly(&self, bytes: u64) -> Option<Grant> {
+    /// As [`Self::try_reserve`], of either pool, for work that does not depend on a client's pace.
+    pub(super) fn try_reserve_briefly(&self, bytes: u64) -> Option<UploadReservation> {
         if bytes <= SMALL_BLOB_BYTES {
-            return Some(Grant { share: Share::Storing, _memory: Reservation::default() });
+            return Some(UploadReservation {
+                pool: MemoryPool::Storing,
+                _memory: Reservation::default(),
+            });
         }
-        self.try_reserve(Share::Storing, bytes)
-            .or_else(|| self.try_reserve(Share::Streaming, bytes))
+        self.try_reserve(MemoryPool::Storing, bytes)
+            .or_else(|| self.try_reserve(MemoryPool::Streaming, bytes))
     }
 }

@@ -37,14 +37,15 @@ impl WriteMessage {
             let (number, wire_type) = decode_key(&mut rope)?;
             match (number, wire_type) {
                 (1, WireType::LengthDelimited) => {
-                    let name = take(&mut rope)?.into_bytes().to_vec();
-                    message.resource_name = String::from_utf8(name).map_err(|_| broken())?;
+                    let name = take_delimited(&mut rope)?.into_bytes().to_vec();
+                    message.resource_name =
+                        String::from_utf8(name).map_err(|_| truncation_error())?;
                 }
                 (2, WireType::Varint) => {
                     message.write_offset = decode_varint(&mut rope)?.cast_signed();
                 }
                 (3, WireType::Varint) => message.finish_write = decode_varint(&mut rope)? != 0,
-                (10, WireType::LengthDelimited) => message.data = take(&mut rope)?,
+                (10, WireType::LengthDelimited) => message.data = take_delimited(&mut rope)?,
                 _ => skip_field(wire_type, number, &mut rope, DecodeContext::default())?,
             }
         }
@@ -58,13 +59,13 @@ pub(super) async fn next(requests: &mut Requests) -> Result<Option<WriteMessage>
     message.map(WriteMessage::decode).transpose().map_err(undecodable)
 }
 
-fn take(rope: &mut Rope) -> Result<Rope, DecodeError> {
-    let len = usize::try_from(decode_varint(rope)?).map_err(|_| broken())?;
-    if len <= rope.remaining() { Ok(rope.split_to(len)) } else { Err(broken()) }
+fn take_delimited(rope: &mut Rope) -> Result<Rope, DecodeError> {
+    let len = usize::try_from(decode_varint(rope)?).map_err(|_| truncation_error())?;
+    if len <= rope.remaining() { Ok(rope.split_to(len)) } else { Err(truncation_error()) }
 }
 
 /// prost's error for truncated input, obtained indirectly because it has no usable constructor.
-fn broken() -> DecodeError {
+fn truncation_error() -> DecodeError {
     match decode_varint(&mut &[][..]) {
         Err(error) => error,
         // Unreachable: an empty buffer holds no varint.

@@ -31,7 +31,7 @@ pub(super) async fn read(
     context: &ServiceContext,
     caller: &Caller,
     meter: &Meter<'_>,
-    kept: &CompressedBlobs,
+    cache: &CompressedBlobs,
     logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
@@ -66,7 +66,7 @@ pub(super) async fn read(
     let memory =
         CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
     let Some(memory) = memory else { return Ok(stream_of(compressed(blob, budget), deadline)) };
-    let frame = kept.get((resource.instance, resource.digest), blob).await;
+    let frame = cache.get((resource.instance, resource.digest), blob).await;
     // A slow reader holds the frame after its eviction, so it counts here too.
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
 }
@@ -175,7 +175,7 @@ fn encode(
     let failed = |error| Error::unavailable("compressing a blob", error);
     if let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) {
         let frame = zstd::encode(stored, failed).inspect(move |_| {
-            let _held_by_the_stream = &memory;
+            let _owned_by_the_stream = &memory;
         });
         return frame.boxed();
     }

@@ -1,4 +1,5 @@
-//! The state of one upload, which outlives its calls: the `put` that it feeds, and data that waits in spools.
+//! The state of one upload, which outlives its calls: the `put` that it feeds, and data that waits in spools
+//! (scratch files).
 //!
 //! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits.
 //! They are dropped only when the `put` has all their data. A call may thus end at any time, and the
@@ -14,7 +15,7 @@ use tokio::task::yield_now;
 
 use super::{
     decoder::{Decoder, is_decoded, is_resumable, store_encoding},
-    memory::{Grant, Share},
+    memory::{MemoryPool, UploadReservation},
 };
 use crate::spool::Spool;
 
@@ -23,7 +24,7 @@ pub(super) struct Upload {
     cas: Arc<dyn Cas>,
     blob: BlobResource,
     /// `None` while the upload has no memory.
-    pub(super) put: Option<Put>,
+    pub(super) put: Option<StreamingPut>,
     /// Data that the `put` may lack, oldest first.
     pub(super) segments: Vec<Segment>,
     /// The offset that the last call reported as committed.
@@ -40,7 +41,7 @@ pub(super) struct Segment {
 
 /// How far an upload has come.
 #[derive(Clone, Default)]
-pub(super) struct Progress {
+pub(super) struct UploadProgress {
     /// The upload can be resumed at this offset.
     pub(super) received: u64,
     /// Compressed data that may reach further.
@@ -48,14 +49,14 @@ pub(super) struct Progress {
 }
 
 /// A `put` of the store that waits for its bytes.
-pub(super) struct Put {
+pub(super) struct StreamingPut {
     put: BoxFuture<'static, bbb_store::Result<()>>,
     pieces: mpsc::Sender<io::Result<Bytes>>,
     received: u64,
-    memory: Grant,
+    memory: UploadReservation,
 }
 
-/// The result of passing a piece to a [`Put`].
+/// The result of passing a piece to a [`StreamingPut`].
 pub(super) enum FeedResult {
     /// The store accepts more data.
     NeedsMore,
@@ -75,7 +76,7 @@ impl Upload {
     }
 
     /// Starts the `put`, which holds `memory` until it ends.
-    pub(super) fn start(&mut self, memory: Grant) {
+    pub(super) fn start(&mut self, memory: UploadReservation) {
         debug_assert!(self.put.is_none());
         let (pieces, stream) = mpsc::channel(0);
         let encoding = store_encoding(&self.blob);
@@ -83,24 +84,24 @@ impl Upload {
         let cas = Arc::clone(&self.cas);
         let digest = self.blob.digest;
         let put = Box::pin(async move { cas.put(digest, source).await });
-        self.put = Some(Put { put, pieces, received: 0, memory });
+        self.put = Some(StreamingPut { put, pieces, received: 0, memory });
     }
 
-    /// Whether dropping the upload frees memory of `share`.
-    pub(super) fn holds(&self, share: Share) -> bool {
-        self.put.as_ref().is_some_and(|put| put.memory.share == share)
+    /// Whether dropping the upload frees memory of `pool`.
+    pub(super) fn holds(&self, pool: MemoryPool) -> bool {
+        self.put.as_ref().is_some_and(|put| put.memory.pool == pool)
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> UploadProgress {
         if !is_resumable(&self.blob) {
-            return Progress::default();
+            return UploadProgress::default();
         }
         let is_decoded = is_decoded(&self.blob);
         let ends = self.segments.iter().map(|segment| {
             if is_decoded { segment.start } else { segment.start + segment.spool.len_bytes() }
         });
-        let fed = self.put.as_ref().map_or(0, Put::received);
-        Progress {
+        let fed = self.put.as_ref().map_or(0, StreamingPut::received);
+        UploadProgress {
             received: ends.fold(fed.max(self.committed), u64::max),
             undecoded: self.segments.last().filter(|_| is_decoded).cloned(),
         }
@@ -126,7 +127,7 @@ impl Segment {
     }
 }
 
-impl Put {
+impl StreamingPut {
     /// The bytes handed to the store so far.
     pub(super) fn received(&self) -> u64 {
         self.received
@@ -135,8 +136,8 @@ impl Put {
     /// Passes the next piece to the store.
     pub(super) async fn feed(&mut self, piece: Bytes) -> FeedResult {
         let ready = future::poll_fn(|context| self.pieces.poll_ready(context));
-        if let future::Either::Left((over, _)) = future::select(&mut self.put, ready).await {
-            return FeedResult::PutDone(over);
+        if let future::Either::Left((put_result, _)) = future::select(&mut self.put, ready).await {
+            return FeedResult::PutDone(put_result);
         }
         // No await between sending and counting, so a cancelled call cannot leave an uncounted
         // piece in the channel.
@@ -158,7 +159,7 @@ impl Put {
     }
 
     /// Polls the `put` between messages. Resolves if it ends early.
-    pub(super) async fn over(&mut self) -> bbb_store::Result<()> {
+    pub(super) async fn ended(&mut self) -> bbb_store::Result<()> {
         (&mut self.put).await
     }
 }

@@ -1,4 +1,4 @@
-//! Uploads in progress, and interrupted uploads that a later call may resume.
+//! Uploads in progress, and interrupted uploads that a later call may resume. `ByteStream` shares one table.
 
 use std::{
     collections::HashMap,
@@ -18,20 +18,20 @@ use tonic::Status;
 
 use super::{
     decoder::is_resumable,
-    memory::{Grant, Share, UploadMemory, working_bytes},
-    upload::{Progress, Upload},
+    memory::{MemoryPool, UploadMemory, UploadReservation, working_bytes},
+    upload::{Upload, UploadProgress},
 };
-use crate::{limits::memory_exhausted, status::aborted, wire::Requests};
+use crate::{budget::memory_exhausted, status::aborted, wire::Requests};
 
 /// How long an interrupted upload is retained. Clients resume within seconds, and meanwhile the
 /// upload occupies memory and storage.
-const KEPT_FOR: Duration = Duration::from_secs(30);
+const RETAINED_FOR: Duration = Duration::from_secs(30);
 
 /// The maximum number of retained uploads. Beyond it, the oldest is dropped.
-const MAX_KEPT: usize = 1_000;
+const MAX_RETAINED: usize = 1_000;
 
 /// How many bytes all interrupted uploads may have received. The newest is retained whatever its size.
-const MAX_KEPT_BYTES: u64 = 4 << 30;
+const MAX_RETAINED_BYTES: u64 = 4 << 30;
 
 /// The uploads that are known by name.
 ///
@@ -39,7 +39,7 @@ const MAX_KEPT_BYTES: u64 = 4 << 30;
 /// Meanwhile [`Uploads::drive`] polls its `put`, because a `put`
 /// that is not polled would keep the store's permits from other uploads. Without a driver nothing is retained.
 pub struct Uploads {
-    table: Mutex<Table>,
+    table: Mutex<UploadTable>,
     /// Wakes the task that polls interrupted uploads.
     driver_waker: AtomicWaker,
     /// Bounds the memory that active and interrupted uploads hold between messages.
@@ -47,7 +47,7 @@ pub struct Uploads {
 }
 
 #[derive(Default)]
-struct Table {
+struct UploadTable {
     entries: HashMap<UploadResource, UploadEntry>,
     generation: u64,
     /// Whether [`Uploads::drive`] is running.
@@ -57,20 +57,20 @@ struct Table {
 struct UploadEntry {
     /// Distinguishes the current call from earlier calls that it replaced.
     generation: u64,
-    progress: Progress,
+    progress: UploadProgress,
     /// The offset that `QueryWriteStatus` reported since the last `Write` arrived.
     offered: Option<u64>,
-    touched: Instant,
+    last_used: Instant,
     /// The upload, while no call owns it.
-    kept: Option<Upload>,
+    retained: Option<Upload>,
     active: bool,
     /// Notifies the owning call that another call wants to resume.
-    wanted: Arc<Notify>,
+    takeover: Arc<Notify>,
 }
 
 /// Where a client may resume an upload.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Offer {
+pub(super) struct ResumeOffer {
     pub(super) offset: u64,
     /// Whether no `Write` has followed the previous offer.
     pub(super) is_repeated: bool,
@@ -85,7 +85,7 @@ impl Uploads {
     /// Polls interrupted uploads until this future is dropped, which drops them too. At most one
     /// may run.
     pub(crate) async fn drive(&self) {
-        let _driven = Driven::begin(self);
+        let _driven = DriverGuard::begin(self);
         future::poll_fn(|context| {
             self.driver_waker.register(context.waker());
             self.table().poll_interrupted(context);
@@ -98,53 +98,58 @@ impl Uploads {
     /// occupies the connection's flow-control window.
     pub(super) async fn reserve(
         &self,
-        share: Share,
+        pool: MemoryPool,
         blob: &BlobResource,
         requests: &mut Requests,
-    ) -> Result<Grant, Status> {
-        if let Some(grant) = self.reserve_by_eviction(share, blob) {
-            return Ok(grant);
+    ) -> Result<UploadReservation, Status> {
+        if let Some(reservation) = self.reserve_by_eviction(pool, blob) {
+            return Ok(reservation);
         }
         let permit =
             requests.admit_waiter(blob.digest.size_bytes().min(STREAM_WINDOW_BYTES.into()));
-        let _memory = self.memory.budget(share).reserve(working_bytes(blob)).await?;
-        permit.map(|_| Grant { share, _memory }).ok_or_else(memory_exhausted)
+        let _memory = self.memory.budget(pool).reserve(working_bytes(blob)).await?;
+        permit.map(|_| UploadReservation { pool, _memory }).ok_or_else(memory_exhausted)
     }
 
     /// Reserves the working memory of an upload whose data is all in spools. Only the call's deadline limits
     /// the wait, because it delays nobody and a failure would waste the whole transfer.
-    pub(super) async fn reserve_for_spooled(&self, blob: &BlobResource) -> Grant {
-        let share = Share::Storing;
+    pub(super) async fn reserve_for_spooled(&self, blob: &BlobResource) -> UploadReservation {
+        let pool = MemoryPool::Storing;
         let bytes = working_bytes(blob);
         let free = self.memory.try_reserve_briefly(bytes);
-        match free.or_else(|| self.reserve_by_eviction(share, blob)) {
-            Some(grant) => grant,
-            None => {
-                Grant { share, _memory: self.memory.budget(share).reserve_eventually(bytes).await }
-            }
+        match free.or_else(|| self.reserve_by_eviction(pool, blob)) {
+            Some(reservation) => reservation,
+            None => UploadReservation {
+                pool,
+                _memory: self.memory.budget(pool).reserve_eventually(bytes).await,
+            },
         }
     }
 
     /// Reserves without waiting, evicting interrupted uploads oldest first.
-    fn reserve_by_eviction(&self, share: Share, blob: &BlobResource) -> Option<Grant> {
+    fn reserve_by_eviction(
+        &self,
+        pool: MemoryPool,
+        blob: &BlobResource,
+    ) -> Option<UploadReservation> {
         loop {
-            if let Some(grant) = self.memory.try_reserve(share, working_bytes(blob)) {
-                return Some(grant);
+            if let Some(reservation) = self.memory.try_reserve(pool, working_bytes(blob)) {
+                return Some(reservation);
             }
-            let oldest = self.table().take_oldest(|upload| upload.holds(share));
+            let oldest = self.table().take_oldest(|upload| upload.holds(pool));
             drop(oldest?);
         }
     }
 
     /// The offset at which an upload can be resumed. It is 0 if its compressed data is unusable.
-    pub(super) async fn measure(&self, blob: &BlobResource, progress: Progress) -> u64 {
+    pub(super) async fn measure(&self, blob: &BlobResource, progress: UploadProgress) -> u64 {
         let Some(segment) = progress.undecoded else { return progress.received };
         let _memory = self.reserve_for_spooled(blob).await;
         segment.decoded_end(blob).await.map_or(0, |end| end.max(progress.received))
     }
 
     /// Offers an offset at which an unfinished upload can be resumed; none if the upload is unknown.
-    pub(super) async fn offer(&self, resource: &UploadResource) -> Option<Offer> {
+    pub(super) async fn offer(&self, resource: &UploadResource) -> Option<ResumeOffer> {
         self.sweep();
         let known = |entry: &UploadEntry| (entry.generation, entry.progress.clone());
         let (generation, progress) = self.table().entries.get(resource).map(known)?;
@@ -154,7 +159,7 @@ impl Uploads {
             table.entries.get_mut(resource).filter(|entry| entry.generation == generation)?;
         // Bazel cannot resume with nothing left to send.
         let offset = received.min(resource.blob.digest.size_bytes().saturating_sub(1));
-        Some(Offer { offset, is_repeated: entry.offered.replace(offset).is_some() })
+        Some(ResumeOffer { offset, is_repeated: entry.offered.replace(offset).is_some() })
     }
 
     /// Starts an upload at offset 0, or resumes one at its end or at the offered offset. The upload may already be
@@ -170,7 +175,7 @@ impl Uploads {
         resource: &UploadResource,
         offset: u64,
         cas: &Arc<dyn Cas>,
-    ) -> Result<Active, Status> {
+    ) -> Result<ActiveUpload, Status> {
         let mut table = self.table();
         table.sweep();
         table.generation += 1;
@@ -180,21 +185,21 @@ impl Uploads {
             Some(entry) => entry.resume(offset)?,
             None => return Err(wrong_offset(offset, 0)),
         };
-        let wanted = Arc::new(Notify::new());
+        let takeover = Arc::new(Notify::new());
         let entry = UploadEntry {
             generation,
             progress: upload.progress(),
             offered: None,
-            touched: Instant::now(),
-            kept: None,
+            last_used: Instant::now(),
+            retained: None,
             active: true,
-            wanted: Arc::clone(&wanted),
+            takeover: Arc::clone(&takeover),
         };
         table.entries.insert(resource.clone(), entry);
         drop(table);
         let uploads = Arc::clone(self);
         let resource = resource.clone();
-        Ok(Active { uploads, resource, generation, wanted, upload, is_over: false })
+        Ok(ActiveUpload { uploads, resource, generation, takeover, upload, has_ended: false })
     }
 
     /// Drops expired uploads.
@@ -202,7 +207,7 @@ impl Uploads {
         self.table().sweep();
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, UploadTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -212,8 +217,8 @@ impl UploadEntry {
         if self.offered.take() != Some(offset) && self.progress.received != offset {
             return Err(wrong_offset(offset, self.progress.received));
         }
-        self.kept.take().ok_or_else(|| {
-            self.wanted.notify_one();
+        self.retained.take().ok_or_else(|| {
+            self.takeover.notify_one();
             aborted("another call is writing this upload: try again")
         })
     }
@@ -227,42 +232,43 @@ fn wrong_offset(offset: u64, committed: u64) -> Status {
 }
 
 /// Marks the driver as running. Dropping it discards all interrupted uploads.
-struct Driven<'a>(&'a Uploads);
+struct DriverGuard<'a>(&'a Uploads);
 
-impl<'a> Driven<'a> {
+impl<'a> DriverGuard<'a> {
     fn begin(uploads: &'a Uploads) -> Self {
         uploads.table().is_driven = true;
         Self(uploads)
     }
 }
 
-impl Drop for Driven<'_> {
+impl Drop for DriverGuard<'_> {
     fn drop(&mut self) {
         let mut table = self.0.table();
         table.is_driven = false;
-        table.entries.retain(|_, entry| entry.kept.is_none());
+        table.entries.retain(|_, entry| entry.retained.is_none());
     }
 }
 
-impl Table {
+impl UploadTable {
     /// Polls the `put` of each interrupted upload, and removes those that complete.
     fn poll_interrupted(&mut self, context: &mut Context<'_>) {
         self.entries.retain(|_, entry| {
-            let put = entry.kept.as_mut().and_then(|upload| upload.put.as_mut());
-            put.is_none_or(|put| pin!(put.over()).poll(context).is_pending())
+            let put = entry.retained.as_mut().and_then(|upload| upload.put.as_mut());
+            put.is_none_or(|put| pin!(put.ended()).poll(context).is_pending())
         });
     }
 
     fn sweep(&mut self) {
         let now = Instant::now();
-        self.entries.retain(|_, entry| entry.active || now - entry.touched < KEPT_FOR);
-        let kept = |table: &Self| {
-            let kept = table.entries.values().filter(|entry| !entry.active);
-            kept.fold((0, 0), |(count, bytes), entry| (count + 1, bytes + entry.progress.received))
+        self.entries.retain(|_, entry| entry.active || now - entry.last_used < RETAINED_FOR);
+        let retained = |table: &Self| {
+            let retained = table.entries.values().filter(|entry| !entry.active);
+            retained
+                .fold((0, 0), |(count, bytes), entry| (count + 1, bytes + entry.progress.received))
         };
         loop {
-            let (count, bytes) = kept(self);
-            if count <= 1 || (count <= MAX_KEPT && bytes <= MAX_KEPT_BYTES) {
+            let (count, bytes) = retained(self);
+            if count <= 1 || (count <= MAX_RETAINED && bytes <= MAX_RETAINED_BYTES) {
                 break;
             }
             if self.take_oldest(|_| true).is_none() {
@@ -273,28 +279,30 @@ impl Table {
 
     /// Removes and returns the oldest interrupted upload that `qualifies`.
     fn take_oldest(&mut self, qualifies: impl Fn(&Upload) -> bool) -> Option<UploadEntry> {
-        let oldest =
-            self.entries.iter().filter(|(_, entry)| entry.kept.as_ref().is_some_and(&qualifies));
-        let oldest = oldest.min_by_key(|(_, entry)| entry.touched).map(|(name, _)| name.clone());
+        let oldest = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.retained.as_ref().is_some_and(&qualifies));
+        let oldest = oldest.min_by_key(|(_, entry)| entry.last_used).map(|(name, _)| name.clone());
         self.entries.remove(&oldest?)
     }
 }
 
 /// An upload that a call owns. If dropped unfinished, a resumable upload is retained for the next
 /// call.
-pub(super) struct Active {
+pub(super) struct ActiveUpload {
     uploads: Arc<Uploads>,
     resource: UploadResource,
     generation: u64,
-    wanted: Arc<Notify>,
+    takeover: Arc<Notify>,
     pub(super) upload: Upload,
-    is_over: bool,
+    has_ended: bool,
 }
 
-impl Active {
+impl ActiveUpload {
     /// Resolves when another call wants to resume the upload.
-    pub(super) fn wanted(&self) -> impl Future<Output = ()> + use<> {
-        Arc::clone(&self.wanted).notified_owned()
+    pub(super) fn takeover_requested(&self) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.takeover).notified_owned()
     }
 
     /// Publishes the progress for `QueryWriteStatus`.
@@ -308,14 +316,14 @@ impl Active {
     }
 
     /// Ends the upload after success or failure, without retaining it.
-    pub(super) fn over(mut self) {
-        self.is_over = true;
+    pub(super) fn end(mut self) {
+        self.has_ended = true;
     }
 }
 
-impl Drop for Active {
+impl Drop for ActiveUpload {
     fn drop(&mut self) {
-        let upload = (!self.is_over).then(|| self.upload.take());
+        let upload = (!self.has_ended).then(|| self.upload.take());
         let mut table = self.uploads.table();
         let is_driven = table.is_driven;
         let entry = table.entries.get_mut(&self.resource);
@@ -323,9 +331,9 @@ impl Drop for Active {
         match upload.filter(|_| is_driven && is_resumable(&self.resource.blob)) {
             Some(upload) => {
                 entry.active = false;
-                entry.touched = Instant::now();
+                entry.last_used = Instant::now();
                 entry.progress = upload.progress();
-                entry.kept = Some(upload);
+                entry.retained = Some(upload);
             }
             None => {
                 table.entries.remove(&self.resource);
@@ -357,13 +365,13 @@ mod tests {
 
     /// A store that receives a whole blob, takes its only write permit, and then waits for `disk`.
     #[derive(Debug)]
-    struct OneTurn {
-        turn: Semaphore,
+    struct OnePermitStore {
+        permit: Semaphore,
         disk: Semaphore,
     }
 
     #[async_trait]
-    impl Cas for OneTurn {
+    impl Cas for OnePermitStore {
         async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob> {
             Err(bbb_store::Error::Missing(digest))
         }
@@ -372,7 +380,7 @@ mod tests {
             if let SourceContent::Stream(stream) = source.content {
                 stream.for_each(|_| future::ready(())).await;
             }
-            let _turn = self.turn.acquire().await.unwrap();
+            let _permit = self.permit.acquire().await.unwrap();
             self.disk.acquire().await.unwrap().forget();
             Ok(())
         }
@@ -382,9 +390,9 @@ mod tests {
         }
     }
 
-    impl fmt::Display for OneTurn {
+    impl fmt::Display for OnePermitStore {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("one turn")
+            f.write_str("one permit")
         }
     }
 
@@ -399,7 +407,7 @@ mod tests {
     /// Sends a whole blob, then interrupts the call while the store is writing.
     fn interrupt_upload(uploads: &Arc<Uploads>, cas: &Arc<dyn Cas>, data: &'static [u8]) {
         let mut active = uploads.begin(&resource(data), 0, cas).ok().unwrap();
-        active.upload.start(uploads.memory.try_reserve(Share::Streaming, 0).unwrap());
+        active.upload.start(uploads.memory.try_reserve(MemoryPool::Streaming, 0).unwrap());
         let upload = active.upload.put.as_mut().unwrap();
         assert!(matches!(upload.feed(data.into()).now_or_never(), Some(FeedResult::NeedsMore)));
         assert!(upload.finish().now_or_never().is_none());
@@ -407,7 +415,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn interrupted_uploads_release_store_permits() {
-        let store = Arc::new(OneTurn { turn: Semaphore::new(1), disk: Semaphore::new(0) });
+        let store = Arc::new(OnePermitStore { permit: Semaphore::new(1), disk: Semaphore::new(0) });
         let cas = Arc::clone(&store) as Arc<dyn Cas>;
         let uploads = Arc::new(Uploads::new(UploadMemory::new(1 << 20)));
         let calls = async {
@@ -418,7 +426,7 @@ mod tests {
             store.disk.add_permits(3);
             let other =
                 cas.put(Digest::of(Function::Sha256, b"x"), Bytes::from_static(b"x").into());
-            timeout(KEPT_FOR / 2, other).await.expect("its turn comes").unwrap();
+            timeout(RETAINED_FOR / 2, other).await.expect("it gets the permit").unwrap();
         };
         future::select(Box::pin(uploads.drive()), Box::pin(calls)).await;
         assert_eq!(uploads.offer(&resource(b"first")).await, None, "it is stored");
@@ -426,18 +434,18 @@ mod tests {
 
     #[tokio::test]
     async fn retains_no_upload_without_a_driver() {
-        let store = Arc::new(OneTurn { turn: Semaphore::new(1), disk: Semaphore::new(0) });
+        let store = Arc::new(OnePermitStore { permit: Semaphore::new(1), disk: Semaphore::new(0) });
         let cas = Arc::clone(&store) as Arc<dyn Cas>;
         let uploads = Arc::new(Uploads::new(UploadMemory::new(1 << 20)));
         interrupt_upload(&uploads, &cas, b"first");
         assert_eq!(uploads.offer(&resource(b"first")).await, None);
-        assert_eq!(store.turn.available_permits(), 1);
+        assert_eq!(store.permit.available_permits(), 1);
         {
             let mut driving = Box::pin(uploads.drive());
             assert!((&mut driving).now_or_never().is_none());
             interrupt_upload(&uploads, &cas, b"second");
-            assert_eq!(store.turn.available_permits(), 0);
+            assert_eq!(store.permit.available_permits(), 0);
         }
-        assert_eq!(store.turn.available_permits(), 1);
+        assert_eq!(store.permit.available_permits(), 1);
     }
 }

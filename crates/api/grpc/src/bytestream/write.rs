@@ -1,7 +1,7 @@
 //! Handles `ByteStream.Write`: validates each message and streams its data into the CAS.
 //!
 //! An upload feeds the store directly if it is fast and memory is free. Any other collects in a
-//! spool, and is stored when it is complete or has become fast. It waits for memory only if the spool fails.
+//! spool (a scratch file), and is stored when it is complete or has become fast. It waits for memory only if the spool fails.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -21,12 +21,12 @@ use tonic::Status;
 use super::{
     WriteTarget,
     decoder::Decoder,
-    memory::{Share, working_bytes},
+    memory::{MemoryPool, working_bytes},
     message::{WriteMessage, next},
     no_logs,
     pace::{PROBE_BYTES, Pace, Received},
     upload::{FeedResult, Segment},
-    uploads::{Active, Uploads},
+    uploads::{ActiveUpload, Uploads},
     write_resource,
 };
 use crate::{
@@ -84,7 +84,7 @@ pub(super) async fn write(
     if missing.map_err(|error| error.into_status())?.is_empty() {
         return Ok(committed_early(&upload));
     }
-    let mut writing = Writing {
+    let mut writing = WriteCall {
         name: first.resource_name.clone(),
         active: uploads.begin(&upload, offset, &cas)?,
         upload,
@@ -164,12 +164,12 @@ fn check_received(upload: &UploadResource, received: u64, finished: bool) -> Res
 }
 
 /// An upload in several messages, or one that got no memory.
-struct Writing<'a> {
+struct WriteCall<'a> {
     name: String,
     upload: UploadResource,
     uploads: &'a Uploads,
     spools: &'a SpoolSpace,
-    active: Active,
+    active: ActiveUpload,
     /// Set once this call feeds the store.
     decoder: Option<Decoder>,
     pace: Pace,
@@ -183,13 +183,13 @@ struct Writing<'a> {
 }
 
 /// The state of an upload after one message.
-enum Step {
+enum AfterMessage {
     More,
     Finished,
     PutDone(bbb_store::Result<()>),
 }
 
-impl Writing<'_> {
+impl WriteCall<'_> {
     /// Starts the `put` of a new upload if it is short or fast, and memory is free.
     async fn probe(&mut self, received: &mut Received, requests: &mut Requests, waited: Duration) {
         let memory = &self.uploads.memory;
@@ -197,39 +197,39 @@ impl Writing<'_> {
         let buffer = memory.try_reserve_briefly(needed_bytes.min(PROBE_BYTES));
         let is_fast = buffer.is_some() && received.probe(requests, waited).await;
         drop(buffer);
-        let grant = if received.is_complete() {
+        let reservation = if received.is_complete() {
             memory.try_reserve_briefly(needed_bytes)
         } else {
-            is_fast.then(|| memory.try_reserve(Share::Streaming, needed_bytes)).flatten()
+            is_fast.then(|| memory.try_reserve(MemoryPool::Streaming, needed_bytes)).flatten()
         };
-        if let Some(grant) = grant {
-            self.active.upload.start(grant);
+        if let Some(reservation) = reservation {
+            self.active.upload.start(reservation);
         }
     }
 
     async fn run(mut self, mut received: Received, mut requests: Requests) -> Result<i64, Status> {
         loop {
-            let waited = match received.messages.pop_front() {
-                Some(message) => Waited::Message(message),
+            let event = match received.messages.pop_front() {
+                Some(message) => WriteEvent::Message(message),
                 None => match received.end.take() {
-                    Some(end) => Waited::Ended(end),
+                    Some(end) => WriteEvent::Ended(end),
                     None => self.wait(&mut requests).await,
                 },
             };
-            let message = match waited {
-                Waited::Message(message) => message,
-                Waited::PutDone(over) => return self.early(over),
-                Waited::Ended(Ok(())) => return Ok(self.partial().await),
-                Waited::Ended(Err(status)) => return Err(status),
+            let message = match event {
+                WriteEvent::Message(message) => message,
+                WriteEvent::PutDone(put_result) => return self.finish_early(put_result),
+                WriteEvent::Ended(Ok(())) => return Ok(self.partial().await),
+                WriteEvent::Ended(Err(status)) => return Err(status),
             };
             // An invalid message discards the upload, whereas an interrupted call leaves it
             // resumable.
-            match self.take(message, &mut requests).await {
-                Ok(Step::More) => self.active.publish_progress(),
-                Ok(Step::Finished) => return self.finish(requests).await,
-                Ok(Step::PutDone(over)) => return self.early(over),
+            match self.accept(message, &mut requests).await {
+                Ok(AfterMessage::More) => self.active.publish_progress(),
+                Ok(AfterMessage::Finished) => return self.finish(requests).await,
+                Ok(AfterMessage::PutDone(put_result)) => return self.finish_early(put_result),
                 Err(status) => {
-                    self.active.over();
+                    self.active.end();
                     return Err(status);
                 }
             }
@@ -251,31 +251,31 @@ impl Writing<'_> {
     }
 
     /// Checks a message, and hands its data to the store or the spool.
-    async fn take(
+    async fn accept(
         &mut self,
         mut message: WriteMessage,
         requests: &mut Requests,
-    ) -> Result<Step, Status> {
+    ) -> Result<AfterMessage, Status> {
         self.check(&message)?;
         self.next_offset += message.data.len() as u64;
         if self.active.upload.put.is_none() && !self.spool_or_start(&mut message, requests).await? {
-            return Ok(Step::More);
+            return Ok(AfterMessage::More);
         }
         if self.decoder.is_none()
-            && let FeedResult::PutDone(over) = self.feed_segments().await?
+            && let FeedResult::PutDone(put_result) = self.feed_segments().await?
         {
-            return Ok(Step::PutDone(over));
+            return Ok(AfterMessage::PutDone(put_result));
         }
         for input in message.data.into_pieces(SMALL_PIECE_BYTES) {
-            if let FeedResult::PutDone(over) = self.feed(input).await? {
-                return Ok(Step::PutDone(over));
+            if let FeedResult::PutDone(put_result) = self.feed(input).await? {
+                return Ok(AfterMessage::PutDone(put_result));
             }
         }
         if !message.finish_write {
-            return Ok(Step::More);
+            return Ok(AfterMessage::More);
         }
         let finished = self.decoder.as_ref().map_or(Ok(()), Decoder::finish);
-        finished.map(|()| Step::Finished).map_err(|error| self.invalid_zstd(&error))
+        finished.map(|()| AfterMessage::Finished).map_err(|error| self.invalid_zstd(&error))
     }
 
     /// Moves a message's data to the spool, starts the `put`, or both. Returns whether it was started.
@@ -291,18 +291,19 @@ impl Writing<'_> {
             requests.release_message();
         }
         let blob = &self.upload.blob;
-        let grant = if !is_spooled {
-            let share = if message.finish_write { Share::Storing } else { Share::Streaming };
-            Some(self.uploads.reserve(share, blob, requests).await?)
+        let reservation = if !is_spooled {
+            let pool =
+                if message.finish_write { MemoryPool::Storing } else { MemoryPool::Streaming };
+            Some(self.uploads.reserve(pool, blob, requests).await?)
         } else if message.finish_write {
             self.active.publish_progress();
             Some(self.uploads.reserve_for_spooled(blob).await)
         } else if is_fast {
-            self.uploads.memory.try_reserve(Share::Streaming, working_bytes(blob))
+            self.uploads.memory.try_reserve(MemoryPool::Streaming, working_bytes(blob))
         } else {
             None
         };
-        Ok(grant.map(|grant| self.active.upload.start(grant)).is_some())
+        Ok(reservation.map(|reservation| self.active.upload.start(reservation)).is_some())
     }
 
     /// Appends to this call's segment.
@@ -379,46 +380,47 @@ impl Writing<'_> {
     }
 
     /// Waits until the next message arrives, the `put` ends, or another call wants to resume.
-    async fn wait(&mut self, requests: &mut Requests) -> Waited {
-        let wanted = self.active.wanted();
-        let over = async {
+    async fn wait(&mut self, requests: &mut Requests) -> WriteEvent {
+        let takeover = self.active.takeover_requested();
+        let put_result = async {
             match &mut self.active.upload.put {
-                Some(put) => put.over().await,
+                Some(put) => put.ended().await,
                 None => pending().await,
             }
         };
         tokio::select! {
             biased;
-            over = over => Waited::PutDone(over),
+            put_result = put_result => WriteEvent::PutDone(put_result),
             message = timeout(MAX_PAUSE, next(requests)) => match message {
-                Ok(Ok(Some(message))) => Waited::Message(message),
-                Ok(Ok(None)) => Waited::Ended(Ok(())),
-                Ok(Err(status)) => Waited::Ended(Err(status)),
+                Ok(Ok(Some(message))) => WriteEvent::Message(message),
+                Ok(Ok(None)) => WriteEvent::Ended(Ok(())),
+                Ok(Err(status)) => WriteEvent::Ended(Err(status)),
                 Err(_) => {
                     let what = "the write was idle for minutes: resume at the offset from \
                          QueryWriteStatus";
-                    Waited::Ended(Err(deadline_exceeded(what)))
+                    WriteEvent::Ended(Err(deadline_exceeded(what)))
                 }
             },
-            () = wanted => Waited::Ended(Err(aborted("another call has taken over this upload"))),
+            () = takeover => WriteEvent::Ended(Err(aborted("another call has taken over this upload"))),
         }
     }
 
     async fn finish(mut self, mut requests: Requests) -> Result<i64, Status> {
         let received = self.next_offset;
         let put = self.active.upload.put.as_mut();
-        let over = put.ok_or_else(|| internal("an upload ended before its start"))?.finish().await;
-        self.active.over();
-        over.map_err(|error| error.into_status())?;
+        let put_result =
+            put.ok_or_else(|| internal("an upload ended before its start"))?.finish().await;
+        self.active.end();
+        put_result.map_err(|error| error.into_status())?;
         ended(&mut requests)?;
         Ok(received.cast_signed())
     }
 
     /// Replies when the `put` has ended before the last message.
-    fn early(self, over: bbb_store::Result<()>) -> Result<i64, Status> {
+    fn finish_early(self, put_result: bbb_store::Result<()>) -> Result<i64, Status> {
         let committed = committed_early(&self.upload);
-        self.active.over();
-        over.map(|()| committed).map_err(|error| error.into_status())
+        self.active.end();
+        put_result.map(|()| committed).map_err(|error| error.into_status())
     }
 
     /// The `committed_size` of a stream that ended without `finish_write`.
@@ -430,7 +432,8 @@ impl Writing<'_> {
     }
 }
 
-enum Waited {
+/// What ends the wait between two messages.
+enum WriteEvent {
     Message(WriteMessage),
     PutDone(bbb_store::Result<()>),
     Ended(Result<(), Status>),

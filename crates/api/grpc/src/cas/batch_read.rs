@@ -1,4 +1,4 @@
-//! `BatchReadBlobs`: files are read straight into the response.
+//! `BatchReadBlobs`: copies each blob once, into a response that is encoded by hand.
 
 use std::{io, sync::Arc};
 
@@ -43,7 +43,7 @@ const MAX_EXPLAINED: usize = 5_000;
 const MIN_COMPRESSED_BYTES: u64 = 256;
 
 /// Handles `BatchReadBlobs`.
-pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
@@ -57,9 +57,9 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let wanted = if zstd { Wanted::ALL_ZSTD } else { Wanted::ALL };
             let cas = context.stores(&caller, &instance(&request.instance_name)?)?.cas;
             // The data is in memory twice: as read, and in the response.
-            let beside = digests.len() as u64 * ENTRY_BYTES;
-            let memory = context.replies.reserve(2 * total + beside).await?;
-            let found: Vec<Found> = stream::iter(digests)
+            let overhead_bytes = digests.len() as u64 * ENTRY_BYTES;
+            let memory = context.replies.reserve(2 * total + overhead_bytes).await?;
+            let found: Vec<BlobLookup> = stream::iter(digests)
                 .map(|digest| find(cas.as_ref(), digest, wanted))
                 .buffered(CONCURRENT_BLOBS)
                 .collect()
@@ -85,46 +85,46 @@ fn parse(request: &BatchReadBlobsRequest) -> Result<Vec<Digest>, Status> {
 }
 
 /// The lookup result for one digest.
-struct Found {
+struct BlobLookup {
     digest: Digest,
-    data: Result<Data, Error>,
+    data: Result<BlobData, Error>,
 }
 
 /// The bytes of a blob in a form that can be put into a response.
-enum Data {
+enum BlobData {
     Bytes(Bytes),
     Zstd(Bytes),
     File(PinnedFile),
 }
 
-async fn find(cas: &dyn Cas, digest: Digest, wanted: Wanted) -> Found {
+async fn find(cas: &dyn Cas, digest: Digest, wanted: Wanted) -> BlobLookup {
     let data = match cas.get(digest, wanted).await {
         Ok(blob) => data(blob).await,
         Err(error) => Err(error),
     };
-    Found { digest, data }
+    BlobLookup { digest, data }
 }
 
-async fn data(blob: Blob) -> Result<Data, Error> {
+async fn data(blob: Blob) -> Result<BlobData, Error> {
     match (blob.encoding, blob.content) {
-        (Encoding::Identity, Content::Bytes(bytes)) => Ok(Data::Bytes(bytes)),
-        (Encoding::Zstd, Content::Bytes(bytes)) => Ok(Data::Zstd(bytes)),
-        (Encoding::Identity, Content::File(file)) => Ok(Data::File(file)),
+        (Encoding::Identity, Content::Bytes(bytes)) => Ok(BlobData::Bytes(bytes)),
+        (Encoding::Zstd, Content::Bytes(bytes)) => Ok(BlobData::Zstd(bytes)),
+        (Encoding::Identity, Content::File(file)) => Ok(BlobData::File(file)),
         (encoding, content) => {
             // Bounded by the batch size limit.
-            Blob { encoding, content, ..blob }.into_bytes().await.map(Data::Bytes)
+            Blob { encoding, content, ..blob }.into_bytes().await.map(BlobData::Bytes)
         }
     }
 }
 
 /// Encodes the response, on a blocking thread if that needs I/O, compression or a large copy.
 async fn respond(
-    found: Vec<Found>,
+    found: Vec<BlobLookup>,
     zstd: bool,
     total: u64,
     memory: Reservation,
 ) -> Result<Message, Status> {
-    let in_memory = found.iter().all(|found| matches!(found.data, Ok(Data::Bytes(_)) | Err(_)));
+    let in_memory = found.iter().all(|found| matches!(found.data, Ok(BlobData::Bytes(_)) | Err(_)));
     let response = if in_memory && !zstd && total <= INLINE_BYTES {
         encode(found, zstd, total)
     } else {
@@ -137,13 +137,13 @@ async fn respond(
 }
 
 /// The encoded `BatchReadBlobsResponse`; may block.
-fn encode(found: Vec<Found>, zstd: bool, total: u64) -> Vec<u8> {
+fn encode(found: Vec<BlobLookup>, zstd: bool, total: u64) -> Vec<u8> {
     let mut response = Vec::with_capacity(total as usize + found.len() * ENTRY_BYTES as usize);
     // An entry's fields before and after its data, which is copied only once.
     let mut head = Vec::new();
     let mut tail = Vec::new();
     let is_brief = found.len() > MAX_EXPLAINED;
-    for Found { digest, data } in found {
+    for BlobLookup { digest, data } in found {
         head.clear();
         tail.clear();
         digest_field(1, &digest, &mut head);
@@ -181,15 +181,15 @@ fn put_message(field: u32, message: &rpc::Status, buffer: &mut Vec<u8>) {
 }
 
 /// Returns the data in an encoding that the client accepts.
-fn readable(digest: Digest, data: Data, zstd: bool) -> Result<(Bytes, Encoding), Error> {
+fn readable(digest: Digest, data: BlobData, zstd: bool) -> Result<(Bytes, Encoding), Error> {
     let failed = |error: io::Error| Error::unavailable(format!("transcoding blob {digest}"), error);
     let bytes = match data {
-        Data::Zstd(bytes) if zstd => return Ok((bytes, Encoding::Zstd)),
-        Data::Zstd(bytes) => {
+        BlobData::Zstd(bytes) if zstd => return Ok((bytes, Encoding::Zstd)),
+        BlobData::Zstd(bytes) => {
             zstd::decode_bytes(&bytes, digest.size_bytes() as usize).map_err(failed)?
         }
-        Data::File(file) => file.read_blocking(file.range.clone())?,
-        Data::Bytes(bytes) => bytes,
+        BlobData::File(file) => file.read_blocking(file.range.clone())?,
+        BlobData::Bytes(bytes) => bytes,
     };
     if zstd && digest.size_bytes() >= MIN_COMPRESSED_BYTES {
         let encoded = zstd::encode_bytes(&bytes).map_err(failed)?;

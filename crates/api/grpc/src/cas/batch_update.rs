@@ -49,7 +49,7 @@ struct Update {
 }
 
 /// Handles `BatchUpdateBlobs`.
-pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
@@ -115,10 +115,10 @@ async fn store(
         }
         Err(invalid) => invalid.into_message(),
     };
-    answered(update.digest, status)
+    blob_response(update.digest, status)
 }
 
-fn answered(digest: Option<reapi::Digest>, status: rpc::Status) -> response::Response {
+fn blob_response(digest: Option<reapi::Digest>, status: rpc::Status) -> response::Response {
     response::Response { digest, status: Some(status) }
 }
 

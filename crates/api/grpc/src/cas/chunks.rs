@@ -92,7 +92,7 @@ pub(super) async fn get_mapping(state: Arc<Splitting>, request: Request) -> Resp
             let memory = context.replies.reserve_reply(size_of_val(&*chunks) as u64).await?;
             let messages: Vec<_> = lists.into_iter().enumerate().map(mapping).collect();
             let messages = stream::iter(messages).inspect(move |_| {
-                let _held_by_the_stream = &memory;
+                let _owned_by_the_stream = &memory;
             });
             Ok(streaming(messages, deadline))
         })
@@ -214,10 +214,10 @@ impl Splice {
             let bytes = size_of_val(wire).max(wire.len() * size_of::<Digest>());
             self.memory.push(context.wire.budget().reserve(bytes as u64).await?);
         }
-        self.take_in(wire).map_err(|error| error.into_status())
+        self.parse_chunks(wire).map_err(|error| error.into_status())
     }
 
-    fn take_in(&mut self, wire: &[reapi::Digest]) -> Result<(), Invalid> {
+    fn parse_chunks(&mut self, wire: &[reapi::Digest]) -> Result<(), Invalid> {
         for chunk in wire {
             let index = self.chunks.len();
             let chunk = digest(self.blob.function(), chunk)

@@ -20,7 +20,7 @@ use crate::{
 const UNSET: (&[u8], i64) = (&[], 0);
 
 /// Handles `FindMissingBlobs`.
-pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
@@ -30,14 +30,14 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
             let cas = context.stores(&caller, &context::instance(&instance)?)?.cas;
             let missing = cas.find_missing(&digests).await;
             let missing = missing.map_err(|error| error.into_status())?;
-            let [asked_bytes, missing_bytes] =
+            let [requested_bytes, missing_bytes] =
                 [&digests, &missing].map(|blobs| blobs.iter().map(Digest::size_bytes).sum::<u64>());
             meter.count(&instance, Transfer::Missing, missing.len(), missing_bytes);
             meter.count(
                 &instance,
                 Transfer::Present,
                 digests.len().saturating_sub(missing.len()),
-                asked_bytes.saturating_sub(missing_bytes),
+                requested_bytes.saturating_sub(missing_bytes),
             );
             // Each digest has a key and a length of up to two bytes before it.
             let len: usize = missing.iter().map(|digest| digest_len(digest) + 3).sum();

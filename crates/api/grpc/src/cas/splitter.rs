@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, first_chunk_len};
 use crate::{
-    limits::Budget,
+    Budget,
     status::{IntoStatus as _, exhausted, not_found},
 };
 
@@ -29,19 +29,22 @@ const CONCURRENT_PUTS: usize = 32;
 const MAX_EXTRA_BYTES: u64 = 16 << 20;
 
 /// Memory for remembered chunk lists: enough for about 25 GB of blobs.
-const REMEMBERED_BYTES: u64 = 4 << 20;
+const CHUNK_LIST_CACHE_BYTES: u64 = 4 << 20;
 
 /// Splits blobs for all instances. A chunk list depends on the content alone; existence is checked per call.
 pub(super) struct Splitter {
     budget: Budget,
-    lists: Mutex<Lists>,
+    lists: Mutex<ChunkLists>,
 }
 
-type Lists = Cache<Digest, Arc<[Digest]>, ListBytes>;
+type ChunkLists = Cache<Digest, Arc<[Digest]>, ChunkListWeight>;
 
 impl Splitter {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { budget, lists: Mutex::new(Cache::with_weighter(1024, REMEMBERED_BYTES, ListBytes)) }
+        Self {
+            budget,
+            lists: Mutex::new(Cache::with_weighter(1024, CHUNK_LIST_CACHE_BYTES, ChunkListWeight)),
+        }
     }
 
     /// Returns the chunks of `blob` in order. All of them are stored and count as just used.
@@ -62,7 +65,7 @@ impl Splitter {
         if total_bytes(&chunks) == blob.size_bytes() {
             return Ok(chunks);
         }
-        let mut progress = Progress { splitter: self, blob, chunks };
+        let mut progress = SplitProgress { splitter: self, blob, chunks };
         self.store_rest(cas, &mut progress, max_chunks).await?;
         // Bazel 8.7 to 9.2 write a corrupt file if a named chunk is missing. After NOT_FOUND they read the whole blob.
         if stored_prefix(cas, blob, &progress.chunks).await? < progress.chunks.len() {
@@ -76,7 +79,7 @@ impl Splitter {
     async fn store_rest(
         &self,
         cas: &dyn Cas,
-        progress: &mut Progress<'_>,
+        progress: &mut SplitProgress<'_>,
         max_chunks: usize,
     ) -> Result<(), Status> {
         let blob = progress.blob;
@@ -111,19 +114,19 @@ impl Splitter {
         Ok(())
     }
 
-    fn lists(&self) -> MutexGuard<'_, Lists> {
+    fn lists(&self) -> MutexGuard<'_, ChunkLists> {
         self.lists.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled calls.
-struct Progress<'a> {
+struct SplitProgress<'a> {
     splitter: &'a Splitter,
     blob: Digest,
     chunks: Vec<Digest>,
 }
 
-impl Drop for Progress<'_> {
+impl Drop for SplitProgress<'_> {
     fn drop(&mut self) {
         let mut lists = self.splitter.lists();
         if lists.peek(&self.blob).map_or(0, |list| list.len()) < self.chunks.len() {
@@ -132,9 +135,9 @@ impl Drop for Progress<'_> {
     }
 }
 
-struct ListBytes;
+struct ChunkListWeight;
 
-impl Weighter<Digest, Arc<[Digest]>> for ListBytes {
+impl Weighter<Digest, Arc<[Digest]>> for ChunkListWeight {
     fn weight(&self, _: &Digest, list: &Arc<[Digest]>) -> u64 {
         // The key and the cache's own entry take about two digests.
         ((list.len() + 2) * size_of::<Digest>()) as u64

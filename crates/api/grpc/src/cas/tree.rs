@@ -1,6 +1,6 @@
 //! `GetTree`: the directories of a tree, in pages.
 //!
-//! The pages of a complete tree are kept. Its directories are still checked in every call.
+//! The pages of a complete tree are cached. Its directories are still checked in every call.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -42,7 +42,7 @@ struct TreePage {
 }
 
 /// Handles `GetTree`.
-pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     context
         .wire
@@ -55,7 +55,7 @@ pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Re
 }
 
 /// The pagination state of one call.
-struct Position {
+struct Pagination {
     stores: Stores,
     replies: Budget,
     root: Digest,
@@ -65,8 +65,8 @@ struct Position {
     next: usize,
     page_size: usize,
     ended: bool,
-    /// The pages so far, while they are worth keeping and fit in memory.
-    to_keep: Option<Vec<Bytes>>,
+    /// The pages so far, while they are worth caching and fit in memory.
+    to_cache: Option<Vec<Bytes>>,
 }
 
 async fn pages(
@@ -83,10 +83,10 @@ async fn pages(
     let token = PageToken::parse(root, &request.page_token).map_err(|error| error.into_status())?;
     let stores = context.stores(caller, &instance(&request.instance_name)?)?;
     let wants_all = token.is_none() && page_size == MAX_PAGE;
-    if wants_all && let Some(kept) = stores.trees.kept_pages(root) {
-        let missing = stores.cas.find_missing(&kept.directories).await;
+    if wants_all && let Some(cached) = stores.trees.kept_pages(root) {
+        let missing = stores.cas.find_missing(&cached.directories).await;
         if missing.map_err(|error| error.into_status())?.is_empty() {
-            return Ok(send_kept(kept.pages.clone(), context.replies.clone()).left_stream());
+            return Ok(send_cached(cached.pages.clone(), context.replies.clone()).left_stream());
         }
     }
     let mut walk = stores.trees.walk(root).await.map_err(|error| error.into_status())?;
@@ -99,11 +99,11 @@ async fn pages(
     if missing.contains(&root) {
         return Err(not_found(format!("root directory {root} is not stored here")));
     }
-    let is_whole = wants_all && missing.is_empty();
+    let is_complete = wants_all && missing.is_empty();
     let tokens = PageTokens::new(root, &walk.directories, &missing);
     let next = token.map_or(0, |token| tokens.resume_at(token));
     walk.directories.retain(|(digest, _)| !missing.contains(digest));
-    let position = Position {
+    let pagination = Pagination {
         stores,
         replies: context.replies.clone(),
         root,
@@ -112,20 +112,20 @@ async fn pages(
         next,
         page_size,
         ended: false,
-        to_keep: is_whole.then(Vec::new),
+        to_cache: is_complete.then(Vec::new),
     };
-    let pages = stream::try_unfold(position, |mut position| async move {
-        if position.ended {
+    let pages = stream::try_unfold(pagination, |mut pagination| async move {
+        if pagination.ended {
             Ok(None)
         } else {
-            position.page().await.map(|page| Some((page, position)))
+            pagination.page().await.map(|page| Some((page, pagination)))
         }
     });
     Ok(pages.right_stream())
 }
 
-/// Kept pages count as replies too, because a slow reader holds them after their eviction.
-fn send_kept(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<Message, Status>> {
+/// Cached pages count as replies too, because a slow reader holds them after their eviction.
+fn send_cached(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(pages).then(move |page| {
         let replies = replies.clone();
         async move {
@@ -141,7 +141,7 @@ fn root(request: &GetTreeRequest) -> Result<Digest, Invalid> {
     required_digest(function, "root_digest", root)
 }
 
-impl Position {
+impl Pagination {
     /// The next `GetTreeResponse`.
     async fn page(&mut self) -> Result<Message, Status> {
         let start = self.next.min(self.walk.directories.len());
@@ -162,20 +162,20 @@ impl Position {
         }
         let encoded = Bytes::from(page.encode_to_vec());
         drop(page);
-        self.keep(encoded.clone()).await;
+        self.cache_page(encoded.clone()).await;
         Ok(Message::encoded(memory.holding(encoded)))
     }
 
     /// Collects the pages, and hands them to the tree cache after the last one.
-    async fn keep(&mut self, page: Bytes) {
-        let Some(mut pages) = self.to_keep.take() else { return };
+    async fn cache_page(&mut self, page: Bytes) {
+        let Some(mut pages) = self.to_cache.take() else { return };
         let Some(page) = self.stores.trees.charge_page(page).await else { return };
         pages.push(page);
         if self.ended {
             let directories = self.walk.directories.iter().map(|(digest, _)| *digest).collect();
             self.stores.trees.keep_pages(self.root, pages, directories).await;
         } else {
-            self.to_keep = Some(pages);
+            self.to_cache = Some(pages);
         }
     }
 }

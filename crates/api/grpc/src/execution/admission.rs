@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::{ExecutionSettings, message, parts::parts};
 use crate::{
-    inline::{Hints, Inlining},
+    inline::{InlineHints, Inlining},
     status::{self, IntoStatus as _},
 };
 
@@ -28,6 +28,7 @@ use crate::{
 /// long.
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
+/// What the checks need of the service.
 pub(super) struct Admission<'a> {
     pub(super) gate: &'a Gate,
     pub(super) settings: ExecutionSettings,
@@ -53,7 +54,7 @@ impl Admission<'_> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
         let stores = self.gate.writable_stores(caller, &instance).map_err(Error::into_status)?;
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
-        let hints = Hints {
+        let hints = InlineHints {
             stdout: request.inline_stdout,
             stderr: request.inline_stderr,
             files: request.inline_output_files,
@@ -74,10 +75,10 @@ impl Admission<'_> {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let Whole { action, command, blobs, inputs, totals } =
+        let LoadedAction { action, command, blobs, inputs, totals } =
             match read(&stores, &instance, digest).await? {
-                Read::Whole(whole) => *whole,
-                Read::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
+                ActionLookup::Loaded(loaded) => *loaded,
+                ActionLookup::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
             };
         let properties = action.properties(&command);
         let options = properties.options().map_err(|invalid| invalid.into_status())?;
@@ -136,13 +137,13 @@ fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
     Ok((instance, required_digest(function, "action_digest", wire)?))
 }
 
-enum Read {
-    Whole(Box<Whole>),
+enum ActionLookup {
+    Loaded(Box<LoadedAction>),
     Missing(Vec<Digest>),
 }
 
 /// An action whose command and inputs are all present.
-struct Whole {
+struct LoadedAction {
     action: Action,
     command: Command,
     blobs: InlineBlobs,
@@ -151,9 +152,13 @@ struct Whole {
 }
 
 /// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
-async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Result<Read, Status> {
+async fn read(
+    stores: &Stores,
+    instance: &InstanceName,
+    digest: Digest,
+) -> Result<ActionLookup, Status> {
     let Some(bytes) = message(stores, digest).await? else {
-        return Ok(Read::Missing(vec![digest]));
+        return Ok(ActionLookup::Missing(vec![digest]));
     };
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
@@ -172,12 +177,18 @@ async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Resul
     match command {
         Some((command, command_bytes)) if missing.is_empty() => {
             let blobs = InlineBlobs::new(&[bytes, command_bytes]);
-            Ok(Read::Whole(Box::new(Whole { action, command, blobs, inputs, totals })))
+            Ok(ActionLookup::Loaded(Box::new(LoadedAction {
+                action,
+                command,
+                blobs,
+                inputs,
+                totals,
+            })))
         }
         _ => {
             missing.sort();
             missing.dedup();
-            Ok(Read::Missing(missing))
+            Ok(ActionLookup::Missing(missing))
         }
     }
 }

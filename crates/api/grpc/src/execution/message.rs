@@ -81,7 +81,7 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
                 message: failure.to_string(),
                 ..Default::default()
             };
-            ended(name(state), metadata(state), response.encode_to_vec())
+            finished(name(state), metadata(state), response.encode_to_vec())
         }
         Stage::Queued(_) | Stage::Executing { .. } => Operation {
             name: name(state),
@@ -94,7 +94,7 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
 
 /// An operation that has ended with this encoded `ExecuteResponse`.
 pub(crate) fn decided(state: &OperationState, response: Bytes) -> Operation {
-    ended(name(state), metadata(state), response.into())
+    finished(name(state), metadata(state), response.into())
 }
 
 /// A finished operation for a cache hit. The scheduler never sees it.
@@ -112,7 +112,7 @@ pub(super) fn refused(instance: InstanceName, action: Digest, status: rpc::Statu
 fn unscheduled(instance: InstanceName, action: Digest, response: Vec<u8>) -> Operation {
     let id = OperationId(uuid::Uuid::new_v4().as_u128());
     let metadata = encoded_metadata(WireStage::Completed, action, None, Default::default());
-    ended(OperationName { instance, id }.to_string(), metadata, response)
+    finished(OperationName { instance, id }.to_string(), metadata, response)
 }
 
 /// Encodes an `ExecuteResponse` without cloning the result, because every cache hit takes this
@@ -124,7 +124,7 @@ fn cached_response(result: &ActionResult) -> Vec<u8> {
     response
 }
 
-fn ended(name: String, metadata: Any, response: Vec<u8>) -> Operation {
+fn finished(name: String, metadata: Any, response: Vec<u8>) -> Operation {
     let response = Any { type_url: RESPONSE.into(), value: response };
     Operation {
         name,
@@ -139,14 +139,14 @@ fn name(state: &OperationState) -> String {
 }
 
 fn metadata(state: &OperationState) -> Any {
-    let mut so_far = ExecutedActionMetadata {
+    let mut partial = ExecutedActionMetadata {
         queued_timestamp: Some(to_timestamp(state.queued_at)),
         ..Default::default()
     };
     let mut logs = [String::new(), String::new()];
     let stage = match &state.stage {
-        Stage::Queued(place) => {
-            so_far.auxiliary_metadata = vec![shown(place, state.drains)];
+        Stage::Queued(position) => {
+            partial.auxiliary_metadata = vec![queue_position_note(position, state.drains)];
             WireStage::Queued
         }
         Stage::Executing { worker, progress, since, attempt_id, .. } => {
@@ -156,26 +156,26 @@ fn metadata(state: &OperationState) -> Any {
             {
                 logs = log_names(&state.key.instance, worker, *attempt_id);
             }
-            so_far.worker = worker.to_string();
-            so_far.worker_start_timestamp = Some(to_timestamp(*since));
+            partial.worker = worker.to_string();
+            partial.worker_start_timestamp = Some(to_timestamp(*since));
             WireStage::Executing
         }
         Stage::Completed { .. } => WireStage::Completed,
     };
-    encoded_metadata(stage, state.key.action, Some(so_far), logs)
+    encoded_metadata(stage, state.key.action, Some(partial), logs)
 }
 
 fn encoded_metadata(
     stage: WireStage,
     action: Digest,
-    so_far: Option<ExecutedActionMetadata>,
+    partial: Option<ExecutedActionMetadata>,
     [stdout_stream_name, stderr_stream_name]: [String; 2],
 ) -> Any {
     let metadata = ExecuteOperationMetadata {
         stage: stage as i32,
         action_digest: Some(action.to_proto()),
         digest_function: function_code(action.function()) as i32,
-        partial_execution_metadata: so_far,
+        partial_execution_metadata: partial,
         stdout_stream_name,
         stderr_stream_name,
     };
@@ -183,8 +183,8 @@ fn encoded_metadata(
 }
 
 /// A human-readable queue position.
-fn shown(place: &QueuePosition, drains: u32) -> Any {
-    let QueuePosition { ahead, waiting, slots } = place;
+fn queue_position_note(position: &QueuePosition, drains: u32) -> Any {
+    let QueuePosition { ahead, waiting, slots } = position;
     let mut value = match slots {
         0 => format!("waiting for a worker with a matching platform; {waiting} actions are queued"),
         _ => format!("waits behind about {ahead} of {waiting} actions for {slots} slots"),

@@ -66,22 +66,27 @@ mod tests {
     use bbb_store::{Cas as _, TreeCache, Trees};
     use prost::Message as _;
 
-    use super::{super::tests::Memory, *};
+    use super::{super::tests::MemoryStore, *};
 
     const MIB: u64 = 1 << 20;
 
     /// Directories by name, with their file sizes and subdirectories.
     #[derive(Default)]
-    struct Plan(HashMap<String, (Vec<u64>, Vec<String>)>);
+    struct TreePlan(HashMap<String, (Vec<u64>, Vec<String>)>);
 
-    impl Plan {
+    impl TreePlan {
         fn add(&mut self, name: &str, files_bytes: &[u64], below: &[&str]) {
             let below = below.iter().map(|below| (*below).to_owned()).collect();
             self.0.insert(name.to_owned(), (files_bytes.to_vec(), below));
         }
 
-        /// Makes a directory, those below it first.
-        fn make(&self, name: &str, made: &mut HashMap<String, reapi::Digest>, store: &Memory) {
+        /// Stores a directory, those below it first.
+        fn store_directory(
+            &self,
+            name: &str,
+            digests: &mut HashMap<String, reapi::Digest>,
+            store: &MemoryStore,
+        ) {
             let (files_bytes, below) = &self.0[name];
             let mut directory = reapi::Directory::default();
             for (index, bytes) in files_bytes.iter().enumerate() {
@@ -94,31 +99,31 @@ mod tests {
                 });
             }
             for (index, below) in below.iter().enumerate() {
-                if !made.contains_key(below) {
-                    self.make(below, made, store);
+                if !digests.contains_key(below) {
+                    self.store_directory(below, digests, store);
                 }
                 let name = format!("d{index}");
-                let digest = Some(made[below].clone());
+                let digest = Some(digests[below].clone());
                 directory.directories.push(reapi::DirectoryNode { name, digest });
             }
             let bytes = directory.encode_to_vec();
             let digest = Digest::of(Function::Sha256, &bytes);
             futures::executor::block_on(store.put(digest, bytes.into())).unwrap();
-            made.insert(name.to_owned(), digest.to_proto());
+            digests.insert(name.to_owned(), digest.to_proto());
         }
 
         /// Names and bytes of the parts.
         async fn parts(self, root: &str) -> Vec<(String, u64)> {
-            let store = Arc::new(Memory::default());
-            let mut made = HashMap::new();
-            self.make(root, &mut made, &store);
+            let store = Arc::new(MemoryStore::default());
+            let mut digests = HashMap::new();
+            self.store_directory(root, &mut digests, &store);
             let instance = InstanceName::default();
             let digest = |wire| bbb_reapi::digest(Function::Sha256, wire).unwrap();
-            let names: HashMap<u64, &str> = (made.iter())
+            let names: HashMap<u64, &str> = (digests.iter())
                 .map(|(name, wire)| (key(&instance, digest(wire)), name.as_str()))
                 .collect();
             let trees = Trees::new(instance.clone(), store, Arc::new(TreeCache::new(16 << 20)));
-            let tree = trees.subtree(digest(&made[root])).await.unwrap();
+            let tree = trees.subtree(digest(&digests[root])).await.unwrap();
             let parts = parts(&instance, &tree);
             parts.iter().map(|part| (names[&part.key].to_owned(), part.bytes)).collect()
         }
@@ -130,7 +135,7 @@ mod tests {
 
     #[tokio::test]
     async fn small_trees_have_no_parts() {
-        let mut trees = Plan::default();
+        let mut trees = TreePlan::default();
         trees.add("root", &[1000, 2000], &["a"]);
         trees.add("a", &[3000], &[]);
         assert_eq!(trees.parts("root").await, []);
@@ -138,7 +143,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_directories_are_separate_parts() {
-        let mut trees = Plan::default();
+        let mut trees = TreePlan::default();
         trees.add("root", &[10], &["toolchain", "src", "tiny"]);
         trees.add("toolchain", &[MIB], &["bin", "lib"]);
         trees.add("bin", &[2 * MIB, MIB], &[]);
@@ -151,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn parts_are_bounded_and_unique() {
-        let mut trees = Plan::default();
+        let mut trees = TreePlan::default();
         let names: Vec<_> = (0..20).map(|n| format!("d{n:02}")).collect();
         let mut below: Vec<_> = names.iter().map(String::as_str).collect();
         below.extend(["twice", "d00"]);
@@ -169,7 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn handles_exponentially_large_trees() {
-        let mut trees = Plan::default();
+        let mut trees = TreePlan::default();
         trees.add("n0", &[1 << 40], &[]);
         for n in 1..500 {
             let below = format!("n{}", n - 1);

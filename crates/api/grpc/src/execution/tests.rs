@@ -1,3 +1,5 @@
+//! `Execution` and `Operations` over a real scheduler, with stores in memory and a worker that runs no command.
+
 use std::{
     collections::HashMap,
     fmt,
@@ -46,19 +48,19 @@ const F: Function = Function::Sha256;
 
 /// Stores of one instance in memory.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryStore {
     blobs: Mutex<HashMap<Digest, Bytes>>,
     results: Mutex<HashMap<Digest, Arc<ActionResult>>>,
 }
 
-impl fmt::Display for Memory {
+impl fmt::Display for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("memory")
     }
 }
 
 #[tonic::async_trait]
-impl Cas for Memory {
+impl Cas for MemoryStore {
     async fn get(&self, digest: Digest, range: Wanted) -> bbb_store::Result<Blob> {
         let bytes = self.blobs.lock().unwrap().get(&digest).cloned();
         let bytes = bytes.ok_or(Error::Missing(digest))?;
@@ -80,7 +82,7 @@ impl Cas for Memory {
 }
 
 #[tonic::async_trait]
-impl ActionCache for Memory {
+impl ActionCache for MemoryStore {
     async fn get(&self, action: Digest) -> bbb_store::Result<Option<Arc<ActionResult>>> {
         Ok(self.results.lock().unwrap().get(&action).cloned())
     }
@@ -104,8 +106,8 @@ async fn rig(enabled: bool) -> Rig {
     let group = TaskGroup::new("test");
     let trees = Arc::new(TreeCache::new(1 << 20));
     let instances = Arc::new(Instances::new(move |name: &InstanceName| {
-        let memory = Arc::new(Memory::default());
-        let cas: Arc<dyn Cas> = Arc::<Memory>::clone(&memory);
+        let memory = Arc::new(MemoryStore::default());
+        let cas: Arc<dyn Cas> = Arc::<MemoryStore>::clone(&memory);
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&trees)));
         Stores { cas, action_cache: memory, trees }
     }));
@@ -126,10 +128,10 @@ async fn rig(enabled: bool) -> Rig {
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     };
-    let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), gate.clone())
+    let services = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), gate.clone())
         .with_service(service.into_server())
         .with_service(OperationsService::new(gate, dispatch).into_server());
-    Port::new(1 << 20, served).serve(listener, &group);
+    Port::new(1 << 20, services).serve(listener, &group);
     let channel =
         Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
     Rig {
@@ -342,7 +344,7 @@ async fn reports_all_missing_inputs_together() {
 
 #[tokio::test]
 async fn timeout_comes_from_action_then_property_then_flag() {
-    for (asked, property, expected) in
+    for (requested, property, expected) in
         [(0, "", 3600), (7200, "", 7200), (0, "5m", 300), (9, "5m", 9), (0, "9h", 7200)]
     {
         let rig = rig(true).await;
@@ -350,7 +352,7 @@ async fn timeout_comes_from_action_then_property_then_flag() {
         let property =
             reapi::platform::Property { name: "default-timeout".into(), value: property.into() };
         let request = rig.action(|action| {
-            action.timeout = Some(to_duration(Duration::from_secs(asked)));
+            action.timeout = Some(to_duration(Duration::from_secs(requested)));
             action.platform = Some(reapi::Platform { properties: vec![property] });
         });
         let _stream = rig.execution.clone().execute(request.await).await.unwrap();

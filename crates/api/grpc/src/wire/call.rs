@@ -8,7 +8,7 @@ use http::{HeaderMap, Method, StatusCode, header};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{FrameError, Frames, Message, Requests, Response, refuse, reply};
+use super::{Frames, Message, Requests, Response, refuse, reply, requests::unsupported_encoding};
 use crate::{Budget, status};
 
 /// A request as the router gives it.
@@ -94,14 +94,6 @@ impl Wire {
         let timeout = parsed.ok_or_else(|| status::internal("grpc-timeout is malformed"))?;
         Ok(Instant::now().checked_add(timeout))
     }
-}
-
-/// UNIMPLEMENTED with the accepted encodings, as gRPC's compression specification requires.
-pub(super) fn unsupported_encoding() -> Status {
-    let mut status = status::unimplemented(FrameError::Compressed.to_string());
-    let accepted = tonic::metadata::MetadataValue::from_static("identity,gzip");
-    status.metadata_mut().insert("grpc-accept-encoding", accepted);
-    status
 }
 
 /// Returns an HTTP error if the request is not a gRPC call.

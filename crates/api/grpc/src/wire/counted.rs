@@ -12,7 +12,7 @@ use http_body::Frame;
 use tonic::Status;
 
 use super::{Response, body::trailers, spooled};
-use crate::limits::{Budget, SMALL_REPLY_BYTES};
+use crate::{Budget, limits::SMALL_REPLY_BYTES};
 
 /// Makes each large message of `response` wait for memory. If the wait times out, the call ends with
 /// RESOURCE_EXHAUSTED. tonic never splits a message over frames, so no partial message is sent.

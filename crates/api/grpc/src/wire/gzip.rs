@@ -14,7 +14,8 @@ use tonic::Status;
 
 use super::{Request, Requests, frames::Frames};
 use crate::{
-    limits::{Budget, MAX_BATCH_MESSAGE_BYTES},
+    Budget,
+    limits::MAX_BATCH_MESSAGE_BYTES,
     status::{IntoStatus as _, internal},
 };
 
@@ -40,13 +41,13 @@ pub fn inflated(request: Request, budget: &Budget) -> Request {
 struct Inflater {
     requests: Requests,
     /// What is left of the message whose prefix was passed on last.
-    rest: Option<Rest>,
+    rest: Option<PendingMessage>,
 }
 
-enum Rest {
+enum PendingMessage {
     /// The encoding of a call allows compression; each message says whether it uses it.
     Plain(Bytes),
-    Gzip(Box<Member>),
+    Gzip(Box<GzipMember>),
 }
 
 impl Inflater {
@@ -54,8 +55,8 @@ impl Inflater {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let piece = match self.rest.take() {
             None => self.next_prefix().await?,
-            Some(Rest::Plain(message)) => Some(message),
-            Some(Rest::Gzip(member)) => Some(self.inflate(member).await?),
+            Some(PendingMessage::Plain(message)) => Some(message),
+            Some(PendingMessage::Gzip(member)) => Some(self.inflate(member).await?),
         };
         if self.rest.is_none() {
             self.requests.release_message();
@@ -68,38 +69,38 @@ impl Inflater {
         let message = message.into_bytes();
         let mut len = message.len() as u32;
         if self.requests.was_compressed() && len > 0 {
-            let member = Box::new(Member::new(message).map_err(damaged)?);
+            let member = Box::new(GzipMember::new(message).map_err(damaged)?);
             len = member.left_bytes;
             if len == 0 {
                 // The prefix is the whole message, so the member is verified first.
                 self.inflate(member).await?;
             } else {
-                self.rest = Some(Rest::Gzip(member));
+                self.rest = Some(PendingMessage::Gzip(member));
             }
         } else {
-            self.rest = Some(Rest::Plain(message));
+            self.rest = Some(PendingMessage::Plain(message));
         }
         Ok(Some([&[0][..], &len.to_be_bytes()].concat().into()))
     }
 
-    async fn inflate(&mut self, mut member: Box<Member>) -> Result<Bytes, Status> {
+    async fn inflate(&mut self, mut member: Box<GzipMember>) -> Result<Bytes, Status> {
         let work = bbb_sync::spawn_blocking(move || (member.read(), member)).await;
         let (piece, member) =
             work.map_err(|error| internal(format!("inflating a message: {error}")))?;
         if member.left_bytes > 0 {
-            self.rest = Some(Rest::Gzip(member));
+            self.rest = Some(PendingMessage::Gzip(member));
         }
         piece.map_err(damaged)
     }
 }
 
 /// One gzip member that is being inflated.
-struct Member {
+struct GzipMember {
     decoder: GzDecoder<Reader<Bytes>>,
     left_bytes: u32,
 }
 
-impl Member {
+impl GzipMember {
     fn new(message: Bytes) -> io::Result<Self> {
         let length = message.last_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
         let left_bytes = u32::from_le_bytes(*length);

@@ -1,7 +1,7 @@
 //! Receives the messages of one call within a memory budget.
 //!
 //! A message that is still arriving holds memory for [`MAX_IN_MEMORY`] at most, and a large one only if
-//! the budget can spare it. Otherwise it arrives in a spool, and takes its memory when it is complete.
+//! the budget can spare it. Otherwise it arrives in a spool (a scratch file), and takes its memory when it is complete.
 //! So slow senders cannot use up the budget.
 
 use std::{error::Error, iter, time::Duration};
@@ -15,10 +15,10 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{FrameError, Frames, Rope, call::unsupported_encoding};
+use super::{FrameError, Frames, Rope};
 use crate::{
     Budget, Reservation,
-    limits::memory_exhausted,
+    budget::memory_exhausted,
     spool::Spool,
     status::{self, IntoStatus as _},
 };
@@ -213,6 +213,14 @@ fn body_status(error: &(dyn Error + 'static)) -> Status {
     let mut causes = iter::successors(Some(error), |&error| error.source());
     let status = causes.find_map(|cause| cause.downcast_ref::<Status>()).cloned();
     status.unwrap_or_else(|| status::cancelled(format!("request was interrupted: {error}")))
+}
+
+/// UNIMPLEMENTED with the accepted encodings, as gRPC's compression specification requires.
+pub(super) fn unsupported_encoding() -> Status {
+    let mut status = status::unimplemented(FrameError::Compressed.to_string());
+    let accepted = tonic::metadata::MetadataValue::from_static("identity,gzip");
+    status.metadata_mut().insert("grpc-accept-encoding", accepted);
+    status
 }
 
 fn frame_status(error: FrameError) -> Status {

@@ -1,4 +1,4 @@
-//! Moves large replies to a spool while the reply budget is short, so that slow readers cannot use it up.
+//! Moves large replies to a spool (a scratch file) while the reply budget is short, so that slow readers cannot use it up.
 //!
 //! A connection does not say that its client is slow, so each reply is judged once, before it is sent.
 
@@ -15,7 +15,8 @@ use http_body::Frame;
 
 use super::{Response, frames::PREFIX_BYTES};
 use crate::{
-    limits::{Budget, MAX_ACCEPTED_BATCH_BYTES, SMALL_REPLY_BYTES},
+    Budget,
+    limits::{MAX_ACCEPTED_BATCH_BYTES, SMALL_REPLY_BYTES},
     spool::Spool,
 };
 
@@ -78,7 +79,7 @@ where
             if prefix.is_none() && data.len() == PREFIX_BYTES && data[1..] != [0; 4] {
                 self.prefix = Some(data.clone());
             } else if self.should_spool(data) {
-                let pieces = through(self.budget.spools().spool(), prefix, data.clone());
+                let pieces = through_spool(self.budget.spools().spool(), prefix, data.clone());
                 self.pieces = Some(pieces.flatten_stream().boxed());
             } else if let Some(prefix) = prefix {
                 self.pieces = Some(stream::iter([Ok(prefix), Ok(data.clone())]).boxed());
@@ -94,7 +95,7 @@ where
 }
 
 /// Moves `data` to `spool`, and streams it after `prefix`. The data stays in memory if the spool fails.
-async fn through(
+async fn through_spool(
     mut spool: Spool,
     prefix: Option<Bytes>,
     data: Bytes,

@@ -30,7 +30,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     asset::assets,
-    support::{FUNCTION, Memories, memories, noise, settings},
+    support::{FUNCTION, MemoryStores, memory_stores, noise, settings},
 };
 
 /// Gives every caller the role that the name of the instance states.
@@ -77,7 +77,7 @@ impl Logs for NoLogs {
 /// All services for clients, without a socket.
 struct Rig {
     router: Router,
-    memories: Memories,
+    memory_stores: MemoryStores,
     _tasks: TaskGroup,
     _folder: tempfile::TempDir,
 }
@@ -87,7 +87,7 @@ impl Rig {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("services");
         let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
-        let (memories, instances) = memories();
+        let (memory_stores, instances) = memory_stores();
         let assets = assets(Arc::clone(&instances), disk, &tasks);
         let gate = Gate::with_policy(Authenticator::default(), ByInstanceName, instances);
         let scheduler = Scheduler::start(&tasks, Limits::default());
@@ -105,7 +105,7 @@ impl Rig {
             .with_service(Operations::new(gate.clone(), scheduler).into_server())
             .with_assets(Asset::new(gate, assets, true))
             .into_router(tasks.stop());
-        Self { router, memories, _tasks: tasks, _folder: folder }
+        Self { router, memory_stores, _tasks: tasks, _folder: folder }
     }
 
     async fn code_of(&self, call: &Call) -> Code {
@@ -238,7 +238,7 @@ async fn every_rpc_obeys_the_role_in_its_instance() {
             assert_eq!(is_denied, role < call.needs, "{} in {instance}: {code:?}", call.path);
         }
     }
-    let opened = rig.memories.lock().unwrap();
+    let opened = rig.memory_stores.lock().unwrap();
     assert!(opened.keys().all(|instance| instance.as_str() != "closed"));
 }
 
@@ -260,7 +260,7 @@ fn every_rpc_that_reflection_describes_has_a_call_here() {
 async fn a_split_stores_the_chunks_also_for_a_reader() {
     let rig = Rig::start();
     let instance = "readable".parse().unwrap();
-    let memory = Arc::clone(rig.memories.lock().unwrap().entry(instance).or_default());
+    let memory = Arc::clone(rig.memory_stores.lock().unwrap().entry(instance).or_default());
     let request = reapi::SplitBlobRequest {
         instance_name: "readable".into(),
         blob_digest: Some(memory.add(noise(3 << 20)).to_proto()),

@@ -1,3 +1,5 @@
+//! `GetActionResult` and `UpdateActionResult`: validation, completeness and inlined outputs.
+
 use bbb_digest::Digest;
 use bbb_grpc::Settings;
 use bbb_reapi::{
@@ -165,7 +167,7 @@ async fn hostile_results_are_refused() {
 }
 
 #[tokio::test]
-async fn clients_may_be_kept_from_writing_results() {
+async fn results_of_clients_are_refused_without_client_results() {
     let server = Server::with(Settings { client_results: false, ..settings() }).await;
     let mut client = ActionCacheClient::new(server.channel.clone());
     let action = Digest::of(FUNCTION, b"action");

@@ -60,39 +60,42 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
     let origins = Origins::with(policy, system_lookup(), Arc::new(tls));
-    let near = Arc::clone(&disk);
-    let records = Box::new(move |name: &InstanceName| near.assets(name));
+    let local = Arc::clone(&disk);
+    let records = Box::new(move |name: &InstanceName| local.assets(name));
     Assets::new(instances, records, disk, origins, 1 << 20, tasks)
 }
 
 impl Rig {
-    async fn start(takes_pushes: bool) -> Self {
-        Self::beside(takes_pushes, None).await
+    async fn start(accepts_pushes: bool) -> Self {
+        Self::with_forwarder(accepts_pushes, None).await
     }
 
-    async fn beside(takes_pushes: bool, forwarder: Option<Arc<dyn AssetForwarder>>) -> Self {
+    async fn with_forwarder(
+        accepts_pushes: bool,
+        forwarder: Option<Arc<dyn AssetForwarder>>,
+    ) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("asset");
         let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
-        let near = Arc::clone(&disk);
+        let local = Arc::clone(&disk);
         let cache = Arc::new(TreeCache::new(1 << 20));
         let instances = Arc::new(Instances::new(move |name| {
-            let cas = near.cas(name);
+            let cas = local.cas(name);
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
-            Stores { cas, action_cache: near.action_cache(name), trees }
+            Stores { cas, action_cache: local.action_cache(name), trees }
         }));
         let stores = instances.get(&InstanceName::default());
         let assets = assets(Arc::clone(&instances), disk, &tasks);
         let gate = open_gate(instances);
-        let mut asset = Asset::new(gate.clone(), assets, takes_pushes);
+        let mut asset = Asset::new(gate.clone(), assets, accepts_pushes);
         if let Some(forwarder) = forwarder {
             asset = asset.with_forwarder(forwarder);
         }
-        let served =
+        let services =
             Services::new(settings(), &Budgets::new(64 << 20, 32 << 20), gate).with_assets(asset);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        Port::new(32 << 20, served).serve(listener, &tasks);
+        Port::new(32 << 20, services).serve(listener, &tasks);
         Self {
             fetch: FetchClient::connect(address.clone()).await.unwrap(),
             push: PushClient::connect(address).await.unwrap(),
@@ -316,15 +319,15 @@ async fn origin_errors_are_reported_in_the_response() {
     assert_eq!(rig.stores.cas.get_bytes(digest, 5).await.unwrap(), "hello");
     let lost = rig.fetch(&[&bad], &[]).await.unwrap();
     assert_eq!((code(&lost), &lost.uri, &lost.blob_digest), (Code::NotFound, &bad, &None));
-    let told = lost.status.unwrap().message;
-    assert!(told.contains("404") && told.contains(&bad), "{told}");
+    let message = lost.status.unwrap().message;
+    assert!(message.contains("404") && message.contains(&bad), "{message}");
 }
 
 /// A fake node that owns every fetch. Its answer is configurable.
 #[derive(Debug, Default)]
 struct Owner {
     answer: Mutex<Option<FetchBlobResponse>>,
-    asked: Mutex<Vec<(Kind, Digest, FetchBlobRequest)>>,
+    requests: Mutex<Vec<(Kind, Digest, FetchBlobRequest)>>,
 }
 
 #[tonic::async_trait]
@@ -337,7 +340,7 @@ impl AssetForwarder for Owner {
         request: FetchBlobRequest,
     ) -> Option<FetchBlobResponse> {
         assert_eq!(timeout, Duration::from_secs(600));
-        self.asked.lock().unwrap().push((kind, key, request));
+        self.requests.lock().unwrap().push((kind, key, request));
         self.answer.lock().unwrap().clone()
     }
 }
@@ -345,7 +348,7 @@ impl AssetForwarder for Owner {
 #[tokio::test]
 async fn unknown_asset_is_fetched_by_its_owner() {
     let owner = Arc::new(Owner::default());
-    let mut rig = Rig::beside(true, Some(Arc::clone(&owner) as _)).await;
+    let mut rig = Rig::with_forwarder(true, Some(Arc::clone(&owner) as _)).await;
     let uri = "http://10.0.0.1/x";
     let header = ("http_header:X-Token", "secret");
     // If the owner does not answer, this node fetches.
@@ -355,10 +358,10 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     assert_eq!(rig.fetch(&[uri], &[header]).await.unwrap(), answer);
     rig.fetch(&[uri], &[]).await.unwrap();
     {
-        let asked = owner.asked.lock().unwrap();
-        assert_eq!(asked.len(), 3);
-        assert_eq!(asked[1], (Kind::Blob, asked[0].1, request(&[uri], &[header])));
-        assert_ne!(asked[2].1, asked[1].1, "with other headers it may be something else");
+        let requests = owner.requests.lock().unwrap();
+        assert_eq!(requests.len(), 3);
+        assert_eq!(requests[1], (Kind::Blob, requests[0].1, request(&[uri], &[header])));
+        assert_ne!(requests[2].1, requests[1].1, "with other headers it may be something else");
     }
     // Known and unfetchable assets are not forwarded.
     let blob = rig.add(b"pushed").await;
@@ -366,12 +369,12 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     assert_eq!(rig.fetch(&[uri], &[]).await.unwrap().blob_digest, Some(blob.to_proto()));
     assert_eq!(code(&rig.fetch(&["urn:a:b"], &[]).await.unwrap()), Code::NotFound);
     assert!(rig.fetch(&["http://10.0.0.1/y"], &[("unheard.of", "")]).await.is_err());
-    assert_eq!(owner.asked.lock().unwrap().len(), 3);
+    assert_eq!(owner.requests.lock().unwrap().len(), 3);
     // A directory with the same URI is a different asset.
     let directory = FetchDirectoryRequest { uris: vec![uri.to_owned()], ..Default::default() };
     let answered = rig.fetch.fetch_directory(directory).await.unwrap().into_inner();
     assert_eq!(answered.uri, "answered");
-    let asked = owner.asked.lock().unwrap();
-    assert_eq!((asked[3].0, &asked[3].2), (Kind::Directory, &request(&[uri], &[])));
-    assert_ne!(asked[3].1, asked[2].1);
+    let requests = owner.requests.lock().unwrap();
+    assert_eq!((requests[3].0, &requests[3].2), (Kind::Directory, &request(&[uri], &[])));
+    assert_ne!(requests[3].1, requests[2].1);
 }

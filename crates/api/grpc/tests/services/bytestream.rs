@@ -1,3 +1,5 @@
+//! `ByteStream` over stores in memory: reads, uploads, resumption and the memory of uploads.
+
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bbb_digest::Digest;
@@ -10,7 +12,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, transport::Channel};
 
-use crate::support::{FUNCTION, MemoryLimits, Server, all_get_their_turn, noise, settings};
+use crate::support::{FUNCTION, MemoryLimits, Server, all_succeed_eventually, noise, settings};
 
 type Client = ByteStreamClient<Channel>;
 
@@ -259,14 +261,14 @@ async fn interrupted_upload_resumes() {
     };
     sender.send(second).await.unwrap();
     let mut asking = client.clone();
-    let came = timeout(Duration::from_secs(10), async {
+    let committed = timeout(Duration::from_secs(10), async {
         while query(&mut asking, &name).await.unwrap() != (200_000, false) {
             tokio::task::yield_now().await;
         }
     });
     tokio::select! {
         _ = client.write(ReceiverStream::new(receiver)) => panic!("more was to come"),
-        came = came => came.unwrap(),
+        committed = committed => committed.unwrap(),
     }
     drop(sender);
     let wrong = WriteRequest {
@@ -383,9 +385,11 @@ async fn a_deadline_ends_a_call() {
 #[tokio::test]
 async fn uploads_waiting_for_memory_do_not_stall_the_connection() {
     // Two uploads fit into the memory, and a little more than one into the window of their connection.
-    let server =
-        Server::within(MemoryLimits { uploads: 2 << 20, ..MemoryLimits::default() }, settings())
-            .await;
+    let server = Server::without_spools(
+        MemoryLimits { uploads: 2 << 20, ..MemoryLimits::default() },
+        settings(),
+    )
+    .await;
     let calls = (0..8u8).map(|number| {
         let client = client(&server);
         let data = vec![number; 3 << 20];
@@ -396,7 +400,7 @@ async fn uploads_waiting_for_memory_do_not_stall_the_connection() {
             async move { write(&mut client, sent).await.map(drop) }
         }
     });
-    all_get_their_turn(calls).await;
+    all_succeed_eventually(calls).await;
 }
 
 #[tokio::test]
@@ -404,7 +408,7 @@ async fn one_waiting_upload_does_not_fill_a_small_window() {
     // One upload fits into the memory, and either is several times as large as the window.
     for windows in [128 << 10, 8 << 20] {
         let limits = MemoryLimits { uploads: 1 << 20, windows, ..MemoryLimits::default() };
-        let server = Server::within(limits, settings()).await;
+        let server = Server::without_spools(limits, settings()).await;
         let call = async |number: u8| {
             let data = vec![number; 6 << 20];
             let sent = messages(&upload(Digest::of(FUNCTION, &data)), &data, 16 << 10);
@@ -416,9 +420,11 @@ async fn one_waiting_upload_does_not_fill_a_small_window() {
 
 #[tokio::test]
 async fn interrupted_uploads_are_evicted_for_new_ones() {
-    let server =
-        Server::within(MemoryLimits { uploads: 4 << 20, ..MemoryLimits::default() }, settings())
-            .await;
+    let server = Server::without_spools(
+        MemoryLimits { uploads: 4 << 20, ..MemoryLimits::default() },
+        settings(),
+    )
+    .await;
     let mut client = client(&server);
     let begun = |number: u8| {
         let data = vec![number; 2 << 20];

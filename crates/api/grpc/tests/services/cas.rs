@@ -1,3 +1,5 @@
+//! `ContentAddressableStorage`: missing blobs, batches, trees in pages, and chunks.
+
 use std::sync::atomic::Ordering;
 
 use bbb_digest::{Digest, Function};
@@ -16,7 +18,9 @@ use futures::stream;
 use prost::Message as _;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{FUNCTION, Memory, MemoryLimits, Server, all_get_their_turn, noise, settings};
+use crate::support::{
+    FUNCTION, MemoryLimits, MemoryStore, Server, all_succeed_eventually, noise, settings,
+};
 
 type Client = ContentAddressableStorageClient<Channel>;
 
@@ -158,9 +162,11 @@ async fn a_large_batch_may_be_missing_as_a_whole() {
 
 #[tokio::test]
 async fn a_batch_that_needs_all_memory_gets_it() {
-    let server =
-        Server::within(MemoryLimits { requests: 6 << 20, ..MemoryLimits::default() }, settings())
-            .await;
+    let server = Server::without_spools(
+        MemoryLimits { requests: 6 << 20, ..MemoryLimits::default() },
+        settings(),
+    )
+    .await;
     let blobs = (0..100u8).map(|byte| server.memory().add(vec![byte; 31 << 10]));
     let digests = blobs.map(|digest| digest.to_proto()).collect();
     let request = BatchReadBlobsRequest { digests, ..Default::default() };
@@ -204,7 +210,7 @@ async fn batches_pass_up_to_the_accepted_limit() {
     assert_eq!(code(client.batch_update_blobs(request).await), Code::InvalidArgument);
 }
 
-fn directory(memory: &Memory, below: &[Digest], files: usize) -> Digest {
+fn directory(memory: &MemoryStore, below: &[Digest], files: usize) -> Digest {
     let file = |index| reapi::FileNode {
         name: format!("file{index}"),
         digest: Some(memory.add(format!("{index}").into_bytes()).to_proto()),
@@ -296,7 +302,7 @@ async fn trees_come_in_pages() {
 
 #[tokio::test]
 async fn a_page_token_skips_no_directory_after_an_eviction() {
-    let store = |memory: &Memory| {
+    let store = |memory: &MemoryStore| {
         let leaves: Vec<_> = (1..7).map(|files| directory(memory, &[], files)).collect();
         let middles = leaves.chunks(2).map(|leaves| directory(memory, leaves, 0));
         directory(memory, &middles.collect::<Vec<_>>(), 0)
@@ -350,9 +356,11 @@ async fn mapping(
 #[tokio::test]
 async fn messages_waiting_for_memory_do_not_stall_the_connection() {
     // Three messages fit into the memory, two into the window of a connection.
-    let server =
-        Server::within(MemoryLimits { requests: 8 << 20, ..MemoryLimits::default() }, settings())
-            .await;
+    let server = Server::without_spools(
+        MemoryLimits { requests: 8 << 20, ..MemoryLimits::default() },
+        settings(),
+    )
+    .await;
     let calls = (0..16u8).map(|byte| {
         let client = client(&server);
         let data = vec![byte; 2 << 20];
@@ -365,11 +373,11 @@ async fn messages_waiting_for_memory_do_not_stall_the_connection() {
             async move { client.batch_update_blobs(request).await.map(drop) }
         }
     });
-    all_get_their_turn(calls).await;
+    all_succeed_eventually(calls).await;
 }
 
 #[tokio::test]
-async fn the_mapping_of_the_empty_blob_tells_its_function() {
+async fn the_mapping_of_the_empty_blob_names_its_function() {
     let server = Server::start().await;
     let request = GetChunkMappingRequest {
         blob_digest: Some(Digest::empty(FUNCTION).to_proto()),

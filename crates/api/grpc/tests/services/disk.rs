@@ -31,12 +31,12 @@ async fn start(dir: &std::path::Path, tasks: &TaskGroup) -> Client {
     }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let served = Services::new(
+    let services = Services::new(
         settings(),
         &Budgets::new(64 << 20, 32 << 20).with_compressed_blobs(16 << 20),
         open_gate(instances),
     );
-    Port::new(32 << 20, served).serve(listener, tasks);
+    Port::new(32 << 20, services).serve(listener, tasks);
     Client::connect(format!("http://{address}")).await.unwrap()
 }
 

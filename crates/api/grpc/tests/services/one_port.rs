@@ -37,7 +37,7 @@ use tower::service_fn;
 
 use crate::{
     certificates::{Authority, Leaf},
-    support::{FUNCTION, Memory, memories, noise, requiring, settings},
+    support::{FUNCTION, MemoryStore, memory_stores, noise, requiring, settings},
 };
 
 /// The ALPN protocol of nodes.
@@ -56,9 +56,9 @@ struct Rig {
     of_clients: Authority,
     /// The CA for node connections.
     of_nodes: Authority,
-    long: Arc<Memory>,
-    short: Arc<Memory>,
-    near: Arc<Memory>,
+    for_clients: Arc<MemoryStore>,
+    for_nodes: Arc<MemoryStore>,
+    local_cache: Arc<MemoryStore>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -78,22 +78,25 @@ impl Rig {
         let of_nodes = Authority::new("nodes");
         let folder = tempfile::tempdir().unwrap();
         let budgets = Budgets::new(16 << 20, 16 << 20);
-        let stores: [_; 3] = std::array::from_fn(|_| memories());
-        let [long, short, near] = [0, 1, 2].map(|stack: usize| Arc::clone(&stores[stack].1));
+        let stores: [_; 3] = std::array::from_fn(|_| memory_stores());
+        let [for_clients, for_nodes, local_cache] =
+            [0, 1, 2].map(|stack: usize| Arc::clone(&stores[stack].1));
         let max = settings.max_blob_bytes;
-        let nodes = Services::for_nodes(max, &budgets, Gate::for_nodes(short), None)
+        let nodes = Services::for_nodes(max, &budgets, Gate::for_nodes(for_nodes), None)
             .with_service(Echo)
             .with_services_under(
                 "/near",
-                Services::for_nodes_local(max, &budgets, Gate::for_nodes(near)),
+                Services::for_nodes_local(max, &budgets, Gate::for_nodes(local_cache)),
             );
         let (refused, refusals) = watch::channel(Vec::new());
-        let mut port =
-            Port::new(WINDOW_BYTES, Services::new(settings, &budgets, Gate::new(rules, long)))
-                .with_nodes(nodes, of_nodes.server(&of_nodes.leaf(), NODE))
-                .on_refused_node(move |_, error| {
-                    refused.send_modify(|all| all.push(error.to_string()));
-                });
+        let mut port = Port::new(
+            WINDOW_BYTES,
+            Services::new(settings, &budgets, Gate::new(rules, for_clients)),
+        )
+        .with_nodes(nodes, of_nodes.server(&of_nodes.leaf(), NODE))
+        .on_refused_node(move |_, error| {
+            refused.send_modify(|all| all.push(error.to_string()));
+        });
         if tls != Tls::No {
             let [cert, key, client_ca] = of_clients.leaf().write(folder.path(), &of_clients);
             let client_ca = (tls == Tls::Mutual).then_some(client_ca);
@@ -104,11 +107,21 @@ impl Rig {
         let address = listener.local_addr().unwrap();
         let tasks = TaskGroup::new("services");
         port.serve(listener, &tasks);
-        let [long, short, near] = stores.map(|(memories, _)| {
-            let mut memories = memories.lock().unwrap();
-            Arc::clone(memories.entry(InstanceName::default()).or_default())
+        let [for_clients, for_nodes, local_cache] = stores.map(|(memory_stores, _)| {
+            let mut memory_stores = memory_stores.lock().unwrap();
+            Arc::clone(memory_stores.entry(InstanceName::default()).or_default())
         });
-        Self { address, tasks, folder, refusals, of_clients, of_nodes, long, short, near }
+        Self {
+            address,
+            tasks,
+            folder,
+            refusals,
+            of_clients,
+            of_nodes,
+            for_clients,
+            for_nodes,
+            local_cache,
+        }
     }
 
     async fn plain(&self) -> Channel {
@@ -237,15 +250,15 @@ async fn clients_and_nodes_get_separate_services() {
             Tls::Mutual => rig.client(Some(&of_client)).await.unwrap(),
         };
         let node = rig.node(Some(&rig.of_nodes.leaf())).await.unwrap();
-        let of_long = rig.long.add("long");
-        let of_short = rig.short.add("short");
-        let of_near = rig.near.add("near");
+        let client_blob = rig.for_clients.add("long");
+        let node_blob = rig.for_nodes.add("short");
+        let local_blob = rig.local_cache.add("near");
         for (channel, origin, found) in [
-            (&client, "http://node", of_long),
-            (&node, "http://node", of_short),
-            (&node, "http://node/near", of_near),
+            (&client, "http://node", client_blob),
+            (&node, "http://node", node_blob),
+            (&node, "http://node/near", local_blob),
         ] {
-            for digest in [of_long, of_short, of_near] {
+            for digest in [client_blob, node_blob, local_blob] {
                 assert_eq!(has(channel.clone(), origin, digest).await, digest == found, "{origin}");
             }
         }
@@ -267,10 +280,10 @@ async fn clients_and_nodes_get_separate_services() {
             assert_eq!(called(node.clone(), path).await.code(), Code::Unimplemented, "{path}");
         }
         capabilities(client).await.unwrap();
-        let told = called(node.clone(), "/test.Node/Any").await;
-        assert_eq!(told.code(), Code::AlreadyExists);
-        assert!(told.message().starts_with("127.0.0.1:"), "{told}");
-        let action_digest = Some(of_near.to_proto());
+        let response = called(node.clone(), "/test.Node/Any").await;
+        assert_eq!(response.code(), Code::AlreadyExists);
+        assert!(response.message().starts_with("127.0.0.1:"), "{response}");
+        let action_digest = Some(local_blob.to_proto());
         let request = GetActionResultRequest { action_digest, ..Default::default() };
         let result = ActionCacheClient::new(node).get_action_result(request).await;
         assert_eq!(result.unwrap_err().code(), Code::NotFound);
@@ -279,7 +292,7 @@ async fn clients_and_nodes_get_separate_services() {
 }
 
 #[tokio::test]
-async fn nodes_are_not_asked_for_the_clients_header() {
+async fn nodes_need_no_required_header() {
     let access = requiring("x-key=secret");
     let rig = Rig::with(Tls::No, Settings { client_results: false, ..settings() }, access).await;
     assert_eq!(capabilities(rig.plain().await).await.unwrap_err().code(), Code::Unauthenticated);
@@ -304,10 +317,10 @@ async fn node_connections_require_a_cluster_certificate() {
             };
             assert!(refused);
         }
-        let said = rig.refusals.wait_for(|said| said.len() == 4).await.unwrap().clone();
-        let sorted: BTreeSet<_> = said.iter().map(String::as_str).collect();
-        assert_eq!(sorted.len(), 3, "{said:?}");
-        assert!(sorted.contains("peer sent no certificates"), "{said:?}");
+        let errors = rig.refusals.wait_for(|errors| errors.len() == 4).await.unwrap().clone();
+        let sorted: BTreeSet<_> = errors.iter().map(String::as_str).collect();
+        assert_eq!(sorted.len(), 3, "{errors:?}");
+        assert!(sorted.contains("peer sent no certificates"), "{errors:?}");
         assert!(rig.node(Some(&rig.of_nodes.leaf())).await.is_ok());
     }
 }
@@ -341,10 +354,13 @@ async fn browsers_share_the_port_under_tls() {
 }
 
 #[tokio::test]
-async fn plain_text_is_told_to_use_tls() {
+async fn plaintext_gets_an_error_that_says_to_use_tls() {
     let rig = Rig::start(Tls::Yes).await;
-    let told = page(rig.tcp().await, "/healthz").await;
-    assert!(told.starts_with("HTTP/1.1 400") && told.contains("use grpcs://"), "{told}");
+    let response = page(rig.tcp().await, "/healthz").await;
+    assert!(
+        response.starts_with("HTTP/1.1 400") && response.contains("use grpcs://"),
+        "{response}"
+    );
     let refused = capabilities(rig.plain().await).await.unwrap_err();
     assert!(refused.message().contains("use grpcs://"), "{refused}");
 }

@@ -22,10 +22,10 @@ use tonic_reflection::pb::v1::{
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
 };
 
-use crate::support::{FUNCTION, MemoryLimits, Server, all_get_their_turn, requiring, settings};
+use crate::support::{FUNCTION, MemoryLimits, Server, all_succeed_eventually, requiring, settings};
 
 #[tokio::test]
-async fn capabilities_are_true() {
+async fn capabilities_reflect_the_settings() {
     let server = Server::with(Settings { client_results: false, ..settings() }).await;
     let mut client = CapabilitiesClient::new(server.channel.clone());
     let request = GetCapabilitiesRequest { instance_name: "any/name".into() };
@@ -133,11 +133,13 @@ async fn unknown_methods_are_unimplemented() {
 }
 
 #[tokio::test]
-async fn memory_is_shared_and_given_back() {
-    // Less memory than one request wants: they take turns.
-    let server =
-        Server::within(MemoryLimits { requests: 100 << 10, ..MemoryLimits::default() }, settings())
-            .await;
+async fn memory_is_shared_and_released() {
+    // Less memory than one request needs: the calls run one after another.
+    let server = Server::without_spools(
+        MemoryLimits { requests: 100 << 10, ..MemoryLimits::default() },
+        settings(),
+    )
+    .await;
     let digests: Vec<_> = (0..3000u32)
         .map(|i| bbb_digest::Digest::of(FUNCTION, &i.to_be_bytes()).to_proto())
         .collect();
@@ -149,7 +151,7 @@ async fn memory_is_shared_and_given_back() {
         assert_eq!(answer.missing_blob_digests.len(), 3000);
         Ok(())
     };
-    all_get_their_turn(std::iter::repeat_n(call, 16)).await;
+    all_succeed_eventually(std::iter::repeat_n(call, 16)).await;
 }
 
 /// The window of its connection that the server announces to a client, in bytes.
@@ -182,7 +184,7 @@ async fn announced_window(stream: &mut TcpStream) -> u64 {
 #[tokio::test]
 async fn flow_control_windows_are_bounded_across_connections() {
     const WINDOW_BYTES: u64 = 2 << 20;
-    let server = Server::within(
+    let server = Server::without_spools(
         MemoryLimits { windows: WINDOW_BYTES, ..MemoryLimits::default() },
         settings(),
     )
@@ -223,7 +225,7 @@ async fn health_watch_reports_the_stop_and_ends_with_unavailable() {
 }
 
 #[tokio::test]
-async fn stops_when_it_is_asked_to() {
+async fn closes_the_port_at_shutdown() {
     let server = Server::start().await;
     let mut client = CapabilitiesClient::new(server.channel.clone());
     client.get_capabilities(GetCapabilitiesRequest::default()).await.unwrap();

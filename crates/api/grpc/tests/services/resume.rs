@@ -39,7 +39,7 @@ async fn resumes_at_the_reported_offset_after_the_old_call_delivered_more() {
     let (sender, receiver) = mpsc::channel(4);
     let mut old = client(&server);
     let mut new = client(&server);
-    let ask = async {
+    let query = async {
         sender.send(sent[0].clone()).await.unwrap();
         let mut offset = 0;
         while offset == 0 {
@@ -49,7 +49,7 @@ async fn resumes_at_the_reported_offset_after_the_old_call_delivered_more() {
         drop(sender);
         offset
     };
-    let both = async { tokio::join!(old.write(ReceiverStream::new(receiver)), ask) };
+    let both = async { tokio::join!(old.write(ReceiverStream::new(receiver)), query) };
     let (ended, offset) = timeout(Duration::from_secs(30), both).await.unwrap();
     assert!(ended.unwrap().into_inner().committed_size > offset);
 
@@ -91,7 +91,7 @@ async fn an_unfinished_upload_always_has_a_byte_left_to_send() {
 }
 
 #[tokio::test]
-async fn a_client_that_resumes_within_its_frame_is_told_to_restart() {
+async fn a_client_that_resumes_within_its_frame_must_restart() {
     let server = Server::start().await;
     let mut client = client(&server);
     let (_, digest, frame) = blob();

@@ -25,7 +25,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     bytestream::{compressed_upload, messages, upload},
-    support::{FUNCTION, Memory, memories, noise, open_gate, settings},
+    support::{FUNCTION, MemoryStore, memory_stores, noise, open_gate, settings},
 };
 
 const SLOW_CLIENTS: usize = 500;
@@ -39,7 +39,7 @@ const BATCH_READ: &str =
 
 struct Rig {
     router: Router,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryStore>,
     disk: Arc<Disk>,
     _tasks: TaskGroup,
     _folder: tempfile::TempDir,
@@ -50,9 +50,9 @@ impl Rig {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("services");
         let disk = Disk::open(DiskSettings::new(folder.path(), cache_bytes), &tasks).unwrap();
-        let (memories, instances) = memories();
+        let (memory_stores, instances) = memory_stores();
         let memory =
-            Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
+            Arc::clone(memory_stores.lock().unwrap().entry(InstanceName::default()).or_default());
         let budgets = Budgets::new(request_bytes, 24 << 20).with_spools(Arc::clone(&disk));
         let router =
             Services::new(settings(), &budgets, open_gate(instances)).into_router(tasks.stop());
@@ -104,9 +104,9 @@ async fn replies<M: Message + Default>(body: Body) -> Vec<M> {
     replies
 }
 
-/// The ways to upload a blob.
+/// The RPCs and encodings that can upload a blob.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum UploadMethod {
     Stream,
     CompressedStream,
     OneMessage,
@@ -115,16 +115,16 @@ enum Way {
     GzipBatch,
 }
 
-const WAYS: [Way; 6] = [
-    Way::Stream,
-    Way::CompressedStream,
-    Way::OneMessage,
-    Way::OneCompressedMessage,
-    Way::Batch,
-    Way::GzipBatch,
+const UPLOAD_METHODS: [UploadMethod; 6] = [
+    UploadMethod::Stream,
+    UploadMethod::CompressedStream,
+    UploadMethod::OneMessage,
+    UploadMethod::OneCompressedMessage,
+    UploadMethod::Batch,
+    UploadMethod::GzipBatch,
 ];
 
-impl Way {
+impl UploadMethod {
     /// The method, the body and its gRPC encoding.
     fn request(self, data: &[u8]) -> (&'static str, Bytes, &'static str) {
         let digest = Digest::of(FUNCTION, data);
@@ -159,15 +159,21 @@ impl Way {
 }
 
 /// Uploads that have sent their first bytes and now pause.
-struct Paused {
+struct PausedUploads {
     senders: Vec<mpsc::UnboundedSender<Bytes>>,
     calls: JoinSet<Result<Body, String>>,
     rest: Bytes,
 }
 
-impl Paused {
-    fn start(rig: &Rig, way: Way, data: &[u8], count: usize, sent_bytes: usize) -> Self {
-        let (path, mut rest, encoding) = way.request(data);
+impl PausedUploads {
+    fn start(
+        rig: &Rig,
+        method: UploadMethod,
+        data: &[u8],
+        count: usize,
+        sent_bytes: usize,
+    ) -> Self {
+        let (path, mut rest, encoding) = method.request(data);
         let start = rest.split_to(sent_bytes);
         let mut paused = Self { senders: Vec::new(), calls: JoinSet::new(), rest };
         for _ in 0..count {
@@ -187,32 +193,32 @@ impl Paused {
     }
 }
 
-async fn assert_others_do_not_wait(rig: &Rig, beside: Way) {
+async fn assert_others_do_not_wait(rig: &Rig, slow_method: UploadMethod) {
     let large = noise(1_200_000);
     let began = Instant::now();
-    for way in WAYS {
+    for method in UPLOAD_METHODS {
         for data in [&large[..2_000], &large] {
-            let (path, request, encoding) = way.request(data);
+            let (path, request, encoding) = method.request(data);
             let answer = rig.call_fast(path, request, encoding).await.map(drop);
-            answer.unwrap_or_else(|status| panic!("{way:?} beside {beside:?}: {status}"));
+            answer.unwrap_or_else(|status| panic!("{method:?} beside {slow_method:?}: {status}"));
             let stored = rig.memory.blobs.lock().unwrap().remove(&Digest::of(FUNCTION, data));
-            assert!(stored.is_some(), "{way:?} beside {beside:?}");
+            assert!(stored.is_some(), "{method:?} beside {slow_method:?}");
         }
     }
-    assert_eq!(began.elapsed(), Duration::ZERO, "beside {beside:?}");
+    assert_eq!(began.elapsed(), Duration::ZERO, "beside {slow_method:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_uploads_delay_no_other_and_still_succeed() {
     let rig = Rig::new(40 << 20, 1 << 30);
     let data = noise(3 << 20);
-    for way in WAYS {
-        let mut slow = Paused::start(&rig, way, &data, SLOW_CLIENTS, 20_000);
+    for method in UPLOAD_METHODS {
+        let mut slow = PausedUploads::start(&rig, method, &data, SLOW_CLIENTS, 20_000);
         sleep(Duration::from_secs(3)).await;
-        assert_others_do_not_wait(&rig, way).await;
+        assert_others_do_not_wait(&rig, method).await;
         slow.finish_one().await.unwrap();
         let stored = rig.memory.blobs.lock().unwrap().remove(&Digest::of(FUNCTION, &data));
-        assert!(stored.is_some(), "{way:?}");
+        assert!(stored.is_some(), "{method:?}");
     }
     // Time advances only when the blocking threads are idle.
     sleep(Duration::from_secs(1)).await;
@@ -223,9 +229,10 @@ async fn slow_uploads_delay_no_other_and_still_succeed() {
 async fn uploads_that_stall_after_a_fast_start_delay_no_other() {
     let rig = Rig::new(40 << 20, 1 << 30);
     let data = noise(3 << 20);
-    let mut stalled = Paused::start(&rig, Way::CompressedStream, &data, 20, 1_200_000);
+    let mut stalled =
+        PausedUploads::start(&rig, UploadMethod::CompressedStream, &data, 20, 1_200_000);
     sleep(Duration::from_secs(3)).await;
-    assert_others_do_not_wait(&rig, Way::CompressedStream).await;
+    assert_others_do_not_wait(&rig, UploadMethod::CompressedStream).await;
     stalled.finish_one().await.unwrap();
     assert!(rig.memory.has(Digest::of(FUNCTION, &data)));
 }
@@ -234,13 +241,13 @@ async fn uploads_that_stall_after_a_fast_start_delay_no_other() {
 async fn a_slow_upload_that_outgrows_the_spools_continues_in_memory() {
     let rig = Rig::new(40 << 20, 2 << 20);
     let data = noise(3 << 20);
-    for way in WAYS {
-        let mut slow = Paused::start(&rig, way, &data, 1, 300_000);
+    for method in UPLOAD_METHODS {
+        let mut slow = PausedUploads::start(&rig, method, &data, 1, 300_000);
         sleep(Duration::from_secs(3)).await;
         slow.senders[0].unbounded_send(slow.rest.split_to(1 << 20)).unwrap();
-        slow.finish_one().await.unwrap_or_else(|status| panic!("{way:?}: {status}"));
+        slow.finish_one().await.unwrap_or_else(|status| panic!("{method:?}: {status}"));
         let stored = rig.memory.blobs.lock().unwrap().remove(&Digest::of(FUNCTION, &data));
-        assert!(stored.is_some(), "{way:?}");
+        assert!(stored.is_some(), "{method:?}");
     }
 }
 

@@ -13,14 +13,14 @@ use bbb_reapi::{
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::support::{FUNCTION, Memory, in_process, noise};
+use crate::support::{FUNCTION, MemoryStore, in_process, noise};
 
 const PUT: Duration = Duration::from_secs(1);
 
 /// Too little memory to store all chunks of the blob at once.
 const SCARCE_BYTES: u64 = 8 << 20;
 
-fn slow_store(request_bytes: u64) -> (Router, Arc<Memory>, Digest) {
+fn slow_store(request_bytes: u64) -> (Router, Arc<MemoryStore>, Digest) {
     let (router, memory) = in_process(request_bytes);
     *memory.put_latency.lock().unwrap() = Some(PUT);
     let blob = memory.add(noise(6 << 20));
@@ -38,7 +38,7 @@ async fn split(router: &Router, instance: &str, blob: Digest) -> Result<Vec<Dige
     Ok(chunks.iter().map(|chunk| bbb_reapi::digest(FUNCTION, chunk).unwrap()).collect())
 }
 
-fn take_reads(memory: &Memory) -> Vec<u64> {
+fn take_reads(memory: &MemoryStore) -> Vec<u64> {
     mem::take(&mut memory.read_offsets.lock().unwrap())
 }
 

@@ -35,9 +35,9 @@ use tonic::{
 
 pub(crate) const FUNCTION: Function = Function::Sha256;
 
-/// Blobs in memory; can be told to fail, and to give whole blobs as zstd.
+/// Blobs in memory; can be set to fail, and to return whole blobs as zstd.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryStore {
     pub(crate) blobs: Mutex<HashMap<Digest, Bytes>>,
     results: Mutex<HashMap<Digest, Arc<ActionResult>>>,
     pub(crate) broken: AtomicBool,
@@ -48,7 +48,7 @@ pub(crate) struct Memory {
     pub(crate) read_offsets: Mutex<Vec<u64>>,
 }
 
-impl Memory {
+impl MemoryStore {
     fn check(&self) -> Result<()> {
         if self.broken.load(Ordering::Relaxed) {
             Err(Error::unavailable("reading", io::Error::other("told to fail")))
@@ -70,7 +70,7 @@ impl Memory {
 }
 
 #[async_trait]
-impl Cas for Memory {
+impl Cas for MemoryStore {
     async fn get(&self, digest: Digest, range: Wanted) -> Result<Blob> {
         self.check()?;
         self.read_offsets.lock().unwrap().push(range.offset);
@@ -139,7 +139,7 @@ impl Cas for Memory {
 }
 
 #[async_trait]
-impl ActionCache for Memory {
+impl ActionCache for MemoryStore {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         self.check()?;
         Ok(self.results.lock().unwrap().get(&action).cloned())
@@ -152,13 +152,13 @@ impl ActionCache for Memory {
     }
 }
 
-impl fmt::Display for Memory {
+impl fmt::Display for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("memory")
     }
 }
 
-impl fmt::Debug for Memory {
+impl fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("memory")
     }
@@ -169,7 +169,7 @@ pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     pub(crate) channel: Channel,
     pub(crate) tasks: TaskGroup,
-    instances: Memories,
+    instances: MemoryStores,
     _spools: Option<TempDir>,
 }
 
@@ -197,13 +197,13 @@ impl Default for MemoryLimits {
 }
 
 /// The in-memory store of each instance.
-pub(crate) type Memories = Arc<Mutex<HashMap<InstanceName, Arc<Memory>>>>;
+pub(crate) type MemoryStores = Arc<Mutex<HashMap<InstanceName, Arc<MemoryStore>>>>;
 
 /// Instances that store in memory.
-pub(crate) fn memories() -> (Memories, Arc<Instances>) {
-    let memories = Memories::default();
+pub(crate) fn memory_stores() -> (MemoryStores, Arc<Instances>) {
+    let memory_stores = MemoryStores::default();
     let trees = Arc::new(TreeCache::new(1 << 20));
-    let of = Arc::clone(&memories);
+    let of = Arc::clone(&memory_stores);
     let instances = Instances::new(move |name| {
         let memory = Arc::clone(of.lock().unwrap().entry(name.clone()).or_default());
         let cas: Arc<dyn Cas> = Arc::clone(&memory) as Arc<dyn Cas>;
@@ -211,7 +211,7 @@ pub(crate) fn memories() -> (Memories, Arc<Instances>) {
         let complete = Complete::new(memory, Arc::clone(&cas), Arc::clone(&trees));
         Stores { cas, action_cache: Arc::new(complete), trees }
     });
-    (memories, Arc::new(instances))
+    (memory_stores, Arc::new(instances))
 }
 
 /// A gate that lets every client write.
@@ -220,9 +220,10 @@ pub(crate) fn open_gate(instances: Arc<Instances>) -> Gate {
 }
 
 /// The services without a socket, for tests with paused time, and the store of the unnamed instance.
-pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<Memory>) {
-    let (memories, instances) = memories();
-    let memory = Arc::clone(memories.lock().unwrap().entry(InstanceName::default()).or_default());
+pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<MemoryStore>) {
+    let (memory_stores, instances) = memory_stores();
+    let memory =
+        Arc::clone(memory_stores.lock().unwrap().entry(InstanceName::default()).or_default());
     let tasks = TaskGroup::new("services");
     let timeout = Duration::from_secs(60);
     let gate = open_gate(instances);
@@ -231,8 +232,8 @@ pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<Memory>) {
         Scheduler::start(&tasks, Limits::default()),
         ExecutionSettings { action_timeout: timeout, max_action_timeout: timeout, enabled: false },
     );
-    let served = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), gate);
-    (served.with_service(execution.into_server()).into_router(tasks.stop()), memory)
+    let services = Services::new(settings(), &Budgets::new(request_bytes, 1 << 20), gate);
+    (services.with_service(execution.into_server()).into_router(tasks.stop()), memory)
 }
 
 impl Server {
@@ -250,38 +251,39 @@ impl Server {
     }
 
     /// A server without spools, as with a failing disk: its calls wait for memory.
-    pub(crate) async fn within(room: MemoryLimits, settings: Settings) -> Self {
-        Self::open(room, settings, AccessRules::default(), None).await
+    pub(crate) async fn without_spools(limits: MemoryLimits, settings: Settings) -> Self {
+        Self::open(limits, settings, AccessRules::default(), None).await
     }
 
     async fn open(
-        room: MemoryLimits,
+        limits: MemoryLimits,
         settings: Settings,
         rules: AccessRules,
         spools: Option<TempDir>,
     ) -> Self {
-        let (memories, instances) = memories();
+        let (memory_stores, instances) = memory_stores();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = TaskGroup::new("services");
-        let mut budgets = Budgets::new(room.requests, room.uploads).with_compressed_blobs(16 << 20);
+        let mut budgets =
+            Budgets::new(limits.requests, limits.uploads).with_compressed_blobs(16 << 20);
         if let Some(folder) = &spools {
             let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
             budgets = budgets.with_spools(disk);
         }
-        let served = Services::new(settings, &budgets, Gate::new(rules, instances));
-        Port::new(room.windows, served).serve(listener, &tasks);
+        let services = Services::new(settings, &budgets, Gate::new(rules, instances));
+        Port::new(limits.windows, services).serve(listener, &tasks);
         let channel = Endpoint::new(format!("http://{address}")).unwrap();
         let channel = channel.timeout(Duration::from_secs(30)).connect().await.unwrap();
-        Self { address, channel, tasks, instances: memories, _spools: spools }
+        Self { address, channel, tasks, instances: memory_stores, _spools: spools }
     }
 
     /// The stores of the instance without a name.
-    pub(crate) fn memory(&self) -> Arc<Memory> {
+    pub(crate) fn memory(&self) -> Arc<MemoryStore> {
         self.instance("")
     }
 
-    pub(crate) fn instance(&self, name: &str) -> Arc<Memory> {
+    pub(crate) fn instance(&self, name: &str) -> Arc<MemoryStore> {
         let name: InstanceName = name.parse().unwrap();
         Arc::clone(self.instances.lock().unwrap().entry(name).or_default())
     }
@@ -302,7 +304,7 @@ pub(crate) fn noise(len: usize) -> Vec<u8> {
 /// Runs more concurrent calls than fit into memory, retrying those that are refused. Guards against
 /// a deadlock in which waiting calls fill the connection's window and starve the calls that hold
 /// memory.
-pub(crate) async fn all_get_their_turn<F: Future<Output = std::result::Result<(), Status>>>(
+pub(crate) async fn all_succeed_eventually<F: Future<Output = std::result::Result<(), Status>>>(
     calls: impl Iterator<Item = impl Fn() -> F>,
 ) {
     let calls = calls.map(|call| async move {

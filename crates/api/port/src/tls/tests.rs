@@ -18,7 +18,7 @@ fn files([cert, key, client_ca]: [PathBuf; 3]) -> TlsFiles {
     TlsFiles { cert, key, client_ca: Some(client_ca) }
 }
 
-fn told(files: &TlsFiles) -> String {
+fn problem(files: &TlsFiles) -> String {
     match files.read().and_then(|texts| files.config(&texts, now())) {
         Ok(_) => "nothing is wrong".to_owned(),
         Err(error) => with_causes(&error),
@@ -31,7 +31,7 @@ fn errors_name_the_flag_and_the_file() {
     let authority = Authority::new("authority");
     let path = |name: &str| folder.path().join(name);
     let good = || files(authority.leaf().write(folder.path(), &authority));
-    assert_eq!(told(&good()), "nothing is wrong");
+    assert_eq!(problem(&good()), "nothing is wrong");
     let encrypted =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     let broken = "-----BEGIN CERTIFICATE-----\nMAAwAA==\n-----END CERTIFICATE-----\n";
@@ -61,19 +61,19 @@ fn errors_name_the_flag_and_the_file() {
     ] {
         let files = good();
         fs::write(path(name), text).unwrap();
-        let told = told(&files);
+        let problem = problem(&files);
         let expected = format!("--{flag}={}: {what}", path(name).display());
-        assert!(told.starts_with(&expected), "{told}\n  and not\n{expected}");
-        assert_eq!(told.lines().count(), 1, "{told}");
+        assert!(problem.starts_with(&expected), "{problem}\n  and not\n{expected}");
+        assert_eq!(problem.lines().count(), 1, "{problem}");
     }
     let files = good();
     fs::remove_file(path("key.pem")).unwrap();
     let expected = format!("--tls_key={}: cannot be read: No such file", path("key.pem").display());
-    assert!(told(&files).starts_with(&expected), "{}", told(&files));
+    assert!(problem(&files).starts_with(&expected), "{}", problem(&files));
     // One file for both is usual.
     fs::write(path("both.pem"), both).unwrap();
     let files = TlsFiles { cert: path("both.pem"), key: path("both.pem"), client_ca: None };
-    assert_eq!(told(&files), "nothing is wrong");
+    assert_eq!(problem(&files), "nothing is wrong");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn accepts_pem_as_people_save_it() {
     let authority = Authority::new("authority");
     let leaf = authority.leaf();
     let files = files(leaf.write(folder.path(), &authority));
-    let ways: [fn(String) -> Vec<u8>; 5] = [
+    let editors: [fn(String) -> Vec<u8>; 5] = [
         |text| format!("\u{feff}{}\r\n\r\n", text.replace('\n', "\r\n")).into(),
         |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
         |text| format!("Bag Attributes\n{text}the end").into(),
@@ -91,7 +91,7 @@ fn accepts_pem_as_people_save_it() {
     ];
     let expected =
         certificates(&files.cert_file(), (leaf.cert_pem() + &authority.pem()).as_bytes()).unwrap();
-    for save in ways {
+    for save in editors {
         for chain in [leaf.cert_pem() + &authority.pem(), authority.pem() + &leaf.cert_pem()] {
             fs::write(&files.cert, save(chain)).unwrap();
             fs::write(&files.key, save(leaf.key_pem())).unwrap();
@@ -118,18 +118,18 @@ fn renewed_files_are_taken_and_bad_ones_are_not() {
     let authority = Authority::new("authority");
     let tls = ClientTls::open(files(authority.leaf().write(folder.path(), &authority))).unwrap();
     let first = tls.config();
-    assert_eq!(tls.check(now()).unwrap(), Checked::Same);
+    assert_eq!(tls.reload(now()).unwrap(), Reload::Unchanged);
     assert!(Arc::ptr_eq(&tls.config(), &first));
     let renewed = authority.leaf();
     fs::write(&tls.files.cert, renewed.cert_pem()).unwrap();
     // The key is still the old one.
-    assert!(matches!(tls.check(now()), Err(TlsError::OtherKey(..))));
+    assert!(matches!(tls.reload(now()), Err(TlsError::OtherKey(..))));
     assert!(Arc::ptr_eq(&tls.config(), &first));
     fs::write(&tls.files.key, renewed.key_pem()).unwrap();
-    assert_eq!(tls.check(now()).unwrap(), Checked::Renewed);
+    assert_eq!(tls.reload(now()).unwrap(), Reload::Renewed);
     assert!(!Arc::ptr_eq(&tls.config(), &first));
     let later = now() + Duration::from_secs(100 * 366 * 86_400);
-    assert!(matches!(tls.check(later), Err(TlsError::Expired(..))));
+    assert!(matches!(tls.reload(later), Err(TlsError::Expired(..))));
 }
 
 #[test]
@@ -137,6 +137,6 @@ fn formats_durations_in_their_largest_unit() {
     for (seconds, expected) in
         [(0, "0 seconds"), (1, "1 second"), (7_199, "1 hour"), (200_000, "2 days")]
     {
-        assert_eq!(rough(Duration::from_secs(seconds)), expected);
+        assert_eq!(in_largest_unit(Duration::from_secs(seconds)), expected);
     }
 }

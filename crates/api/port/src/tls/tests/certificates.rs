@@ -1,4 +1,4 @@
-//! Authorities and certificates of tests.
+//! Certificate authorities and the certificates that they issue, for the tests of this crate and of `bbb-grpc`.
 
 use std::{
     fs,
