@@ -1,7 +1,8 @@
 //! Handles `ByteStream.Write`: validates each message and streams its data into the CAS.
 //!
 //! An upload feeds the store directly if it is fast and memory is free. Any other collects in a
-//! spool (a scratch file), and is stored when it is complete or has become fast. It waits for memory only if the spool fails.
+//! spool (a scratch file), and is stored when it is complete or has become fast. It waits for memory only if the
+//! spool fails.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -382,7 +383,7 @@ impl WriteCall<'_> {
     /// Waits until the next message arrives, the `put` ends, or another call wants to resume.
     async fn wait(&mut self, requests: &mut Requests) -> WriteEvent {
         let takeover = self.active.takeover_requested();
-        let put_result = async {
+        let put_ended = async {
             match &mut self.active.upload.put {
                 Some(put) => put.ended().await,
                 None => pending().await,
@@ -390,7 +391,7 @@ impl WriteCall<'_> {
         };
         tokio::select! {
             biased;
-            put_result = put_result => WriteEvent::PutDone(put_result),
+            put_result = put_ended => WriteEvent::PutDone(put_result),
             message = timeout(MAX_PAUSE, next(requests)) => match message {
                 Ok(Ok(Some(message))) => WriteEvent::Message(message),
                 Ok(Ok(None)) => WriteEvent::Ended(Ok(())),
