@@ -5,7 +5,9 @@
 use std::sync::Arc;
 
 use axum::{Router, routing::any};
+use bbb_access::Caller;
 use bbb_digest::{Digest, Function};
+use bbb_port::client;
 use bbb_reapi::{
     Invalid, OutputPath, RequestMetadata, parts,
     proto::reapi::{self, ActionResult, GetActionResultRequest, UpdateActionResultRequest},
@@ -17,14 +19,14 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    ServiceContext, client,
-    context::{check_parts, undecodable},
-    inline::{Hints, Inlining},
+    ServiceContext, caller,
+    context::{check_parts, instance, undecodable},
+    inline::{InlineHints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
 };
 
-/// The service's name.
+/// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ActionCache";
 
 /// The routes of the service. Without `client_results` clients may read results but not write any.
@@ -43,13 +45,17 @@ pub fn routes(context: ServiceContext, client_results: bool) -> Router {
 }
 
 async fn get(context: &ServiceContext, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
-    context.unary(request, async |message| look_up(context, metadata, client, message).await).await
+    context
+        .unary(request, async |message| look_up(context, &caller, metadata, client, message).await)
+        .await
 }
 
 async fn look_up(
     context: &ServiceContext,
+    caller: &Caller,
     metadata: RequestMetadata,
     client: Client,
     message: Bytes,
@@ -58,13 +64,13 @@ async fn look_up(
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
     let action = action(request.digest_function, request.action_digest.as_ref())
         .map_err(|error| error.into_status())?;
-    let instance = context.instance(&request.instance_name)?;
-    let stores = context.instances.get(&instance);
+    let instance = instance(&request.instance_name)?;
+    let stores = context.stores(caller, &instance)?;
     let tracked = context.tracker.request(instance, action, metadata, client);
     let load =
         || async { stores.action_cache.get(action).await.map_err(|error| error.into_status()) };
     let unknown = || not_found(format!("no cached result for action {action}"));
-    let hints = Hints {
+    let hints = InlineHints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
         files: request.inline_output_files,
@@ -97,12 +103,13 @@ fn action(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
 }
 
 async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let metadata = context.metadata(&request);
     let client = client::of(request.headers(), request.extensions());
     context
         .unary(request, async |message| {
             if client_results {
-                store(context, metadata, client, message).await
+                store(context, &caller, metadata, client, message).await
             } else {
                 Err(permission_denied(
                     "this server accepts results only from its workers (--client_results=false)",
@@ -114,6 +121,7 @@ async fn update(context: &ServiceContext, client_results: bool, request: Request
 
 async fn store(
     context: &ServiceContext,
+    caller: &Caller,
     metadata: RequestMetadata,
     client: Client,
     message: Bytes,
@@ -128,8 +136,8 @@ async fn store(
     restore_dot_targets(&mut result);
     check(action.function(), &result)
         .map_err(|error| error.within("action_result").into_status())?;
-    let instance = context.instance(&request.instance_name)?;
-    let stores = context.instances.get(&instance);
+    let instance = instance(&request.instance_name)?;
+    let stores = context.writable_stores(caller, &instance)?;
     let tracked = context.tracker.request(instance, action, metadata, client);
     let response = context.reply(&result).await?;
     let upload = context.tracker.upload(tracked, &result);

@@ -6,40 +6,40 @@
 //! Memory stays within a [`Budget`] whatever a client sends. An error for a malformed request names
 //! the invalid field. A storage fault is UNAVAILABLE, never NOT_FOUND.
 //!
-//! [`Services`] is the router for clients or for other nodes. A [`Port`] chooses between the two by a
+//! [`Services`] is the router for clients or for other nodes. `bbb-port` chooses between the two by a
 //! connection's handshake.
+//!
+//! The services get stores only from the [`Gate`](bbb_access::Gate), for the caller and the instance of a request.
 //!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
 
-mod access;
 pub mod action_cache;
 pub mod asset;
+mod budget;
 pub mod build_events;
 pub mod bytestream;
+mod caller;
 pub mod capabilities;
 pub mod cas;
-pub mod client;
 mod context;
+mod early_refusal;
 pub mod execution;
-mod health;
 mod inline;
 pub mod limits;
 pub mod logstream;
+mod memory;
 mod methods;
 pub mod operations;
-pub mod port;
 pub mod reflection;
 mod request_metadata;
 mod services;
+mod settings;
 mod spool;
 pub mod status;
-pub mod tls;
 pub mod wire;
 
-pub use access::{AccessRules, RequiredHeader, RequiredHeaderError};
+pub use budget::{Budget, Reservation};
 pub use context::ServiceContext;
-pub use health::{Health, HealthState};
-pub use limits::{Budget, Reservation};
-pub use port::{CallMetrics, Port};
-pub use services::{Budgets, Services, Settings};
-pub use tls::{ClientTls, TlsError, TlsFiles};
+pub use memory::Budgets;
+pub use services::Services;
+pub use settings::Settings;

@@ -1,9 +1,9 @@
 //! Assembles gRPC services and HTTP pages into routers, which the node passes to a port.
 //!
 //! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
-//! Neither can reach the other's services. All routers of a process share one [`Budgets`].
+//! Neither can reach the other's services.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -12,101 +12,33 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use bbb_access::{Caller, Gate};
 use bbb_build_events::Ingest;
-use bbb_disk::Disk;
-use bbb_lifecycle::Stop;
+use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
-use bbb_store::Instances;
+use bbb_port::{Application, GrpcHealth, Health, Routes, health, status::is_grpc};
 use bbb_tracker::Tracker;
+use futures::future::{join, join_all};
 use http::{StatusCode, Uri};
+use tokio::time::interval;
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt as _, util::MapRequestLayer};
 
 use crate::{
-    AccessRules, Budget, ServiceContext,
-    access::AccessCheck,
-    action_cache,
+    Budget, Budgets, ServiceContext, Settings, action_cache,
     asset::Asset,
     build_events,
-    bytestream::{self, CompressedBlobs, UploadMemory, Uploads},
+    bytestream::{self, Uploads},
     capabilities, cas,
-    health::{self, GrpcHealth, Health},
+    early_refusal::EarlyRefusal,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    reflection, request_metadata,
-    spool::SpoolSpace,
-    status,
-    wire::{Wire, counted, inflated, is_grpc, refuse},
+    methods, reflection, request_metadata, status,
+    wire::{Wire, counted, inflated, refuse},
 };
 
-/// Settings of the client-facing services.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// Whether clients may write action results.
-    pub client_results: bool,
-    /// Whether actions can be run.
-    pub exec_enabled: bool,
-    /// Who may read and write.
-    pub access: AccessRules,
-    /// The maximum blob size in bytes.
-    pub max_blob_bytes: u64,
-    /// Records cache lookups and transfers.
-    pub tracker: Tracker,
-}
-
-/// The memory budgets that all services of a process share.
-#[derive(Clone, Debug)]
-pub struct Budgets {
-    requests: Budget,
-    /// Separate from `requests`, so that slow readers cannot block new requests, and because a call
-    /// holds request memory while it waits for reply memory.
-    replies: Budget,
-    uploads: UploadMemory,
-    /// Requests compressed with gzip, until they are inflated.
-    gzip: Budget,
-    compressed: CompressedBlobs,
-}
-
-/// Replies get one part in this many of the request memory.
-const REPLIES_PART: u64 = 4;
-
-/// Compressed requests get this fraction of the memory of requests.
-const GZIP_PART: u64 = 8;
-
-impl Budgets {
-    /// `request_bytes` covers requests and their replies. `upload_bytes` covers the memory that
-    /// unfinished uploads hold while they wait for their next message.
-    pub fn new(request_bytes: u64, upload_bytes: u64) -> Self {
-        let reply_bytes = request_bytes / REPLIES_PART;
-        let gzip_bytes = request_bytes / GZIP_PART;
-        Self {
-            requests: Budget::new(request_bytes - reply_bytes - gzip_bytes),
-            replies: Budget::new(reply_bytes),
-            uploads: UploadMemory::new(upload_bytes),
-            gzip: Budget::new(gzip_bytes),
-            compressed: CompressedBlobs::new(0),
-        }
-    }
-
-    /// Keeps the data of slow clients in scratch files of `disk`. Without them it holds memory, and
-    /// other calls may have to wait.
-    #[must_use]
-    pub fn with_spools(self, disk: Arc<Disk>) -> Self {
-        let spools = SpoolSpace::new(disk);
-        Self {
-            requests: self.requests.with_spools(&spools),
-            replies: self.replies.with_spools(&spools),
-            gzip: self.gzip.with_spools(&spools),
-            ..self
-        }
-    }
-
-    /// Keeps up to `bytes` of blobs that were compressed for a reader, for the next one.
-    #[must_use]
-    pub fn with_compressed_blobs(self, bytes: u64) -> Self {
-        Self { compressed: CompressedBlobs::new(bytes), ..self }
-    }
-}
+/// The interval at which expired uploads are dropped.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
 
 /// The services and pages for one kind of caller.
 pub struct Services {
@@ -115,59 +47,69 @@ pub struct Services {
     /// Answers the HTTP requests that `router` has no route for.
     site: Option<Router>,
     gzip: Budget,
-    access: AccessRules,
+    callers: Callers,
     uploads: Vec<Arc<Uploads>>,
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
     grpc_health: Option<GrpcHealth>,
 }
 
+/// Who the requests of a router come from.
+enum Callers {
+    /// Clients, whom the router authenticates.
+    Clients(Gate),
+    /// Other nodes, whom the port has authenticated.
+    Nodes,
+    /// Browsers only, whom the site authenticates.
+    Visitors,
+}
+
 impl Services {
     /// The router for clients: the cache services, health and reflection.
-    pub fn new(settings: Settings, budgets: &Budgets, instances: Arc<Instances>) -> Self {
-        Self::for_clients(settings, budgets, instances, None)
+    pub fn new(settings: Settings, budgets: &Budgets, gate: Gate) -> Self {
+        Self::for_clients(settings, budgets, gate, None)
     }
 
     /// Like [`Services::new`], and also serves log streams.
     pub fn with_logs(
         settings: Settings,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Arc<dyn Logs>,
     ) -> Self {
-        Self::for_clients(settings, budgets, instances, Some(Arc::clone(&logs)))
-            .with_service(LogStreams::new(logs))
+        Self::for_clients(settings, budgets, gate.clone(), Some(Arc::clone(&logs)))
+            .with_service(LogStreams::new(gate, logs))
     }
 
     fn for_clients(
         settings: Settings,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let served =
-            Self::over_blobs(settings.max_blob_bytes, budgets, &instances, logs, &settings.tracker);
+        let services =
+            Self::blob_services(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
         let context = |max_message_bytes| ServiceContext {
             wire: Wire::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
-            instances: Arc::clone(&instances),
+            gate: gate.clone(),
             max_blob_bytes: settings.max_blob_bytes,
             tracker: settings.tracker.clone(),
         };
-        let router = (served.router)
+        let router = (services.router)
             .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
             .merge(action_cache::routes(context(MAX_MESSAGE_BYTES), settings.client_results));
         let (reporter, health_service) = tonic_health::server::health_reporter();
-        let services = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
+        let names = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
         Self {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
             site: None,
-            access: settings.access,
-            uploads: served.uploads,
-            health: served.health,
-            grpc_health: Some(GrpcHealth { reporter, services }),
+            callers: Callers::Clients(gate),
+            uploads: services.uploads,
+            health: services.health,
+            grpc_health: Some(GrpcHealth::new(reporter, names)),
         }
         .with_reflection()
         .with_service(health_service)
@@ -178,7 +120,7 @@ impl Services {
     pub fn with_build_events(mut self, ingest: Ingest) -> Self {
         self.router = self.router.merge(build_events::routes(ingest));
         if let Some(health) = &mut self.grpc_health {
-            health.services.push(build_events::NAME);
+            health.add_service(build_events::NAME);
         }
         self
     }
@@ -195,45 +137,36 @@ impl Services {
     pub fn for_nodes(
         max_blob_bytes: u64,
         budgets: &Budgets,
-        instances: Arc<Instances>,
+        gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let mut served =
-            Self::over_blobs(max_blob_bytes, budgets, &instances, logs, &Tracker::default());
+        let mut services =
+            Self::blob_services(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
         let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
-        let context = ServiceContext {
-            wire,
-            replies,
-            instances,
-            max_blob_bytes,
-            tracker: Tracker::default(),
-        };
-        served.router = served.router.merge(action_cache::routes(context, true));
-        served
+        let context =
+            ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
+        services.router = services.router.merge(action_cache::routes(context, true));
+        services
     }
 
     /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
     /// its local cache.
-    pub fn for_nodes_local(
-        max_blob_bytes: u64,
-        budgets: &Budgets,
-        instances: Arc<Instances>,
-    ) -> Self {
-        Self::over_blobs(max_blob_bytes, budgets, &instances, None, &Tracker::default())
+    pub fn for_nodes_local(max_blob_bytes: u64, budgets: &Budgets, gate: Gate) -> Self {
+        Self::blob_services(max_blob_bytes, budgets, &gate, None, &Tracker::default())
     }
 
-    fn over_blobs(
+    fn blob_services(
         max_blob_bytes: u64,
         budgets: &Budgets,
-        instances: &Arc<Instances>,
+        gate: &Gate,
         logs: Option<Arc<dyn Logs>>,
         tracker: &Tracker,
     ) -> Self {
         let context = || ServiceContext {
             wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
             replies: budgets.replies.clone(),
-            instances: Arc::clone(instances),
+            gate: gate.clone(),
             max_blob_bytes,
             tracker: tracker.clone(),
         };
@@ -250,7 +183,7 @@ impl Services {
             router,
             gzip: budgets.gzip.clone(),
             replies: budgets.replies.clone(),
-            access: AccessRules::default(),
+            callers: Callers::Nodes,
             site: None,
             uploads: vec![uploads],
             health: Health::default(),
@@ -293,7 +226,7 @@ impl Services {
             service.map_response(move |response| counted(response.into_response(), &replies));
         self.router = self.router.route_service(&format!("/{}/{{*method}}", S::NAME), service);
         if let Some(health) = &mut self.grpc_health {
-            health.services.push(S::NAME);
+            health.add_service(S::NAME);
         }
         self
     }
@@ -304,36 +237,36 @@ impl Services {
         Self { health, ..self }
     }
 
-    /// Adds HTTP pages.
+    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls.
     #[must_use]
-    pub fn with_pages(mut self, pages: Router) -> Self {
-        self.router = self.router.merge(pages);
+    pub fn with_operator_routes(mut self, routes: Router) -> Self {
+        self.router = self.router.merge(routes);
         self
     }
 
-    /// Lets `site` answer every other HTTP request. The access rules do not apply to it,
-    /// because browsers cannot send a header: `site` must control access itself.
+    /// Lets `site`, the pages for browsers, answer every other HTTP request. The early refusal does not apply to it,
+    /// because browsers cannot send a header: `site` must authenticate its callers itself.
     #[must_use]
     pub fn with_site(self, site: Option<Router>) -> Self {
         Self { site, ..self }
     }
 
-    /// The router of a port that serves nothing but `site`.
+    /// The services of a port that serves nothing but `site`.
     pub fn only_site(site: Router) -> Self {
         Self {
             router: Router::new(),
             site: Some(site),
             gzip: Budget::new(0),
             replies: Budget::new(0),
-            access: AccessRules::default(),
+            callers: Callers::Visitors,
             uploads: Vec::new(),
             health: Health::default(),
             grpc_health: None,
         }
     }
 
-    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Only the
-    /// access rules of `self` apply.
+    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Callers are
+    /// authenticated as those of `self`.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
@@ -341,8 +274,8 @@ impl Services {
         self
     }
 
-    /// Builds the final router, for a port, a test or a custom listener. Adds `/healthz` for
-    /// clients.
+    /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a port starts the
+    /// services instead.
     pub fn into_router(self, stop: Stop) -> Router {
         let health = self.health;
         let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
@@ -352,41 +285,66 @@ impl Services {
         };
         let inflate = move |request| inflated(request, &self.gzip);
         let router = router.fallback(unknown).layer(MapRequestLayer::new(inflate));
-        let api = if self.access.allow_all() {
-            router
-        } else {
-            let access = Arc::new(AccessCheck::new(self.access));
-            router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
-                let refusal = access.refusal(&mut request);
-                async move {
-                    match refusal {
-                        Some(refusal) => refusal,
-                        None => next.run(request).await,
-                    }
-                }
-            }))
-        };
+        let api = self.callers.authenticating(router);
         let Some(site) = self.site else { return api };
         api.clone().fallback(move |request: Request| {
             let router = if is_grpc(request.headers()) { api } else { site };
             router.oneshot(request)
         })
     }
+}
 
-    /// The tables of unfinished uploads. The caller must run their background work and expiry.
-    pub(crate) fn uploads(&self) -> Vec<Arc<Uploads>> {
-        self.uploads.clone()
+impl Callers {
+    /// Wraps `router` in the layer that attaches a [`Caller`] to each request.
+    fn authenticating(self, router: Router) -> Router {
+        match self {
+            Self::Clients(gate) if !gate.policy().is_open() => {
+                let early_refusal = Arc::new(EarlyRefusal::new(gate));
+                router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
+                    let refusal = early_refusal.check(&mut request);
+                    async move {
+                        match refusal {
+                            Some(refusal) => refusal,
+                            None => next.run(request).await,
+                        }
+                    }
+                }))
+            }
+            Self::Nodes => router.layer(MapRequestLayer::new(|mut request: Request| {
+                request.extensions_mut().insert(Caller::NODE);
+                request
+            })),
+            Self::Clients(_) | Self::Visitors => router,
+        }
     }
+}
 
-    /// The state that `/healthz` and the gRPC health service report.
-    pub fn health(&self) -> Health {
+impl Application for Services {
+    fn health(&self) -> Health {
         self.health.clone()
     }
 
-    /// The gRPC health service, if these services have one.
-    pub(crate) fn grpc_health(&self) -> Option<GrpcHealth> {
+    fn grpc_health(&self) -> Option<GrpcHealth> {
         self.grpc_health.clone()
     }
+
+    fn start(self: Box<Self>, tasks: &TaskGroup) -> Routes {
+        tasks.spawn("uploads", maintain_uploads(self.uploads.clone(), tasks.stop()));
+        Routes { router: self.into_router(tasks.stop()), classify: methods::classify }
+    }
+}
+
+/// Polls interrupted uploads and drops the expired ones, until `stop`.
+async fn maintain_uploads(tables: Vec<Arc<Uploads>>, stop: Stop) {
+    let mut ticks = interval(SWEEP_EVERY);
+    let driving = join_all(tables.iter().map(|uploads| uploads.drive()));
+    let sweeping = async {
+        loop {
+            ticks.tick().await;
+            tables.iter().for_each(|uploads| uploads.sweep());
+        }
+    };
+    stop.until_requested(join(driving, sweeping)).await;
 }
 
 /// The fallback for unknown paths.

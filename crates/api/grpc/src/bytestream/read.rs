@@ -1,5 +1,6 @@
 //! Handles `ByteStream.Read`: streams a range of a blob, uncompressed or as zstd.
 
+use bbb_access::{Caller, Role};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
@@ -28,8 +29,9 @@ const ENCODER_BYTES: u64 = 2 << 20;
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
     context: &ServiceContext,
+    caller: &Caller,
     meter: &Meter<'_>,
-    kept: &CompressedBlobs,
+    cache: &CompressedBlobs,
     logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
@@ -40,6 +42,7 @@ pub(super) async fn read(
     let resource = match (parsed, logs) {
         (Resource::Blob(resource), _) => resource,
         (Resource::Log(log), Some(logs)) => {
+            context.authorize(caller, &log.instance, Role::Reader)?;
             return logs::read(logs, &log, &request, deadline).await;
         }
         (Resource::Log(_), None) => return Err(not_found("this node does not serve logs")),
@@ -51,7 +54,7 @@ pub(super) async fn read(
         }
     };
     let wanted = wanted(&request, &resource)?;
-    let stores = context.instances.get(&resource.instance);
+    let stores = context.stores(caller, &resource.instance)?;
     let blob = stores.cas.get(resource.digest, wanted).await;
     let blob = blob.map_err(|error| error.into_status())?;
     let range = wanted.within(resource.digest.size_bytes());
@@ -63,7 +66,7 @@ pub(super) async fn read(
     let memory =
         CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
     let Some(memory) = memory else { return Ok(stream_of(compressed(blob, budget), deadline)) };
-    let frame = kept.get((resource.instance, resource.digest), blob).await;
+    let frame = cache.get((resource.instance, resource.digest), blob).await;
     // A slow reader holds the frame after its eviction, so it counts here too.
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
 }
@@ -172,7 +175,7 @@ fn encode(
     let failed = |error| Error::unavailable("compressing a blob", error);
     if let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) {
         let frame = zstd::encode(stored, failed).inspect(move |_| {
-            let _held_by_the_stream = &memory;
+            let _owned_by_the_stream = &memory;
         });
         return frame.boxed();
     }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::{
-    ServiceContext,
-    context::undecodable,
+    ServiceContext, caller,
+    context::{self, undecodable},
     status::IntoStatus as _,
     wire::{Fields, Message, Request, Response, Value, WireError, digest_field, digest_len},
 };
@@ -20,23 +20,24 @@ use crate::{
 const UNSET: (&[u8], i64) = (&[], 0);
 
 /// Handles `FindMissingBlobs`.
-pub(super) async fn answer(context: Arc<ServiceContext>, request: Request) -> Response {
+pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Response {
+    let caller = caller::of(request.extensions());
     let meter = context.meter(&request);
     context
         .unary(request, async |message| {
             let (instance, digests) = parse(&message)?;
             drop(message);
-            let cas = context.stores(&instance)?.cas;
+            let cas = context.stores(&caller, &context::instance(&instance)?)?.cas;
             let missing = cas.find_missing(&digests).await;
             let missing = missing.map_err(|error| error.into_status())?;
-            let [asked_bytes, missing_bytes] =
+            let [requested_bytes, missing_bytes] =
                 [&digests, &missing].map(|blobs| blobs.iter().map(Digest::size_bytes).sum::<u64>());
             meter.count(&instance, Transfer::Missing, missing.len(), missing_bytes);
             meter.count(
                 &instance,
                 Transfer::Present,
                 digests.len().saturating_sub(missing.len()),
-                asked_bytes.saturating_sub(missing_bytes),
+                requested_bytes.saturating_sub(missing_bytes),
             );
             // Each digest has a key and a length of up to two bytes before it.
             let len: usize = missing.iter().map(|digest| digest_len(digest) + 3).sum();

@@ -16,9 +16,9 @@ use quick_cache::{Weighter, unsync::Cache};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::fastcdc::Cutter;
+use super::chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, first_chunk_len};
 use crate::{
-    limits::Budget,
+    Budget,
     status::{IntoStatus as _, exhausted, not_found},
 };
 
@@ -29,19 +29,22 @@ const CONCURRENT_PUTS: usize = 32;
 const MAX_EXTRA_BYTES: u64 = 16 << 20;
 
 /// Memory for remembered chunk lists: enough for about 25 GB of blobs.
-const REMEMBERED_BYTES: u64 = 4 << 20;
+const CHUNK_LIST_CACHE_BYTES: u64 = 4 << 20;
 
 /// Splits blobs for all instances. A chunk list depends on the content alone; existence is checked per call.
 pub(super) struct Splitter {
     budget: Budget,
-    lists: Mutex<Lists>,
+    lists: Mutex<ChunkLists>,
 }
 
-type Lists = Cache<Digest, Arc<[Digest]>, ListBytes>;
+type ChunkLists = Cache<Digest, Arc<[Digest]>, ChunkListWeight>;
 
 impl Splitter {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { budget, lists: Mutex::new(Cache::with_weighter(1024, REMEMBERED_BYTES, ListBytes)) }
+        Self {
+            budget,
+            lists: Mutex::new(Cache::with_weighter(1024, CHUNK_LIST_CACHE_BYTES, ChunkListWeight)),
+        }
     }
 
     /// Returns the chunks of `blob` in order. All of them are stored and count as just used.
@@ -54,7 +57,7 @@ impl Splitter {
         blob: Digest,
         max_chunks: usize,
     ) -> Result<Vec<Digest>, Status> {
-        let fewest = blob.size_bytes().div_ceil(Cutter::announced().max() as u64);
+        let fewest = blob.size_bytes().div_ceil(MAX_CHUNK_BYTES as u64);
         check_count(blob, fewest as usize, max_chunks)?;
         let mut chunks = self.lists().get(&blob).map(|list| list.to_vec()).unwrap_or_default();
         chunks.truncate(stored_prefix(cas, blob, &chunks).await?);
@@ -62,7 +65,7 @@ impl Splitter {
         if total_bytes(&chunks) == blob.size_bytes() {
             return Ok(chunks);
         }
-        let mut progress = Progress { splitter: self, blob, chunks };
+        let mut progress = SplitProgress { splitter: self, blob, chunks };
         self.store_rest(cas, &mut progress, max_chunks).await?;
         // Bazel 8.7 to 9.2 write a corrupt file if a named chunk is missing. After NOT_FOUND they read the whole blob.
         if stored_prefix(cas, blob, &progress.chunks).await? < progress.chunks.len() {
@@ -76,19 +79,18 @@ impl Splitter {
     async fn store_rest(
         &self,
         cas: &dyn Cas,
-        progress: &mut Progress<'_>,
+        progress: &mut SplitProgress<'_>,
         max_chunks: usize,
     ) -> Result<(), Status> {
         let blob = progress.blob;
-        let cutter = Cutter::announced();
         // The buffer that is being cut, one chunk that is being stored, and the list.
-        let listed = (blob.size_bytes() / cutter.min() as u64 + 1).min(max_chunks as u64);
-        let needed = 3 * cutter.max() as u64 + listed * size_of::<Digest>() as u64;
+        let listed = (blob.size_bytes() / MIN_CHUNK_BYTES as u64 + 1).min(max_chunks as u64);
+        let needed = 3 * MAX_CHUNK_BYTES as u64 + listed * size_of::<Digest>() as u64;
         let _memory = self.budget.reserve(needed.min(2 * blob.size_bytes())).await?;
         let extra_bytes = MAX_EXTRA_BYTES.min(blob.size_bytes()).min(self.budget.free_bytes() / 4);
         let extra = self.budget.try_reserve_spare(extra_bytes);
         let window =
-            &Semaphore::new(cutter.max() + extra.as_ref().map_or(0, |_| extra_bytes as usize));
+            &Semaphore::new(MAX_CHUNK_BYTES + extra.as_ref().map_or(0, |_| extra_bytes as usize));
 
         let rest = cas.get(blob, Wanted::part(total_bytes(&progress.chunks), None)).await;
         let mut stored = cut(rest.map_err(Error::into_status)?.into_stream(), blob.function())
@@ -112,19 +114,19 @@ impl Splitter {
         Ok(())
     }
 
-    fn lists(&self) -> MutexGuard<'_, Lists> {
+    fn lists(&self) -> MutexGuard<'_, ChunkLists> {
         self.lists.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled calls.
-struct Progress<'a> {
+struct SplitProgress<'a> {
     splitter: &'a Splitter,
     blob: Digest,
     chunks: Vec<Digest>,
 }
 
-impl Drop for Progress<'_> {
+impl Drop for SplitProgress<'_> {
     fn drop(&mut self) {
         let mut lists = self.splitter.lists();
         if lists.peek(&self.blob).map_or(0, |list| list.len()) < self.chunks.len() {
@@ -133,9 +135,9 @@ impl Drop for Progress<'_> {
     }
 }
 
-struct ListBytes;
+struct ChunkListWeight;
 
-impl Weighter<Digest, Arc<[Digest]>> for ListBytes {
+impl Weighter<Digest, Arc<[Digest]>> for ChunkListWeight {
     fn weight(&self, _: &Digest, list: &Arc<[Digest]>) -> u64 {
         // The key and the cache's own entry take about two digests.
         ((list.len() + 2) * size_of::<Digest>()) as u64
@@ -169,10 +171,9 @@ fn cut(
     pieces: BoxStream<'static, Result<Bytes, Error>>,
     function: Function,
 ) -> BoxStream<'static, Result<(Digest, Bytes), Error>> {
-    let cutter = Cutter::announced();
     let start = (pieces.fuse(), BytesMut::new());
     stream::try_unfold(start, move |(mut pieces, mut buffer)| async move {
-        while buffer.len() < cutter.max() {
+        while buffer.len() < MAX_CHUNK_BYTES {
             let Some(piece) = pieces.try_next().await? else { break };
             buffer.extend_from_slice(&piece);
         }
@@ -181,7 +182,7 @@ fn cut(
         }
         blocking("splitting a blob", move || {
             // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
-            let chunk = Bytes::copy_from_slice(&buffer.split_to(cutter.cut(&buffer)));
+            let chunk = Bytes::copy_from_slice(&buffer.split_to(first_chunk_len(&buffer)));
             Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))
         })
         .await

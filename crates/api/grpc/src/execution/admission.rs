@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_access::{Caller, Gate};
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::{Options, Resources};
 use bbb_reapi::{
@@ -11,7 +12,7 @@ use bbb_reapi::{
     requested_function, required_digest,
 };
 use bbb_scheduler::{ActionKey, Demand, InlineBlobs, InputPart, Platform, Submission};
-use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Totals};
+use bbb_store::{CasExt as _, Error, Found, Stores, Totals};
 use bbb_telemetry::Client;
 use bbb_tracker::{Admitted, PendingExecution, Tracker, describe};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use tonic::Status;
 
 use super::{ExecutionSettings, message, parts::parts};
 use crate::{
-    inline::{Hints, Inlining},
+    inline::{InlineHints, Inlining},
     status::{self, IntoStatus as _},
 };
 
@@ -27,8 +28,9 @@ use crate::{
 /// long.
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
+/// What the checks need of the service.
 pub(super) struct Admission<'a> {
-    pub(super) instances: &'a Instances,
+    pub(super) gate: &'a Gate,
     pub(super) settings: ExecutionSettings,
     pub(super) tracker: &'a Tracker,
 }
@@ -44,14 +46,15 @@ impl Admission<'_> {
     /// Checks a request.
     pub(super) async fn admit(
         &self,
+        caller: &Caller,
         request: ExecuteRequest,
         metadata: RequestMetadata,
         client: Client,
     ) -> Result<Verdict, Status> {
         let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
-        let stores = self.instances.get(&instance);
+        let stores = self.gate.writable_stores(caller, &instance).map_err(Error::into_status)?;
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
-        let hints = Hints {
+        let hints = InlineHints {
             stdout: request.inline_stdout,
             stderr: request.inline_stderr,
             files: request.inline_output_files,
@@ -72,10 +75,10 @@ impl Admission<'_> {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
-        let Whole { action, command, blobs, inputs, totals } =
+        let LoadedAction { action, command, blobs, inputs, totals } =
             match read(&stores, &instance, digest).await? {
-                Read::Whole(whole) => *whole,
-                Read::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
+                ActionLookup::Loaded(loaded) => *loaded,
+                ActionLookup::Missing(missing) => return Ok(refuse(instance, digest, &missing)),
             };
         let properties = action.properties(&command);
         let options = properties.options().map_err(|invalid| invalid.into_status())?;
@@ -134,13 +137,13 @@ fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
     Ok((instance, required_digest(function, "action_digest", wire)?))
 }
 
-enum Read {
-    Whole(Box<Whole>),
+enum ActionLookup {
+    Loaded(Box<LoadedAction>),
     Missing(Vec<Digest>),
 }
 
 /// An action whose command and inputs are all present.
-struct Whole {
+struct LoadedAction {
     action: Action,
     command: Command,
     blobs: InlineBlobs,
@@ -149,9 +152,13 @@ struct Whole {
 }
 
 /// Loads an action and its command, and checks the inputs. Reports all missing blobs together.
-async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Result<Read, Status> {
+async fn read(
+    stores: &Stores,
+    instance: &InstanceName,
+    digest: Digest,
+) -> Result<ActionLookup, Status> {
     let Some(bytes) = message(stores, digest).await? else {
-        return Ok(Read::Missing(vec![digest]));
+        return Ok(ActionLookup::Missing(vec![digest]));
     };
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
@@ -170,12 +177,18 @@ async fn read(stores: &Stores, instance: &InstanceName, digest: Digest) -> Resul
     match command {
         Some((command, command_bytes)) if missing.is_empty() => {
             let blobs = InlineBlobs::new(&[bytes, command_bytes]);
-            Ok(Read::Whole(Box::new(Whole { action, command, blobs, inputs, totals })))
+            Ok(ActionLookup::Loaded(Box::new(LoadedAction {
+                action,
+                command,
+                blobs,
+                inputs,
+                totals,
+            })))
         }
         _ => {
             missing.sort();
             missing.dedup();
-            Ok(Read::Missing(missing))
+            Ok(ActionLookup::Missing(missing))
         }
     }
 }

@@ -1,3 +1,5 @@
+//! `Execution` and `Operations` over a real scheduler, with stores in memory and a worker that runs no command.
+
 use std::{
     collections::HashMap,
     fmt,
@@ -5,8 +7,10 @@ use std::{
     sync::{Mutex, atomic::AtomicUsize, atomic::Ordering},
 };
 
+use bbb_access::AccessRules;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_reapi::{
     REQUEST_METADATA_HEADER, ToProto as _,
     proto::{
@@ -28,8 +32,8 @@ use bbb_scheduler::{
     WorkerOffer, core::Limits,
 };
 use bbb_store::{
-    ActionCache, Blob, Cas, Content, Encoding, Error, Source, SourceContent, Stores, TreeCache,
-    Trees, Wanted,
+    ActionCache, Blob, Cas, Content, Encoding, Error, Instances, Source, SourceContent, Stores,
+    TreeCache, Trees, Wanted,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -38,25 +42,25 @@ use tonic::{Code, metadata::MetadataValue, transport::Channel};
 use tonic_types::StatusExt as _;
 
 use super::*;
-use crate::{Budgets, Port, Services, Settings, operations::Operations as OperationsService};
+use crate::{Budgets, Services, Settings, operations::Operations as OperationsService};
 
 const F: Function = Function::Sha256;
 
 /// Stores of one instance in memory.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryStore {
     blobs: Mutex<HashMap<Digest, Bytes>>,
     results: Mutex<HashMap<Digest, Arc<ActionResult>>>,
 }
 
-impl fmt::Display for Memory {
+impl fmt::Display for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("memory")
     }
 }
 
 #[tonic::async_trait]
-impl Cas for Memory {
+impl Cas for MemoryStore {
     async fn get(&self, digest: Digest, range: Wanted) -> bbb_store::Result<Blob> {
         let bytes = self.blobs.lock().unwrap().get(&digest).cloned();
         let bytes = bytes.ok_or(Error::Missing(digest))?;
@@ -78,7 +82,7 @@ impl Cas for Memory {
 }
 
 #[tonic::async_trait]
-impl ActionCache for Memory {
+impl ActionCache for MemoryStore {
     async fn get(&self, action: Digest) -> bbb_store::Result<Option<Arc<ActionResult>>> {
         Ok(self.results.lock().unwrap().get(&action).cloned())
     }
@@ -102,8 +106,8 @@ async fn rig(enabled: bool) -> Rig {
     let group = TaskGroup::new("test");
     let trees = Arc::new(TreeCache::new(1 << 20));
     let instances = Arc::new(Instances::new(move |name: &InstanceName| {
-        let memory = Arc::new(Memory::default());
-        let cas: Arc<dyn Cas> = Arc::<Memory>::clone(&memory);
+        let memory = Arc::new(MemoryStore::default());
+        let cas: Arc<dyn Cas> = Arc::<MemoryStore>::clone(&memory);
         let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&trees)));
         Stores {
             cas,
@@ -119,20 +123,20 @@ async fn rig(enabled: bool) -> Rig {
         max_action_timeout: Duration::from_secs(7200),
         enabled,
     };
-    let service = Execution::new(Arc::clone(&instances), Arc::clone(&dispatch), settings);
+    let gate = Gate::new(AccessRules::default(), Arc::clone(&instances));
+    let service = Execution::new(gate.clone(), Arc::clone(&dispatch), settings);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();
     let settings = Settings {
         client_results: true,
         exec_enabled: true,
-        access: crate::AccessRules::default(),
         tracker: Default::default(),
         max_blob_bytes: 1 << 30,
     };
-    let served = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), Arc::clone(&instances))
+    let services = Services::new(settings, &Budgets::new(1 << 20, 1 << 20), gate.clone())
         .with_service(service.into_server())
-        .with_service(OperationsService::new(dispatch).into_server());
-    Port::new(1 << 20, served).serve(listener, &group);
+        .with_service(OperationsService::new(gate, dispatch).into_server());
+    Port::new(1 << 20, services).serve(listener, &group);
     let channel =
         Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
     Rig {
@@ -345,7 +349,7 @@ async fn reports_all_missing_inputs_together() {
 
 #[tokio::test]
 async fn timeout_comes_from_action_then_property_then_flag() {
-    for (asked, property, expected) in
+    for (requested, property, expected) in
         [(0, "", 3600), (7200, "", 7200), (0, "5m", 300), (9, "5m", 9), (0, "9h", 7200)]
     {
         let rig = rig(true).await;
@@ -353,7 +357,7 @@ async fn timeout_comes_from_action_then_property_then_flag() {
         let property =
             reapi::platform::Property { name: "default-timeout".into(), value: property.into() };
         let request = rig.action(|action| {
-            action.timeout = Some(to_duration(Duration::from_secs(asked)));
+            action.timeout = Some(to_duration(Duration::from_secs(requested)));
             action.platform = Some(reapi::Platform { properties: vec![property] });
         });
         let _stream = rig.execution.clone().execute(request.await).await.unwrap();

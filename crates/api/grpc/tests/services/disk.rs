@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_digest::Digest;
 use bbb_disk::{Disk, DiskSettings};
-use bbb_grpc::{Budgets, Port, Services};
+use bbb_grpc::{Budgets, Services};
 use bbb_lifecycle::TaskGroup;
+use bbb_port::Port;
 use bbb_reapi::proto::bytestream::{
     ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient,
 };
@@ -14,7 +15,7 @@ use futures::stream;
 use tokio::net::TcpListener;
 use tonic::{Code, Status};
 
-use crate::support::{FUNCTION, noise, settings};
+use crate::support::{FUNCTION, noise, open_gate, settings};
 
 type Client = ByteStreamClient<tonic::transport::Channel>;
 
@@ -30,12 +31,12 @@ async fn start(dir: &std::path::Path, tasks: &TaskGroup) -> Client {
     }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let served = Services::new(
+    let services = Services::new(
         settings(),
         &Budgets::new(64 << 20, 32 << 20).with_compressed_blobs(16 << 20),
-        instances,
+        open_gate(instances),
     );
-    Port::new(32 << 20, served).serve(listener, tasks);
+    Port::new(32 << 20, services).serve(listener, tasks);
     Client::connect(format!("http://{address}")).await.unwrap()
 }
 

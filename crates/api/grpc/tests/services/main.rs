@@ -7,10 +7,12 @@
     reason = "what supports tests may fail as they do"
 )]
 
+mod access;
 mod action_cache;
 mod asset;
 mod bytestream;
 mod cas;
+#[path = "../../../port/src/tls/tests/certificates.rs"]
 mod certificates;
 mod disk;
 mod one_port;

@@ -1,0 +1,152 @@
+//! Tracks each call from its request to the end of its response, and ends open-ended streams when the port closes.
+
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use axum::body::Body;
+use bbb_lifecycle::Stop;
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use http::{HeaderMap, Response};
+use http_body::{Frame, SizeHint};
+use tonic::Status;
+
+use crate::{
+    application::{CallKind, Ends},
+    drain::{CallGuard, Drain},
+    metrics::{CallMetrics, Measurement},
+    status,
+};
+
+/// How long open-ended streams continue after the port closes. Results of the last actions go out in this time, and clients
+/// receive GOAWAY first, so they retry on a new connection.
+const STREAM_GRACE: Duration = Duration::from_millis(100);
+
+/// How many calls of one connection have started and ended.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    started: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Activity {
+    pub(crate) fn started(&self) -> u64 {
+        self.started.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn ended(&self) -> u64 {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn open(&self) -> u64 {
+        self.started().saturating_sub(self.ended())
+    }
+}
+
+/// A call that is open until this is dropped.
+pub(crate) struct OpenCall {
+    activity: Arc<Activity>,
+    _guard: Option<CallGuard>,
+    measurement: Option<Measurement>,
+    /// Resolves when an open-ended stream must end.
+    interrupt: Option<BoxFuture<'static, Status>>,
+}
+
+impl OpenCall {
+    /// Starts to track a call.
+    pub(crate) fn start(
+        kind: Option<CallKind>,
+        activity: &Arc<Activity>,
+        drain: &Drain,
+        metrics: Option<&CallMetrics>,
+        stop: &Stop,
+    ) -> Self {
+        activity.started.fetch_add(1, Ordering::Relaxed);
+        let measurement = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
+        let ends = kind.map_or(Ends::Transfer, |kind| kind.ends);
+        let guard = match ends {
+            Ends::Operation => drain.operations.register(),
+            Ends::Transfer | Ends::Lookup => drain.transfers.register(),
+            Ends::Subscription => None,
+        };
+        let interrupt = matches!(ends, Ends::Operation | Ends::Subscription).then(|| {
+            let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
+            interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
+        });
+        Self { activity: Arc::clone(activity), _guard: guard, measurement, interrupt }
+    }
+
+    /// Keeps the call open for as long as the body of `response` is being sent.
+    pub(crate) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
+        self.note_status(response.headers());
+        response.map(|body| TrackedBody { body, call: self })
+    }
+
+    fn note_status(&mut self, headers: &HeaderMap) {
+        if let Some(measurement) = &mut self.measurement {
+            measurement.note_status(headers);
+        }
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.activity.ended.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Waits until an open-ended stream must end, and returns its status.
+async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> Status>) -> Status {
+    stop.requested().await;
+    tokio::time::sleep(STREAM_GRACE).await;
+    match status_if_lost {
+        Some(status) if !*drain.redirects.borrow() => status(),
+        _ => status::unavailable("the node is stopping: retry the call"),
+    }
+}
+
+/// The response body of an [`OpenCall`].
+pub(crate) struct TrackedBody {
+    body: Body,
+    call: OpenCall,
+}
+
+impl http_body::Body for TrackedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
+            if let Some(trailers) = frame.iter().flatten().find_map(Frame::trailers_ref) {
+                self.call.note_status(trailers);
+            }
+            return Poll::Ready(frame);
+        }
+        // Open-ended streams are pending only between messages, so trailers may follow here.
+        let Some(interrupt) = &mut self.call.interrupt else { return Poll::Pending };
+        let status = ready!(interrupt.poll_unpin(context));
+        self.body = Body::empty();
+        let mut trailers = HeaderMap::new();
+        let written = status.add_header(&mut trailers).map_err(axum::Error::new);
+        self.call.note_status(&trailers);
+        Poll::Ready(Some(written.map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

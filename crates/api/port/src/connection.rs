@@ -1,0 +1,206 @@
+//! Serves HTTP on one identified connection, and decides when to close it.
+
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+
+use axum::{BoxError, body::Body};
+use bbb_lifecycle::Stop;
+use futures::TryFutureExt as _;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::Notify,
+    time::sleep,
+};
+use tonic::transport::server::TcpConnectInfo;
+use tower::ServiceExt as _;
+
+use crate::{
+    application::Routes,
+    call::{Activity, OpenCall},
+    client::{self, CertificateName},
+    coalesce::coalesce,
+    drain::Drain,
+    executor::CallExecutor,
+    metrics::CallMetrics,
+    windows::{WaitBudget, stream_window_bytes},
+};
+
+/// How many calls one connection may have open at once.
+const MAX_CONCURRENT_STREAMS: u32 = 1_024;
+
+/// The maximum HTTP/2 frame size.
+const MAX_FRAME_BYTES: u32 = 256 << 10;
+
+/// A connection buffers its answers in one part in this many of its window's size, up to the maximum.
+const WRITE_BUFFER_PART: u32 = 4;
+const MAX_WRITE_BUFFER_BYTES: u32 = 256 << 10;
+
+/// The most that a call's headers may take, in bytes.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
+
+/// The interval and the timeout of HTTP/2 keep-alive pings.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
+
+/// How long the headers of an HTTP/1 request may take to come.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long open calls may continue after the port closes. Clients cannot reconnect meanwhile, so it is short.
+const CLOSE_GRACE: Duration = Duration::from_millis(1500);
+
+/// How long a connection must be without calls before it is closed in favour of a new one.
+pub(crate) const MIN_IDLE: Duration = Duration::from_millis(250);
+
+/// How long an evicted connection may take to flush its last response and acknowledge GOAWAY.
+const FLUSH_GRACE: Duration = Duration::from_secs(2);
+
+/// The version of HTTP that a connection speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HttpVersion {
+    Http1,
+    Http2,
+}
+
+/// The parameters of one connection.
+pub(crate) struct Connection<'a> {
+    pub(crate) version: HttpVersion,
+    pub(crate) from: SocketAddr,
+    pub(crate) certificate_name: Option<CertificateName>,
+    /// `None` for other nodes.
+    pub(crate) metrics: Option<CallMetrics>,
+    pub(crate) routes: Routes,
+    pub(crate) window_bytes: u32,
+    pub(crate) drain: Drain,
+    /// Asks one idle connection to close. `None` if this connection is never evicted.
+    pub(crate) evictions: Option<&'a Notify>,
+    /// Closes the port.
+    pub(crate) stop: &'a Stop,
+}
+
+impl Connection<'_> {
+    /// Serves `io` until the connection ends. Requests carry the remote address as tonic's [`TcpConnectInfo`].
+    pub(crate) async fn serve<I>(self, io: I)
+    where
+        I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let Self {
+            version,
+            from,
+            certificate_name,
+            metrics,
+            routes,
+            window_bytes,
+            drain,
+            evictions,
+            stop,
+        } = self;
+        let activity = Arc::new(Activity::default());
+        let mut redirects = drain.redirects.subscribe();
+        let executor = CallExecutor::default();
+        let builder = builder(version, window_bytes, executor.clone());
+        let service = {
+            let connect_info = TcpConnectInfo { local_addr: None, remote_addr: Some(from) };
+            let wait_budget = WaitBudget::of_window(u64::from(window_bytes));
+            let activity = Arc::clone(&activity);
+            let stop = stop.clone();
+            let open = bbb_telemetry::OpenConnection::default();
+            service_fn(move |mut request: http::Request<Incoming>| {
+                request.extensions_mut().insert(wait_budget.clone());
+                request.extensions_mut().insert(connect_info.clone());
+                if let Some(name) = &certificate_name {
+                    request.extensions_mut().insert(name.clone());
+                }
+                if client::is_go(request.headers()) {
+                    request.extensions_mut().insert(open.handle());
+                }
+                let kind = (routes.classify)(request.uri().path(), request.headers());
+                executor.announce(kind.map(|kind| kind.ends));
+                let call = OpenCall::start(kind, &activity, &drain, metrics.as_ref(), &stop);
+                let response = routes.router.clone().oneshot(request.map(Body::new));
+                response.map_ok(|response| call.respond(response))
+            })
+        };
+        let buffer_bytes = (window_bytes / WRITE_BUFFER_PART).min(MAX_WRITE_BUFFER_BYTES);
+        let (io, flusher) = coalesce(io, buffer_bytes as usize);
+        let has_many_calls = || activity.open() > 1;
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+        let is_evicted = tokio::select! {
+            ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
+            () = stop.requested() => false,
+            Ok(()) = redirects.changed() => false,
+            () = eviction(evictions, &activity) => true,
+        };
+        connection.as_mut().graceful_shutdown();
+        tokio::select! {
+            ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
+            () = flushed(&activity), if is_evicted => {}
+            () = async { stop.requested().await; sleep(CLOSE_GRACE).await } => {
+                let calls = activity.open();
+                if calls > 0 {
+                    tracing::info!(%from, calls, "Interrupting open calls because the node stops");
+                }
+            }
+        }
+    }
+}
+
+/// Resolves when a new connection needs a slot and this one is idle. A busy connection passes the request to the next one.
+async fn eviction(evictions: Option<&Notify>, activity: &Activity) {
+    let Some(evictions) = evictions else { return std::future::pending().await };
+    loop {
+        let ended = activity.ended();
+        sleep(MIN_IDLE).await;
+        evictions.notified().await;
+        if activity.started() == ended {
+            return;
+        }
+        evictions.notify_one();
+    }
+}
+
+/// Resolves when an evicted connection can be dropped even though its client has not acknowledged GOAWAY.
+async fn flushed(activity: &Activity) {
+    loop {
+        let ended = activity.ended();
+        sleep(if ended == 0 { MIN_IDLE } else { FLUSH_GRACE }).await;
+        if activity.started() == ended {
+            return;
+        }
+    }
+}
+
+fn log_end(from: SocketAddr, ended: io::Result<Result<(), BoxError>>) {
+    if let Err(error) = ended.unwrap_or_else(|error| Err(error.into())) {
+        tracing::debug!(%from, %error, "Connection ended with an error");
+    }
+}
+
+fn builder(
+    version: HttpVersion,
+    window_bytes: u32,
+    executor: CallExecutor,
+) -> auto::Builder<CallExecutor> {
+    let mut builder = auto::Builder::new(executor);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(stream_window_bytes(window_bytes))
+        .initial_connection_window_size(window_bytes)
+        .max_frame_size(MAX_FRAME_BYTES)
+        .max_header_list_size(MAX_HEADER_BYTES)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        // h2 counts data that arrives after an early answer as an error, over the whole life of the connection.
+        .max_local_error_reset_streams(None)
+        // A client may cancel all of its calls at once, before the server has seen them.
+        .max_pending_accept_reset_streams(MAX_CONCURRENT_STREAMS as usize)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    match version {
+        HttpVersion::Http1 => builder.http1_only(),
+        HttpVersion::Http2 => builder.http2_only(),
+    }
+}

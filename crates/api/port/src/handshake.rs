@@ -1,0 +1,178 @@
+//! Identifies an accepted connection for the acceptor: completes any TLS handshake, detects the
+//! HTTP version, and selects the router for clients or for nodes.
+
+use std::{io, sync::Arc};
+
+use axum::{
+    Router,
+    extract::Request,
+    response::{IntoResponse as _, Response},
+};
+use http::StatusCode;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use tokio_rustls::{
+    LazyConfigAcceptor,
+    rustls::{self, ServerConfig, server::Acceptor},
+    server::TlsStream,
+};
+
+use crate::{
+    application::Routes,
+    client::CertificateName,
+    connection::HttpVersion,
+    sniff::{Protocol, Rewound, detect_protocol},
+    status::{self, is_grpc},
+    tls::{ClientTls, common_name},
+    windows::Remote,
+};
+
+/// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
+const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
+
+/// The routers and TLS configurations of a port.
+pub(crate) struct Routers {
+    /// The router for plaintext connections. If clients must use TLS, it returns only an error that
+    /// says so.
+    plain: Routes,
+    /// The router for clients over TLS.
+    clients: Option<(Routes, Arc<ClientTls>)>,
+    /// The router for other nodes.
+    nodes: Option<(Routes, Arc<ServerConfig>)>,
+}
+
+/// An identified connection.
+pub(crate) struct Identified {
+    pub(crate) remote: Remote,
+    pub(crate) version: HttpVersion,
+    pub(crate) routes: Routes,
+    pub(crate) certificate_name: Option<CertificateName>,
+    pub(crate) io: Io,
+}
+
+/// The byte stream that carries HTTP.
+pub(crate) enum Io {
+    Plain(Rewound<TcpStream>),
+    Tls(Box<Rewound<TlsStream<Rewound<TcpStream>>>>),
+}
+
+/// Why a connection was refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refused {
+    /// The connection failed before it was identified.
+    #[error("failed before its protocol was identified")]
+    Broken(#[source] io::Error),
+    /// A client attempted TLS, which is not configured for clients.
+    #[error("uses TLS, which is not enabled for clients")]
+    NoTls,
+    /// A client failed its handshake.
+    #[error("failed its TLS handshake")]
+    Client(#[source] io::Error),
+    /// Another node failed its handshake.
+    #[error("failed its TLS handshake as another node")]
+    Node(#[source] io::Error),
+}
+
+impl Refused {
+    /// Classifies a handshake error. Only rustls errors count as failed handshakes; others are I/O
+    /// failures.
+    fn by_tls(error: io::Error, failed: fn(io::Error) -> Self) -> Self {
+        if error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>()) {
+            failed(error)
+        } else {
+            Self::Broken(error)
+        }
+    }
+}
+
+impl Identified {
+    pub(crate) fn is_plain(&self) -> bool {
+        matches!(self.io, Io::Plain(_))
+    }
+}
+
+impl Routers {
+    pub(crate) fn new(
+        clients: Routes,
+        client_tls: Option<Arc<ClientTls>>,
+        nodes: Option<(Routes, Arc<ServerConfig>)>,
+    ) -> Self {
+        match client_tls {
+            None => Self { plain: clients, clients: None, nodes },
+            Some(tls) => Self {
+                plain: clients.answered_by(Router::new().fallback(use_tls)),
+                clients: Some((clients, tls)),
+                nodes,
+            },
+        }
+    }
+
+    /// Whether clients must use TLS.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.clients.is_some()
+    }
+
+    /// Identifies a connection. The caller must apply a timeout.
+    pub(crate) async fn identify(&self, stream: TcpStream) -> Result<Identified, Refused> {
+        // Nagle's algorithm would delay small responses.
+        stream.set_nodelay(true).map_err(Refused::Broken)?;
+        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        let version = match protocol {
+            Protocol::Tls => return self.identify_tls(stream).await,
+            Protocol::Http1 => HttpVersion::Http1,
+            Protocol::Http2 => HttpVersion::Http2,
+        };
+        let routes = self.plain.clone();
+        Ok(Identified {
+            remote: Remote::Client,
+            version,
+            routes,
+            certificate_name: None,
+            io: Io::Plain(stream),
+        })
+    }
+
+    async fn identify_tls(&self, stream: Rewound<TcpStream>) -> Result<Identified, Refused> {
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
+        let mut hello = hello.map_err(|error| Refused::by_tls(error, Refused::Client))?;
+        let offered = hello.client_hello().alpn().map(|offered| offered.map(<[u8]>::to_vec));
+        let offered: Vec<_> = offered.into_iter().flatten().collect();
+        let of_nodes = |(_, tls): &&(Routes, Arc<ServerConfig>)| {
+            tls.alpn_protocols.iter().any(|protocol| offered.contains(protocol))
+        };
+        type Failed = fn(io::Error) -> Refused;
+        let (remote, routes, tls, failed): (_, _, _, Failed) =
+            match (self.nodes.as_ref().filter(of_nodes), &self.clients) {
+                (Some((routes, tls)), _) => (Remote::Node, routes, Arc::clone(tls), Refused::Node),
+                (None, Some((routes, tls))) => {
+                    (Remote::Client, routes, tls.config(), Refused::Client)
+                }
+                (None, None) => {
+                    // Best effort: the client may be gone.
+                    let _ = hello.io.write_all(&ALERT).await;
+                    return Err(Refused::NoTls);
+                }
+            };
+        let stream = hello.into_stream(tls).await;
+        let stream = stream.map_err(|error| Refused::by_tls(error, failed))?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let name = certificate.and_then(|certificate| common_name(certificate));
+        let certificate_name = name.map(CertificateName);
+        let (protocol, stream) = detect_protocol(stream).await.map_err(Refused::Broken)?;
+        let version = match protocol {
+            Protocol::Http2 => HttpVersion::Http2,
+            Protocol::Http1 | Protocol::Tls => HttpVersion::Http1,
+        };
+        let io = Io::Tls(Box::new(stream));
+        Ok(Identified { remote, version, routes: routes.clone(), certificate_name, io })
+    }
+}
+
+/// The response to a plaintext request when TLS is required.
+async fn use_tls(request: Request) -> Response {
+    let what = "this port speaks TLS: use grpcs:// or https://";
+    if is_grpc(request.headers()) {
+        status::unauthenticated(what).into_http()
+    } else {
+        (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response()
+    }
+}
