@@ -154,21 +154,23 @@ impl Dependencies<'_> {
     fn nodes(&self, budgets: &Budgets, membership: &Membership, tiered: &Arc<Tiered>) -> Services {
         let Self { settings, disk, logs, .. } = *self;
         let max_blob_bytes = max_blob_bytes(settings);
-        let stores = |backing: BackingStore, name: &InstanceName| {
-            let trees = Arc::new(TreeCache::new(0));
-            let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&backing.cas), trees));
-            Stores { cas: backing.cas, action_cache: backing.results, trees }
+        let instances = |store_of: Box<dyn Fn(&InstanceName) -> BackingStore + Send + Sync>| {
+            let disk = Arc::clone(disk);
+            Instances::new(move |name| {
+                let BackingStore { cas, results } = store_of(name);
+                let trees = Arc::new(TreeCache::new(0));
+                let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), trees));
+                // No service for peers reads records.
+                Stores { cas, action_cache: results, records: disk.records(name), trees }
+            })
         };
         let tiered = Arc::clone(tiered);
-        let shared = Instances::new(move |name| stores(tiered.for_peers(name), name));
-        let local_cache = Arc::clone(disk);
-        let local_cache = Instances::new(move |name| {
-            let backing = BackingStore {
-                cas: local_cache.cas(name),
-                results: local_cache.action_cache(name),
-            };
-            stores(backing, name)
-        });
+        let shared = instances(Box::new(move |name| tiered.for_peers(name)));
+        let local = Arc::clone(disk);
+        let local_cache = instances(Box::new(move |name| BackingStore {
+            cas: local.cas(name),
+            results: local.action_cache(name),
+        }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
         Services::for_nodes(

@@ -121,7 +121,7 @@ mod tests {
 
     use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
-    use bbb_store::{ActionCache, ActionResult, Blob, Source, TreeCache, Trees, Wanted};
+    use bbb_store::{ActionCache, ActionResult, Blob, Namespace, Record, Source, TreeCache, Trees, Wanted, conformance::MemoryRecords};
     use futures::{StreamExt as _, executor::block_on, stream};
     use http::HeaderMap;
 
@@ -166,7 +166,7 @@ mod tests {
     fn sinks() -> Arc<Instances> {
         Arc::new(Instances::new(|name| {
             let trees = Trees::new(name.clone(), Arc::new(Sink), Arc::new(TreeCache::new(0)));
-            Stores { cas: Arc::new(Sink), action_cache: Arc::new(Sink), trees: Arc::new(trees) }
+            Stores { cas: Arc::new(Sink), action_cache: Arc::new(Sink), records: Arc::new(MemoryRecords::default()), trees: Arc::new(trees) }
         }))
     }
 
@@ -189,9 +189,13 @@ mod tests {
         matches!(result, Err(Error::Denied(_)))
     }
 
-    fn denied_writes(stores: &Stores) -> [bool; 3] {
+    fn denied_writes(stores: &Stores) -> [bool; 6] {
         let digest = Digest::empty(Function::Sha256);
+        let (records, name) = (&stores.records, &digest.into());
         [
+block_on(records.put(Namespace::Assets, name, Record::default())),
+block_on(records.put_if_absent(Namespace::Assets, name, Record::default())).map(drop),
+block_on(records.delete(Namespace::Assets, name)),
             block_on(stores.cas.put(digest, Vec::new().into())),
             block_on(stores.cas.put_verified(digest, stream::empty().boxed())),
             block_on(stores.action_cache.put(digest, ActionResult::default())),
@@ -203,9 +207,9 @@ mod tests {
     fn the_role_decides_between_stores_read_only_stores_and_a_refusal() {
         let (gate, [writer, reader, unknown]) = gate_and_callers();
         let instance = InstanceName::default();
-        assert_eq!(denied_writes(&gate.stores(&writer, &instance).unwrap()), [false; 3]);
+        assert_eq!(denied_writes(&gate.stores(&writer, &instance).unwrap()), [false; 6]);
         let stores = gate.stores(&reader, &instance).unwrap();
-        assert_eq!(denied_writes(&stores), [true; 3]);
+        assert_eq!(denied_writes(&stores), [true; 6]);
         let digest = Digest::of(Function::Sha256, b"x");
         assert_eq!(block_on(stores.cas.find_missing(&[digest])).unwrap(), [digest]);
         assert!(is_denied(gate.writable_stores(&reader, &instance)));

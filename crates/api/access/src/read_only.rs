@@ -5,15 +5,16 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, Error, Result, Source, SourceStream, Stores, Wanted,
+    ActionCache, ActionResult, Blob, Cas, Error, Namespace, Record, RecordName, Records, Result, Source, SourceStream, Stores, Wanted,
 };
 
 /// The same stores, with every write refused. Trees need no layer, because they only read.
 pub(crate) fn read_only(stores: Stores) -> Stores {
     Stores {
-        cas: Arc::new(ReadOnly(Arc::clone(&stores.cas))),
-        action_cache: Arc::new(ReadOnly(Arc::clone(&stores.action_cache))),
-        ..stores
+        cas: Arc::new(ReadOnly(stores.cas)),
+        action_cache: Arc::new(ReadOnly(stores.action_cache)),
+        records: Arc::new(ReadOnly(stores.records)),
+        trees: stores.trees,
     }
 }
 
@@ -45,6 +46,30 @@ impl Cas for ReadOnly<dyn Cas> {
 
     fn verifies_reads(&self) -> bool {
         self.0.verifies_reads()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Records for ReadOnly<dyn Records> {
+    async fn get(&self, namespace: Namespace, name: &RecordName) -> Result<Option<Record>> {
+        self.0.get(namespace, name).await
+    }
+
+    async fn put(&self, _: Namespace, _: &RecordName, _: Record) -> Result<()> {
+        Err(refusal())
+    }
+
+    async fn put_if_absent(&self, _: Namespace, _: &RecordName, _: Record) -> Result<bool> {
+        Err(refusal())
+    }
+
+    async fn delete(&self, _: Namespace, _: &RecordName) -> Result<()> {
+        Err(refusal())
+    }
+
+    async fn list(&self, namespace: Namespace, prefix: &str) -> Result<Vec<RecordName>> {
+        self.0.list(namespace, prefix).await
     }
 }
 

@@ -1,10 +1,9 @@
 //! Tests of `LocalLogs`: the output of actions, and logs that clients write.
 
 use std::{
-    collections::HashMap,
     io::Write as _,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };

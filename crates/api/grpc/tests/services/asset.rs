@@ -60,9 +60,7 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
     let origins = Origins::with(policy, system_lookup(), Arc::new(tls));
-    let local = Arc::clone(&disk);
-    let records = Box::new(move |name: &InstanceName| local.assets(name));
-    Assets::new(instances, records, disk, origins, 1 << 20, tasks)
+    Assets::new(instances, disk, origins, 1 << 20, tasks)
 }
 
 impl Rig {
@@ -82,7 +80,7 @@ impl Rig {
         let instances = Arc::new(Instances::new(move |name| {
             let cas = local.cas(name);
             let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache)));
-            Stores { cas, action_cache: local.action_cache(name), trees }
+            Stores { cas, action_cache: local.action_cache(name), records: local.records(name), trees }
         }));
         let stores = instances.get(&InstanceName::default());
         let assets = assets(Arc::clone(&instances), disk, &tasks);

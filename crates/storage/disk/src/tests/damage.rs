@@ -64,7 +64,8 @@ async fn an_upload_that_lost_bytes_before_its_end_is_refused() {
     let digest = Digest::of(Function::Sha256, &bytes);
     let growing = store.grow(&InstanceName::default(), digest).await.unwrap();
     let growing = growing.append(vec![bytes]).await.unwrap();
-    change_unseen(&growing.reader().path);
+    let entries = |folder| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    change_unseen(&entries(store.disk.layout.tmp()).flat_map(entries).next().unwrap());
     assert!(growing.reader().read(0..10).await.is_err());
     store.disk.write_out_failed(&Errno::IO.into());
     assert!(matches!(growing.finish().await, Err(Error::Unavailable { .. })));

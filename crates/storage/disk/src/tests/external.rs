@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU32;
 
 use super::*;
-use crate::{ExternalEntry, LocalFile};
+use crate::ExternalEntry;
 
 const KIB: u64 = 1 << 10;
 
@@ -100,7 +100,7 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     store.until_complete().await;
     let files = store.disk.local_files(&InstanceName::default());
     let mut pinned = Vec::new();
-    let mut pins: Vec<Arc<dyn LocalFile>> = Vec::new();
+    let mut pins: Vec<Arc<dyn bbb_store::PinnedBlob>> = Vec::new();
     for _ in 0..4 {
         let digest = store.put(100 * KIB as usize).await;
         pins.push(files.pin(digest, false).await.unwrap());

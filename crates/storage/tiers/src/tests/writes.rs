@@ -108,7 +108,7 @@ async fn write_never_fails_with_missing() {
     let rig = Rig::new(1 << 30);
     let local = rig.local.cas(&InstanceName::default());
     // As if the blob was evicted before its upload from the local cache.
-    let stored = crate::write_through::upload_from_local(
+    let stored = write_through::upload_from_local(
         &*local,
         &*rig.remote,
         Digest::of(Function::Sha256, b"evicted"),
