@@ -30,7 +30,7 @@ pub use load::{
     Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory,
 };
 pub use mask::MASK;
-pub use outputs::{conflict_files, diff_outputs, outputs};
+pub use outputs::{conflict_files, outputs};
 pub use terminal::Printable;
 pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};
 pub use tree::{TreeEntry, TreeNode, entries, list_directory};

@@ -37,19 +37,6 @@ pub fn outputs(function: Function, result: &ActionResult) -> Vec<TreeEntry> {
     all
 }
 
-/// Compares the outputs of two results, down to the files in output directories.
-///
-/// # Errors
-/// [`Error::Unavailable`] if the store fails.
-pub async fn diff_outputs(
-    cas: &dyn Cas,
-    function: Function,
-    before: &ActionResult,
-    after: &ActionResult,
-) -> Result<TreeDiff, Error> {
-    diff_entries(cas, outputs(function, before), outputs(function, after)).await
-}
-
 /// Compares the outputs that a conflict names. There, a path that ends in `/` has the digest of a `Tree`.
 ///
 /// # Errors

@@ -10,9 +10,8 @@ use prost::Message as _;
 
 use crate::mask::Masker;
 use crate::text_diff::diff_blobs;
-use crate::{
-    LineKind, TextDiff, compare_actions, conflict_files, diff_outputs, diff_text, diff_trees,
-};
+use crate::tree_diff::diff_entries;
+use crate::{LineKind, TextDiff, compare_actions, conflict_files, diff_text, diff_trees, outputs};
 
 struct Store {
     cas: Arc<dyn Cas>,
@@ -87,9 +86,8 @@ async fn finds_the_file_that_differs_inside_an_output_directory() {
         };
         ActionResult { output_directories: vec![directory], ..Default::default() }
     };
-    let diff = diff_outputs(&*store.cas, Function::Sha256, &result(trees[0]), &result(trees[1]))
-        .await
-        .unwrap();
+    let [before, after] = [0, 1].map(|side| outputs(Function::Sha256, &result(trees[side])));
+    let diff = diff_entries(&*store.cas, before, after).await.unwrap();
     assert_eq!(diff.to_string(), "\nout/sub/file changed\n  @ line 1\n  - old\n  + new\n");
     let conflict = ConflictRow {
         digest_function: "sha256".into(),

@@ -8,8 +8,8 @@ use std::{
 
 use bbb_row_archive::{Key, blocking};
 use bbb_rows::{
-    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, NodeRow, Table, TargetRow, TestRow,
-    Timestamp, TransferRow,
+    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, Table, TargetRow, TestRow, Timestamp,
+    TransferRow,
 };
 use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -47,7 +47,6 @@ stored! {
     Conflicts: Conflict(ConflictRow),
     Evictions: Eviction(EvictionRow),
     Misses: Miss(MissRow),
-    Nodes: Node(NodeRow),
     Targets: Target(TargetRow),
     Tests: Test(TestRow),
     Transfers: Transfer(TransferRow),
@@ -73,13 +72,9 @@ impl Index {
         .await
     }
 
-    /// The target rows of an invocation, earliest first.
-    pub async fn targets_of(&self, id: &str) -> Result<Vec<TargetRow>> {
-        self.of_build(id).await
-    }
-
     /// The test rows of an invocation, earliest first.
-    pub async fn tests_of(&self, id: &str) -> Result<Vec<TestRow>> {
+    #[cfg(test)]
+    pub(crate) async fn tests_of(&self, id: &str) -> Result<Vec<TestRow>> {
         self.of_build(id).await
     }
 
@@ -88,23 +83,9 @@ impl Index {
         self.of_build(id).await
     }
 
-    /// The conflict rows of an invocation, earliest first.
-    pub async fn conflicts_of(&self, id: &str) -> Result<Vec<ConflictRow>> {
-        self.of_build(id).await
-    }
-
     /// The rows that explain the misses of an invocation, earliest first.
     pub async fn misses_of(&self, id: &str) -> Result<Vec<MissRow>> {
         self.of_build(id).await
-    }
-
-    /// The rows that explain the misses of all invocations.
-    pub async fn latest_misses(
-        &self,
-        before: Option<Timestamp>,
-        limit: usize,
-    ) -> Result<Vec<MissRow>> {
-        self.latest(None, before, limit).await
     }
 
     /// The requests for an action, given as `hash` or `hash/size`, in all instances, with their final miss reasons.
@@ -184,15 +165,6 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
         self.with_final_reasons(None, before, limit).await
-    }
-
-    /// The load samples of all nodes.
-    pub async fn node_samples(
-        &self,
-        before: Option<Timestamp>,
-        limit: usize,
-    ) -> Result<Vec<NodeRow>> {
-        self.latest(None, before, limit).await
     }
 
     /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.

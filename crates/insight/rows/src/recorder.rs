@@ -59,11 +59,6 @@ impl Recorder {
         self.0.is_some()
     }
 
-    /// Whether the buffer is at most half full. A background task with many rows pauses while it is not.
-    pub fn has_room(&self) -> bool {
-        self.0.as_ref().is_none_or(|shared| shared.lock().bytes <= shared.max_bytes / 2)
-    }
-
     /// Adds a row, or counts it as dropped if the buffer is full. Fills in `ts` and `node` if they are empty.
     pub fn record(&self, row: impl Into<Fact>) {
         if let Some(shared) = &self.0 {
