@@ -18,7 +18,9 @@ use crate::tree_diff::{FileChange, MAX_CHANGES, TreeDiff};
 
 /// How much of a log is read, after decompression.
 const MAX_LOG_BYTES: u64 = 2 << 30;
-const MAX_ENTRY_BYTES: u64 = 16 << 20;
+const MAX_ENTRY_BYTES: usize = 16 << 20;
+/// The longest varint of 32 bits.
+const MAX_LENGTH_PREFIX_BYTES: usize = 5;
 /// zstd may take 2^N bytes for its window. Bazel's default level needs 2^21.
 const MAX_WINDOW_LOG: u32 = 24;
 
@@ -162,19 +164,19 @@ impl Entry {
     }
 }
 
-/// Reads a varint, and as many bytes into `message`.
+/// Reads the next length-delimited message into `message`. prost decodes only from memory, so the bytes of the length
+/// are read one by one until they decode.
 fn read_delimited(stream: &mut impl Read, message: &mut Vec<u8>) -> io::Result<()> {
-    let mut length = 0;
-    for shift in (0..u32::BITS).step_by(7) {
-        let mut byte = [0];
-        stream.read_exact(&mut byte)?;
-        length |= u64::from(byte[0] & 0x7f) << shift;
-        if byte[0] < 0x80 && length <= MAX_ENTRY_BYTES {
-            message.resize(length as usize, 0);
-            return stream.read_exact(message);
-        }
-        if byte[0] < 0x80 {
-            break;
+    let mut prefix = [0; MAX_LENGTH_PREFIX_BYTES];
+    for end in 1..=prefix.len() {
+        stream.read_exact(&mut prefix[end - 1..end])?;
+        match prost::decode_length_delimiter(&prefix[..end]) {
+            Ok(length) if length <= MAX_ENTRY_BYTES => {
+                message.resize(length, 0);
+                return stream.read_exact(message);
+            }
+            Ok(_) => break,
+            Err(_) => {}
         }
     }
     Err(io::ErrorKind::InvalidData.into())

@@ -76,3 +76,23 @@ fn stops_at_its_memory_limit() {
     let log = read(&entries("after", &files), 10_000);
     assert!((10_000..11_000).contains(&log.memory_bytes()), "{}", log.memory_bytes());
 }
+
+#[test]
+fn reads_entries_whose_length_takes_several_bytes() {
+    let before = read(&entries("before", &BTreeMap::new()), MEMORY_BYTES);
+    for path in [200, 20_000].map(|length| "a".repeat(length)) {
+        let after = read(&entries("after", &[(path.clone(), String::new())].into()), MEMORY_BYTES);
+        assert_eq!(changed_paths(&before, &after), Some(vec![path]));
+    }
+}
+
+#[test]
+fn refuses_an_oversized_or_endless_length_before_it_allocates() {
+    let mut oversized = Vec::new();
+    prost::encode_length_delimiter(MAX_ENTRY_BYTES + 1, &mut oversized).unwrap();
+    for prefix in [oversized, vec![0x80; 20]] {
+        let mut message = Vec::new();
+        let error = read_delimited(&mut &*prefix, &mut message).unwrap_err();
+        assert_eq!((error.kind(), message.capacity()), (io::ErrorKind::InvalidData, 0));
+    }
+}
