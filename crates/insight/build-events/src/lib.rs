@@ -39,12 +39,12 @@ pub use forge::CommitLink;
 pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
-    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target,
+    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,
     TargetStatus, Test, TestAttempt, TestStatus,
 };
 pub use origin::reads as describes_origin;
 pub use profile::{Profile, Span};
-pub use redact::{REDACTED, Redaction, Redactor, SecretPattern};
+pub use redact::{Redaction, Redactor, SecretPattern};
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
 pub use upkeep::{Host, Retention, Upkeep};

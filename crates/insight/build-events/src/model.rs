@@ -22,6 +22,10 @@ pub use self::{
     target::{FailedAction, OutputGroup, Target, TargetStatus, Test, TestAttempt, TestStatus},
 };
 
+/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:1a2b>` with a
+/// fingerprint that shows whether an environment variable differs between builds.
+pub const REDACTED: &str = "<redacted";
+
 /// One invocation of a build tool, running or ended.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Build {

@@ -3,10 +3,7 @@
 
 use bbb_rows::spelling;
 
-use crate::{
-    REDACTED,
-    model::{Build, Origin},
-};
+use crate::model::{Build, Origin, REDACTED};
 
 // Each list is in order of preference.
 const USER: &[&str] = &["USER", "BUILD_USER", "USERNAME"];

@@ -21,13 +21,11 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use self::assignment::{Assignment, Context, is_secret_name};
 use crate::{
+    model::REDACTED,
     origin,
     proto::{CommandLine, event::Payload},
 };
 
-/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:1a2b>` with a
-/// fingerprint that shows whether an environment variable differs between builds.
-pub const REDACTED: &str = "<redacted";
 const MASK: &str = "<redacted>";
 
 /// Variables whose values are kept, beside those that describe a build's origin.

@@ -1,5 +1,8 @@
 //! Gives each run of a build its reason and its root causes.
 
+use std::collections::HashSet;
+use std::time::Duration;
+
 use bbb_row_index::Build;
 use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
 use futures::future::try_join_all;
@@ -12,14 +15,31 @@ use crate::{Result, Sources};
 
 /// How many runs of a build are compared. The first ones usually cause the others.
 pub const MAX_COMPARED: usize = 10_000;
+/// After this time without a run, the row archive has the rows of all nodes.
+pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
 /// A build with more rows is not analysed, because they must fit into memory.
 const MAX_ROWS: u64 = 500_000;
 const CONCURRENT_RUNS: usize = 16;
 /// How many requests for one action are read to find its lookup.
 const MAX_REQUESTS: usize = 200;
 
+/// The stored rows of a build, and new ones for the runs that have none yet.
+pub(crate) async fn stored_and_new(
+    sources: &Sources,
+    build: &Build,
+) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
+    let stored = sources.index.misses_of(&build.row.invocation).await?;
+    if stored.len() as u64 >= run_count(build).min(MAX_COMPARED as u64) {
+        return Ok((stored, Vec::new()));
+    }
+    let mut new = of_build(sources, build).await?;
+    let known: HashSet<_> = stored.iter().map(|row| (row.ts, &*row.action)).collect();
+    new.retain(|row| !known.contains(&(row.ts, &*row.action)));
+    Ok((stored, new))
+}
+
 /// Explains the runs of a build by all that was recorded before them.
-pub(crate) async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
+async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let all = load(sources, build).await?;
     let runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
     let earlier = Earlier::in_history(&sources.index, &build.row, &runs).await?;

@@ -1,20 +1,19 @@
 //! Works out the misses of builds for pages, in the background, so that a page decides how long it waits.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbb_lifecycle::TaskGroup;
 use bbb_row_index::Build;
-use bbb_rows::{BuildStatus, MissRow, Timestamp};
+use bbb_rows::{BuildStatus, Timestamp};
 use bbb_sync::{lock, with_causes};
 use futures::{StreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::analysis::{self, MAX_COMPARED, run_count};
+use crate::analysis::{self, MAX_COMPARED, SETTLED_AFTER, run_count, stored_and_new};
 use crate::misses::Misses;
-use crate::recording::SETTLED_AFTER;
 use crate::request::hash;
 use crate::{Result, Sources};
 
@@ -201,19 +200,4 @@ impl Job {
             }
         }
     }
-}
-
-/// The stored rows of a build, and new ones for the runs that have none yet.
-pub(crate) async fn stored_and_new(
-    sources: &Sources,
-    build: &Build,
-) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
-    let stored = sources.index.misses_of(&build.row.invocation).await?;
-    if stored.len() as u64 >= run_count(build).min(MAX_COMPARED as u64) {
-        return Ok((stored, Vec::new()));
-    }
-    let mut new = analysis::of_build(sources, build).await?;
-    let known: HashSet<_> = stored.iter().map(|row| (row.ts, &*row.action)).collect();
-    new.retain(|row| !known.contains(&(row.ts, &*row.action)));
-    Ok((stored, new))
 }

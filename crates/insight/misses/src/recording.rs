@@ -11,11 +11,10 @@ use bbb_rows::{BuildStatus, Fact};
 use bbb_sync::with_causes;
 use tokio::time::{Instant, sleep};
 
-use crate::explainer::{Explainer, stored_and_new};
+use crate::analysis::{SETTLED_AFTER, stored_and_new};
+use crate::explainer::Explainer;
 use crate::{Result, Sources};
 
-/// After this time without a run, the journal has the rows of all nodes.
-pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
 const TICK: Duration = Duration::from_secs(1);
 /// The most builds that wait. Further ones keep their first reasons in the totals.
 const MAX_WAITING: usize = 10_000;

@@ -11,6 +11,7 @@
 //! the segments that the files do not list, at every moment. ADR 34 has the reasons.
 
 mod compactor;
+mod compression;
 mod day;
 mod day_file;
 mod error;

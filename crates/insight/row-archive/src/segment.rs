@@ -1,15 +1,13 @@
 //! Segments of the journal: rows of one day as JSON lines, compressed with zstd.
 
-use std::{
-    fmt,
-    io::{self, Read as _},
-};
+use std::fmt;
 
 use bbb_rows::{Fact, Table, Timestamp};
 use bytes::Bytes;
 use object_store::path::Path;
 
 use crate::{
+    compression::{compress, decompress},
     day::Day,
     error::{Error, Result},
     keys::Key,
@@ -18,9 +16,6 @@ use crate::{
 
 const FOLDER: &str = "journal";
 const SUFFIX: &str = ".jsonl.zst";
-
-/// Writers stay far below this size; it stops a damaged object from filling the memory.
-const MAX_DECOMPRESSED_BYTES: u64 = 256 << 20;
 
 /// A number that grows with every table, column and word that a release adds.
 pub fn schema_version() -> u32 {
@@ -117,22 +112,4 @@ pub fn decode_rows(content: &[u8], table: Table, key: Option<&Key>) -> Result<Ve
         rows.retain(|row| column.is_some_and(|column| key.matches(row.get(column))));
     }
     Ok(rows)
-}
-
-pub(crate) fn compress(bytes: &[u8]) -> io::Result<Bytes> {
-    let mut compressor = zstd::bulk::Compressor::new(1)?;
-    compressor.include_checksum(true)?;
-    // The vector has the capacity of the input, which a queue of segments must not retain.
-    Ok(compressor.compress(bytes)?.into_boxed_slice().into())
-}
-
-pub(crate) fn decompress(compressed: &[u8]) -> Result<Vec<u8>> {
-    let decoder = zstd::Decoder::with_buffer(compressed).map_err(Error::damaged)?;
-    let mut limited = decoder.take(MAX_DECOMPRESSED_BYTES);
-    let mut bytes = Vec::new();
-    limited.read_to_end(&mut bytes).map_err(Error::damaged)?;
-    if compressed.is_empty() || limited.limit() == 0 {
-        return Err(Error::damaged("an object is empty or too large"));
-    }
-    Ok(bytes)
 }

@@ -12,10 +12,10 @@ use bbb_rows::{ActionRow, Fact, RunId, Table, Timestamp};
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::{
-    database::to_json,
     error::Result,
     index::{Index, Snapshot},
     parts::Part,
+    sqlite::to_json,
 };
 
 /// A search gives up after this many rows, parts, or tests of a key against a part's filter.

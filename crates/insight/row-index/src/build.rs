@@ -1,8 +1,7 @@
 //! Builds: what the rows of an invocation add up to, with or without build events.
 
-mod attempts;
 mod known;
-mod retries;
+pub(crate) mod retries;
 pub(crate) mod runs;
 
 use bbb_row_archive::Day;
@@ -10,9 +9,24 @@ use bbb_rows::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, RunId, Valu
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
-pub use self::attempts::Attempts;
 pub(crate) use self::known::Known;
-use crate::database::{TOTALS, insert, json_column, to_json, values_of};
+use crate::sqlite::{insert, json_column, to_json, values_of};
+
+/// The columns of `builds` that sum up action rows, without their prefix `a_`.
+pub(crate) const TOTALS: [&str; 12] = [
+    "hits",
+    "miss_rows",
+    "executed",
+    "merged",
+    "uploaded",
+    "failed",
+    "queue_us",
+    "fetch_us",
+    "exec_us",
+    "upload_us",
+    "saved_us",
+    "cpu_us",
+];
 
 /// The gRPC status of an execution that its client gave up.
 const CANCELLED: u64 = 1;
@@ -63,7 +77,7 @@ impl ActionTotals {
         bbb_rows::misses(self.miss_rows, self.executed + self.merged + self.uploaded)
     }
 
-    fn of(row: &ActionRow) -> Self {
+    pub(crate) fn of(row: &ActionRow) -> Self {
         let is = |outcome| u64::from(row.outcome == outcome);
         Self {
             hits: is(Outcome::Hit),
@@ -81,7 +95,7 @@ impl ActionTotals {
         }
     }
 
-    fn add(&mut self, mut other: Self) {
+    pub(crate) fn add(&mut self, mut other: Self) {
         for (sum, term) in self.fields().into_iter().zip(other.fields()) {
             *sum = sum.saturating_add(*term);
         }
@@ -130,7 +144,7 @@ pub(crate) fn schema() -> String {
 /// The build with this [`RunId`].
 pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
     let RunId { invocation, start_ms } = RunId::parse(id);
-    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let builds = read_summary(db, invocation)?.map(Known::into_builds).unwrap_or_default();
     let is_wanted = |build: &Build| start_ms.is_none_or(|ms| ms == known::start_ms(&build.row));
     builds.into_iter().rfind(is_wanted).map(|build| with_status(db, build)).transpose()
 }
@@ -159,7 +173,7 @@ pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
 }
 
 /// What all days know about an invocation id.
-fn known(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
+pub(crate) fn read_summary(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
     let mut select =
         db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? ORDER BY day DESC")?;
     let mut days = select.query_map([invocation], |row| json_column::<Known>(row, 0))?;
@@ -173,7 +187,8 @@ fn known(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
     Ok(Some(known))
 }
 
-fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result<Build> {
+/// Sets the status `Retried` if Bazel repeated the build.
+pub(crate) fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result<Build> {
     if retries::next(db, &build.row)?.is_some() {
         build.row.status = BuildStatus::Retried;
     }
@@ -182,7 +197,7 @@ fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result<Build> {
 
 /// Brings the rows of an invocation id in `builds` up to date.
 fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
-    let builds = known(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let builds = read_summary(db, invocation)?.map(Known::into_builds).unwrap_or_default();
     let former = runs::replace(db, invocation, &builds)?;
     for id in former.iter().map(String::as_str).chain([invocation]) {
         db.prepare_cached("DELETE FROM builds WHERE invocation = ?")?.execute([id])?;

@@ -9,10 +9,10 @@ use serde::Serialize;
 
 use crate::{
     build::{self, Build},
-    database::to_json,
     error::{Error, Result},
     index::{Index, Snapshot},
     parts,
+    sqlite::to_json,
 };
 
 const MAX_PAGE_BUILDS: usize = 1000;

@@ -3,41 +3,20 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
 };
 
-use bbb_row_archive::blocking;
-use bbb_rows::{ColumnType, Row, Table, Value};
-use bbb_sync::lock;
-use rusqlite::{
-    Connection, OpenFlags, params_from_iter,
-    types::{Type, ValueRef},
-};
-use serde::{Serialize, de::DeserializeOwned};
+use bbb_rows::Table;
+use rusqlite::{Connection, OpenFlags};
 
 use crate::{
+    build::{self, TOTALS},
     error::{Error, Result},
     rollup,
+    sqlite::column_definitions,
 };
 
 /// The database and the two files that SQLite keeps beside it while it is open.
 const FILES: [&str; 3] = ["index.sqlite", "index.sqlite-wal", "index.sqlite-shm"];
-
-/// The columns of `builds` that sum up action rows, without their prefix `a_`.
-pub(crate) const TOTALS: [&str; 12] = [
-    "hits",
-    "miss_rows",
-    "executed",
-    "merged",
-    "uploaded",
-    "failed",
-    "queue_us",
-    "fetch_us",
-    "exec_us",
-    "upload_us",
-    "saved_us",
-    "cpu_us",
-];
 
 /// The folder of the index.
 #[derive(Clone, Debug)]
@@ -102,28 +81,6 @@ impl Database {
     }
 }
 
-/// A connection for async code. A transaction on it can span requests to the store.
-pub(crate) struct Session(Arc<Mutex<Connection>>);
-
-impl Session {
-    pub(crate) fn new(db: Connection) -> Self {
-        Self(Arc::new(Mutex::new(db)))
-    }
-
-    /// Runs `work` on a blocking thread.
-    pub(crate) async fn run<T, E>(
-        &self,
-        work: impl FnOnce(&mut Connection) -> Result<T, E> + Send + 'static,
-    ) -> Result<T>
-    where
-        T: Send + 'static,
-        E: Into<Error>,
-    {
-        let db = Arc::clone(&self.0);
-        blocking(move || work(&mut lock(&db)).map_err(Into::into)).await
-    }
-}
-
 fn schema() -> String {
     let totals = TOTALS.map(|name| format!("a_{name} INTEGER")).join(", ");
     let invocations = column_definitions(Table::Invocations);
@@ -151,48 +108,5 @@ fn schema() -> String {
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
          CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
          {rollups}"
-    ) + &crate::build::schema()
-}
-
-pub(crate) fn column_definitions(table: Table) -> String {
-    let definitions = table.columns().iter().map(|column| {
-        let kind = if column.kind == ColumnType::Text { "TEXT" } else { "INTEGER" };
-        format!("\"{}\" {kind}", column.name)
-    });
-    definitions.collect::<Vec<_>>().join(", ")
-}
-
-/// Inserts or replaces a row with a value for every column.
-pub(crate) fn insert<'a>(
-    db: &Connection,
-    table: &str,
-    values: impl Iterator<Item = Value<'a>>,
-) -> rusqlite::Result<()> {
-    let to_sql = |value| match value {
-        Value::Null => ValueRef::Null,
-        Value::Bool(flag) => ValueRef::Integer(flag.into()),
-        Value::Int(number) => ValueRef::Integer(number),
-        Value::Text(text) => ValueRef::from(text),
-    };
-    let values: Vec<_> = values.map(to_sql).collect();
-    let text = format!("REPLACE INTO {table} VALUES (?{})", ",?".repeat(values.len() - 1));
-    db.prepare_cached(&text)?.execute(params_from_iter(values)).map(drop)
-}
-
-pub(crate) fn values_of<R: Row>(row: &R) -> impl Iterator<Item = Value<'_>> {
-    (0..R::COLUMNS.len()).map(|column| row.get(column))
-}
-
-pub(crate) fn to_json(value: &impl Serialize) -> rusqlite::Result<String> {
-    serde_json::to_string(value)
-        .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))
-}
-
-pub(crate) fn json_column<T: DeserializeOwned>(
-    row: &rusqlite::Row<'_>,
-    column: usize,
-) -> rusqlite::Result<T> {
-    serde_json::from_str(&row.get::<_, String>(column)?).map_err(|error| {
-        rusqlite::Error::FromSqlConversionFailure(column, Type::Text, error.into())
-    })
+    ) + &build::schema()
 }

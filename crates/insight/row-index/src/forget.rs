@@ -4,10 +4,10 @@ use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
 use bbb_rows::{RunId, Timestamp};
 
 use crate::{
-    database::to_json,
     error::{Error, Result},
     index::Index,
     parts,
+    sqlite::to_json,
     summary::Compactor,
 };
 

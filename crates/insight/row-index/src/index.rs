@@ -19,10 +19,11 @@ use tokio::{
 
 use crate::{
     build::runs::{self, Runs},
-    database::{Database, Session},
+    database::Database,
     error::{Error, Result},
     load::Loaded,
     parts::{Part, Source},
+    sqlite::Session,
     updater::{Control, Progress, Status, Updater},
 };
 

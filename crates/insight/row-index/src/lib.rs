@@ -5,6 +5,7 @@
 //! after it was deleted.
 
 mod action_search;
+mod attempts;
 mod build;
 mod build_search;
 mod database;
@@ -16,6 +17,7 @@ mod lookup;
 mod parts;
 pub mod rollup;
 mod sql;
+mod sqlite;
 mod suggestions;
 mod summary;
 #[cfg(test)]
@@ -23,8 +25,9 @@ mod tests;
 mod updater;
 
 pub use action_search::{ActionSearch, FoundActions};
+pub use attempts::Attempts;
 pub use bbb_row_archive::Key;
-pub use build::{ActionTotals, Attempts, Build};
+pub use build::{ActionTotals, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
 pub use index::{Index, IndexSettings, TableCount};

@@ -14,9 +14,9 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    database::{Session, json_column, to_json},
     error::Result,
     parts::{self, Source},
+    sqlite::{Session, json_column, to_json},
     summary::IndexSummary,
 };
 

@@ -7,7 +7,7 @@ use bbb_rows::{Fact, RunId, Table, Timestamp};
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension as _};
 
-use crate::database::{json_column, to_json};
+use crate::sqlite::{json_column, to_json};
 
 /// A part that may hold the rows of a query.
 #[derive(Clone, Copy, Debug)]

@@ -22,10 +22,10 @@ use serde_json::Value;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    database::{column_definitions, insert},
     error::{Error, Result},
     index::{Index, Snapshot},
     parts,
+    sqlite::{column_definitions, insert},
 };
 
 const TIME_LIMIT: Duration = Duration::from_secs(5);

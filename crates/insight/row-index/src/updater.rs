@@ -19,9 +19,10 @@ use tokio::{
 };
 
 use crate::{
-    database::{Database, Session},
+    database::Database,
     error::{Error, Result},
     load::{DayLoad, Listed, Loaded, delete_day},
+    sqlite::Session,
 };
 
 /// The time between rounds without queries. It bounds how long an index keeps what was forgotten.

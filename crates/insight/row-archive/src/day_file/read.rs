@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::columns::GroupLayout;
 use crate::{
+    compression::decompress,
     day::Day,
     error::{Error, Result, blocking},
     keys::PartKeys,
-    segment::decompress,
     segment_set::SegmentSet,
     store::{Store, version_of},
     tombstone::Tombstones,

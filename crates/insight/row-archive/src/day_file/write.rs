@@ -17,10 +17,11 @@ use super::{
     read::{Block, DayFile, Footer, MANIFEST_KEY, Manifest},
 };
 use crate::{
+    compression::compress,
     day::Day,
     error::{Error, Result, blocking},
     keys::PartKeys,
-    segment::{compress, schema_version},
+    segment::schema_version,
     segment_set::SegmentSet,
     store::{Replacement, Store},
     tombstone::Tombstones,

@@ -12,7 +12,7 @@ pub(crate) struct Known {
     pub(crate) row: InvocationRow,
     synthesised: bool,
     /// The sums of the action rows of all runs.
-    pub(super) totals: ActionTotals,
+    pub(crate) totals: ActionTotals,
     /// The other runs, the earliest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<InvocationRow>,
@@ -77,7 +77,7 @@ impl Known {
     }
 
     /// A build for each run, the earliest first, each under its [`RunId`].
-    pub(super) fn into_builds(self) -> Vec<Build> {
+    pub(crate) fn into_builds(self) -> Vec<Build> {
         let Self { row, synthesised, totals, earlier } = self;
         if earlier.is_empty() {
             return vec![Build { row: respelled(row), synthesised, totals }.completed()];

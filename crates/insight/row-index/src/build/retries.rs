@@ -50,7 +50,7 @@ pub(super) fn remove(db: &Connection, id: &str) -> rusqlite::Result<()> {
 }
 
 /// The build that repeated this one.
-pub(super) fn next(db: &Connection, row: &InvocationRow) -> rusqlite::Result<Option<String>> {
+pub(crate) fn next(db: &Connection, row: &InvocationRow) -> rusqlite::Result<Option<String>> {
     if row.exit_code != Some(CACHE_EVICTED) {
         return Ok(None);
     }
@@ -59,7 +59,7 @@ pub(super) fn next(db: &Connection, row: &InvocationRow) -> rusqlite::Result<Opt
 }
 
 /// The build that this one repeated.
-pub(super) fn previous(db: &Connection, row: &InvocationRow) -> rusqlite::Result<Option<String>> {
+pub(crate) fn previous(db: &Connection, row: &InvocationRow) -> rusqlite::Result<Option<String>> {
     let mut select = db.prepare_cached("SELECT id FROM retries WHERE next = ?")?;
     select.query_row([&row.invocation], |row| row.get(0)).optional()
 }

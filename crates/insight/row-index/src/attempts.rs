@@ -4,8 +4,8 @@ use bbb_row_archive::Key;
 use bbb_rows::{Fact, MAX_RUNS, RunId, Table};
 use rusqlite::Connection;
 
-use super::{ActionTotals, Build, get, known, retries, with_status};
 use crate::{
+    build::{self, ActionTotals, Build, read_summary, retries, with_status},
     error::Result,
     index::{Index, Snapshot},
     parts,
@@ -42,7 +42,7 @@ impl Index {
 }
 
 fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
-    let Some(known) = known(db, invocation)? else { return Ok(Attempts::default()) };
+    let Some(known) = read_summary(db, invocation)? else { return Ok(Attempts::default()) };
     let totals = known.totals;
     let runs = known.into_builds().into_iter().map(|build| with_status(db, build));
     let mut builds = runs.collect::<rusqlite::Result<Vec<_>>>()?;
@@ -52,7 +52,7 @@ fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
         let linked = [retries::previous(db, &build.row)?, retries::next(db, &build.row)?];
         for id in linked.into_iter().flatten() {
             if builds.iter().all(|build| build.row.invocation != id) {
-                builds.extend(get(db, &id)?);
+                builds.extend(build::get(db, &id)?);
             }
         }
         visited += 1;
