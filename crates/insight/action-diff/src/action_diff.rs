@@ -71,7 +71,7 @@ pub async fn diff_actions(
     before: Digest,
     after: Digest,
 ) -> Result<ActionDiff, Error> {
-    let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
+    let (old, new) = tokio::try_join!(ActionSide::read(cas, before), ActionSide::read(cas, after))?;
     let sides = [&old, &new];
     let masker = Masker::new(&[&old.command, &new.command], rules);
     let variable = |name: &str, value: &str| masker.variable(name, value);
@@ -86,22 +86,24 @@ pub async fn diff_actions(
         before,
         after,
         arguments,
-        outputs: diff_off_reactor(sides.map(Side::outputs)).await?,
+        outputs: diff_off_reactor(sides.map(ActionSide::outputs)).await?,
         environment: changed(sides.map(|side| side.command.environment.clone()), variable),
-        platform: changed(sides.map(Side::platform), |name, value| masker.property(name, value)),
-        settings: changed(sides.map(Side::settings), variable),
+        platform: changed(sides.map(ActionSide::platform), |name, value| {
+            masker.property(name, value)
+        }),
+        settings: changed(sides.map(ActionSide::settings), variable),
         inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
             .await?
             .redacted(rules),
     })
 }
 
-pub(crate) struct Side {
+pub(crate) struct ActionSide {
     pub(crate) action: Action,
     pub(crate) command: Command,
 }
 
-impl Side {
+impl ActionSide {
     pub(crate) async fn read(cas: &dyn Cas, digest: Digest) -> Result<Self, Error> {
         let action = read_action(cas, digest).await?;
         Ok(Self { command: read_command(cas, action.command).await?, action })

@@ -8,7 +8,7 @@ use bbb_digest::Digest;
 use bbb_rows::{Cause, CauseKind, Change, MissReason};
 use bbb_store::Cas;
 
-use crate::action_diff::{Side, ValueChange, changed};
+use crate::action_diff::{ActionSide, ValueChange, changed};
 use crate::configuration::{around_configuration, configuration};
 use crate::load::Error;
 use crate::mask::Masker;
@@ -42,7 +42,7 @@ pub async fn compare_actions(
     before: Digest,
     after: Digest,
 ) -> Result<Changes, Error> {
-    let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
+    let (old, new) = tokio::try_join!(ActionSide::read(cas, before), ActionSide::read(cas, after))?;
     let has_other_outputs = !outputs(&old).eq(outputs(&new));
     if let Some(name) = new_configuration(&old, &new) {
         // Every path and many arguments differ as a consequence.
@@ -64,19 +64,19 @@ pub async fn compare_actions(
     Ok(Changes { reason, settings, inputs, has_other_outputs })
 }
 
-fn outputs(side: &Side) -> impl Iterator<Item = (&str, &str)> {
+fn outputs(side: &ActionSide) -> impl Iterator<Item = (&str, &str)> {
     let paths = side.command.outputs.iter().map(|output| &*output.declared);
     paths.map(|path| around_configuration(path).unwrap_or((path, "")))
 }
 
-fn new_configuration<'a>(old: &'a Side, new: &'a Side) -> Option<&'a str> {
+fn new_configuration<'a>(old: &'a ActionSide, new: &'a ActionSide) -> Option<&'a str> {
     let [old, new] =
         [old, new].map(|side| configuration(&side.command.outputs.iter().next()?.declared));
     new.filter(|_| old.is_some() && old != new)
 }
 
 /// Properties, then variables, then the command.
-fn settings(old: &Side, new: &Side, rules: &Arc<Redaction>) -> Vec<Cause> {
+fn settings(old: &ActionSide, new: &ActionSide, rules: &Arc<Redaction>) -> Vec<Cause> {
     let sides = [old, new];
     let masker = Masker::new(&[&old.command, &new.command], rules);
     let named = |kind, values: Vec<ValueChange>| {
@@ -87,7 +87,7 @@ fn settings(old: &Side, new: &Side, rules: &Arc<Redaction>) -> Vec<Cause> {
     let no_value = |_: &str, _: &str| String::new();
     let variables = changed(sides.map(|side| side.command.environment.clone()), no_value);
     let mut causes: Vec<_> =
-        named(CauseKind::Property, changed(sides.map(Side::platform), no_value))
+        named(CauseKind::Property, changed(sides.map(ActionSide::platform), no_value))
             .chain(named(CauseKind::Variable, variables))
             .collect();
     let options = options(&old.command.arguments, &new.command.arguments, &masker);

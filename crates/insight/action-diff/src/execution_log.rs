@@ -27,7 +27,7 @@ const MAX_WINDOW_LOG: u32 = 24;
 /// The inputs of the actions of one build.
 #[derive(Debug, Default)]
 pub struct ExecutionLog {
-    entries: HashMap<u32, Entry>,
+    entries: HashMap<u32, InputEntry>,
     /// The id of each action's input set.
     actions: HashMap<Digest, u32>,
     memory_bytes: usize,
@@ -35,7 +35,7 @@ pub struct ExecutionLog {
 
 /// Any input: files with their paths, and the ids of further entries.
 #[derive(Debug, Default)]
-struct Entry {
+struct InputEntry {
     files: Box<[(Box<str>, TreeNode)]>,
     includes: Box<[u32]>,
 }
@@ -99,14 +99,14 @@ impl ExecutionLog {
         let mut message = Vec::new();
         while self.memory_bytes < max && !stream.fill_buf()?.is_empty() {
             read_delimited(&mut stream, &mut message)?;
-            let entry = proto::Entry::decode(&*message)?;
+            let entry = proto::ExecLogEntry::decode(&*message)?;
             self.add(entry, function, max).ok_or(io::ErrorKind::InvalidData)?;
         }
         Ok(())
     }
 
     /// `None` for an invalid digest, and for a directory whose paths alone would take more than `max` bytes.
-    fn add(&mut self, entry: proto::Entry, function: Function, max: usize) -> Option<()> {
+    fn add(&mut self, entry: proto::ExecLogEntry, function: Function, max: usize) -> Option<()> {
         let file = |path: String, digest: Option<proto::Digest>| {
             let digest = match digest {
                 Some(digest) => Digest::parse(function, &digest.hash, digest.size_bytes).ok()?,
@@ -114,11 +114,11 @@ impl ExecutionLog {
             };
             Some((path.into(), TreeNode::File { digest, executable: false }))
         };
-        let of_files = |files: Vec<_>| Entry { files: files.into(), ..Entry::default() };
-        let of_ids = |ids: Vec<_>| Entry { includes: ids.into(), ..Entry::default() };
+        let of_files = |files: Vec<_>| InputEntry { files: files.into(), ..InputEntry::default() };
+        let of_ids = |ids: Vec<_>| InputEntry { includes: ids.into(), ..InputEntry::default() };
         let parsed = match entry.kind {
             None => return Some(()),
-            Some(proto::Kind::Spawn(spawn)) => {
+            Some(proto::EntryKind::Spawn(spawn)) => {
                 let digest = spawn.digest.unwrap_or_default();
                 if let Ok(action) = Digest::parse(function, &digest.hash, digest.size_bytes) {
                     self.actions.insert(action, spawn.input_set_id);
@@ -126,8 +126,8 @@ impl ExecutionLog {
                 }
                 return Some(());
             }
-            Some(proto::Kind::File(one)) => of_files(vec![file(one.path, one.digest)?]),
-            Some(proto::Kind::Directory(proto::Directory { path, files })) => {
+            Some(proto::EntryKind::File(one)) => of_files(vec![file(one.path, one.digest)?]),
+            Some(proto::EntryKind::Directory(proto::Directory { path, files })) => {
                 if path.len().saturating_mul(files.len()) > max {
                     return None;
                 }
@@ -135,15 +135,15 @@ impl ExecutionLog {
                     files.into_iter().map(|it| file(format!("{path}/{}", it.path), it.digest));
                 of_files(files.collect::<Option<_>>()?)
             }
-            Some(proto::Kind::Symlink(proto::Symlink { path, target_path })) => {
+            Some(proto::EntryKind::Symlink(proto::Symlink { path, target_path })) => {
                 of_files(vec![(path.into(), TreeNode::Symlink { target: target_path })])
             }
-            Some(proto::Kind::InputSet(set)) => of_ids([set.input_ids, set.set_ids].concat()),
-            Some(proto::Kind::SymlinkSet(set)) => {
+            Some(proto::EntryKind::InputSet(set)) => of_ids([set.input_ids, set.set_ids].concat()),
+            Some(proto::EntryKind::SymlinkSet(set)) => {
                 of_ids(set.entries.into_values().chain(set.set_ids).collect())
             }
             // Runfiles count under their paths in the workspace, which users know them by.
-            Some(proto::Kind::Runfiles(tree)) => {
+            Some(proto::EntryKind::Runfiles(tree)) => {
                 of_ids(vec![tree.input_set_id, tree.symlinks_id, tree.root_symlinks_id])
             }
         };
@@ -153,7 +153,7 @@ impl ExecutionLog {
     }
 }
 
-impl Entry {
+impl InputEntry {
     fn memory_bytes(&self) -> usize {
         let text_bytes = self.files.iter().map(|(path, node)| match node {
             TreeNode::Symlink { target } => path.len() + target.len(),

@@ -8,6 +8,7 @@ mod action_diff;
 mod changes;
 mod configuration;
 mod execution_log;
+mod explanation;
 mod json;
 mod load;
 mod mask;
@@ -19,13 +20,13 @@ mod text_diff;
 mod tree;
 mod tree_diff;
 mod whitespace;
-mod why;
 
 pub use action::{ActionView, Variable, load_action};
 pub use action_diff::{ActionDiff, ValueChange, diff_actions};
 pub use changes::{Changes, compare_actions};
 pub use configuration::around_configuration;
 pub use execution_log::ExecutionLog;
+pub use explanation::{EarlierBuild, Explanation, explain_against};
 pub use load::{
     Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory,
 };
@@ -36,4 +37,3 @@ pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};
 pub use tree::{TreeEntry, TreeNode, entries, list_directory};
 pub use tree_diff::{FileChange, TreeDiff, diff_trees};
 pub use whitespace::trailing_whitespace;
-pub use why::{EarlierBuild, Explanation, explain_against};

@@ -3,11 +3,11 @@
 use std::fmt::{self, Display, Formatter, Write as _};
 
 use crate::action_diff::ActionDiff;
+use crate::explanation::Explanation;
 use crate::text_diff::{DiffLine, LineKind, TextDiff};
 use crate::tree::TreeNode;
 use crate::tree_diff::TreeDiff;
 use crate::whitespace::trailing_whitespace;
-use crate::why::Explanation;
 
 /// Displays text with its control characters escaped.
 #[derive(Clone, Copy, Debug)]

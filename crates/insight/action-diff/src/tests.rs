@@ -13,13 +13,13 @@ use crate::text_diff::diff_blobs;
 use crate::tree_diff::diff_entries;
 use crate::{LineKind, TextDiff, compare_actions, conflict_files, diff_text, diff_trees, outputs};
 
-struct Store {
+struct TestCas {
     cas: Arc<dyn Cas>,
     _tasks: TaskGroup,
     _folder: tempfile::TempDir,
 }
 
-impl Store {
+impl TestCas {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("disk");
@@ -50,7 +50,7 @@ fn parent(child: &reapi::Directory, names: &[&str]) -> reapi::Directory {
 
 #[tokio::test]
 async fn stops_early_in_trees_with_a_billion_changed_files() {
-    let store = Store::new();
+    let store = TestCas::new();
     let mut roots = Vec::new();
     for content in ["old", "new"] {
         let mut directory = store.leaf(content).await;
@@ -71,7 +71,7 @@ async fn stops_early_in_trees_with_a_billion_changed_files() {
 
 #[tokio::test]
 async fn finds_the_file_that_differs_inside_an_output_directory() {
-    let store = Store::new();
+    let store = TestCas::new();
     let mut trees = Vec::new();
     for content in ["old", "new"] {
         let leaf = store.leaf(content).await;
@@ -101,7 +101,7 @@ async fn finds_the_file_that_differs_inside_an_output_directory() {
 
 #[tokio::test]
 async fn says_why_a_file_has_no_text_diff() {
-    let store = Store::new();
+    let store = TestCas::new();
     let text = store.put("text".into()).await;
     for (other, expected) in [
         (store.put(vec![0, 1]).await, TextDiff::Binary),
@@ -161,7 +161,7 @@ fn masks_secrets_in_variables_and_arguments() {
 
 #[tokio::test]
 async fn says_what_is_invisible_in_a_changed_file() {
-    let store = Store::new();
+    let store = TestCas::new();
     for (before, after, expected) in [
         (
             "a\nend\n",
@@ -202,7 +202,7 @@ async fn says_what_is_invisible_in_a_changed_file() {
 
 #[tokio::test]
 async fn masks_secrets_in_changed_lines() {
-    let store = Store::new();
+    let store = TestCas::new();
     let before = store.put(store.leaf("API_TOKEN=old\n").await.encode_to_vec()).await;
     let after = store.put(store.leaf("API_TOKEN=new\n").await.encode_to_vec()).await;
     let diff = diff_trees(&*store.cas, before, after).await.unwrap().redacted(&Arc::default());
@@ -214,7 +214,7 @@ async fn masks_secrets_in_changed_lines() {
 
 #[tokio::test]
 async fn names_a_new_executable_bit_beside_a_changed_content() {
-    let store = Store::new();
+    let store = TestCas::new();
     let mut after = store.leaf("new").await;
     after.files[0].is_executable = true;
     let before = store.put(store.leaf("old").await.encode_to_vec()).await;
@@ -224,7 +224,7 @@ async fn names_a_new_executable_bit_beside_a_changed_content() {
 
 #[tokio::test]
 async fn names_changed_options_but_none_of_their_values() {
-    let store = Store::new();
+    let store = TestCas::new();
     let action = async |arguments: &str| {
         let arguments = arguments.split(' ').map(String::from).collect();
         let command = reapi::Command { arguments, ..Default::default() };

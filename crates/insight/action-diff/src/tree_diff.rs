@@ -142,7 +142,7 @@ async fn walk(
     before: Vec<TreeEntry>,
     after: Vec<TreeEntry>,
 ) -> Result<TreeDiff, Error> {
-    let mut reader = Reader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
+    let mut reader = DirectoryReader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
     let mut changes = Vec::new();
     let mut pending = differing(".", before, after);
     while changes.len() < MAX_CHANGES
@@ -183,7 +183,7 @@ fn differing(parent: &str, before: Vec<TreeEntry>, after: Vec<TreeEntry>) -> Vec
 }
 
 /// Reads directories until a limit is reached.
-struct Reader<'a> {
+struct DirectoryReader<'a> {
     cas: &'a dyn Cas,
     /// The directories inside the `Tree` messages read so far.
     embedded: HashMap<Digest, Directory>,
@@ -191,7 +191,7 @@ struct Reader<'a> {
     bytes: u64,
 }
 
-impl Reader<'_> {
+impl DirectoryReader<'_> {
     /// The entries below a node; `None` if it is no directory or cannot be read. An absent node has no entries.
     async fn list(&mut self, node: Option<&TreeNode>) -> Result<Option<Vec<TreeEntry>>, Error> {
         let Some(node) = node else { return Ok(Some(Vec::new())) };

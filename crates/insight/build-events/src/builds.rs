@@ -28,10 +28,10 @@ use crate::{
     chunk,
     error::Error,
     fold::Fold,
-    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN, RunKey, StreamTag},
+    keys::{BuildKey, ChunkObject, Listing, OPEN_MARKERS, RETAINED_MARKERS, RunKey, StreamTag},
     model::Build,
     proto::{Envelope, StoredEvent, event::Payload},
-    store::{Backlog, CONCURRENT_REQUESTS, Spool, Store},
+    store::{Backlog, CONCURRENT_REQUESTS, EventStore, Spool},
 };
 
 /// A build without a result is abandoned after this time without a chunk or heartbeat.
@@ -51,14 +51,14 @@ const MAX_RELISTS: u32 = 3;
 /// The stored builds. Clones share one cache.
 #[derive(Clone)]
 pub struct Builds {
-    pub(crate) store: Arc<Store>,
-    cache: Arc<Mutex<Cache<RunKey, Cached, ByMemory>>>,
+    pub(crate) store: Arc<EventStore>,
+    cache: Arc<Mutex<Cache<RunKey, CachedModel, ByMemory>>>,
     large_loads: Arc<Semaphore>,
     model_bytes: usize,
 }
 
 /// A build as of one listing.
-pub(crate) struct Snapshot {
+pub(crate) struct BuildSnapshot {
     pub build: Arc<Build>,
     pub listing: Listing,
     /// The time since the last chunk or heartbeat. Zero once all events are there.
@@ -67,7 +67,7 @@ pub(crate) struct Snapshot {
     pub received_ms: u64,
 }
 
-struct Cached {
+struct CachedModel {
     model: Arc<tokio::sync::Mutex<Model>>,
     bytes: u64,
 }
@@ -82,8 +82,8 @@ struct Model {
 
 struct ByMemory;
 
-impl Weighter<RunKey, Cached> for ByMemory {
-    fn weight(&self, _: &RunKey, cached: &Cached) -> u64 {
+impl Weighter<RunKey, CachedModel> for ByMemory {
+    fn weight(&self, _: &RunKey, cached: &CachedModel) -> u64 {
         ENTRY_BYTES + cached.bytes
     }
 }
@@ -102,7 +102,7 @@ impl Builds {
     ) -> Self {
         let memory_bytes = memory_bytes.max(MIN_MEMORY_BYTES);
         Self {
-            store: Arc::new(Store::new(store, spool)),
+            store: Arc::new(EventStore::new(store, spool)),
             cache: Arc::new(Mutex::new(Cache::with_weighter(256, memory_bytes, ByMemory))),
             large_loads: Arc::new(Semaphore::new(1)),
             model_bytes: (memory_bytes / 10 * 9) as usize,
@@ -167,11 +167,11 @@ impl Builds {
         self.store.delete(objects.into_iter().map(|meta| meta.location).collect()).await?;
         lock(&self.cache).retain(|run, _| run.build != *key);
         // The markers go last, so that expiry completes an interrupted deletion.
-        self.store.delete(vec![key.marker(OPEN), key.marker(KEPT)]).await
+        self.store.delete(vec![key.marker(OPEN_MARKERS), key.marker(RETAINED_MARKERS)]).await
     }
 
     /// The build as the store has it now.
-    pub(crate) async fn load(&self, key: &RunKey) -> Result<Option<Snapshot>, Error> {
+    pub(crate) async fn load(&self, key: &RunKey) -> Result<Option<BuildSnapshot>, Error> {
         self.refresh(key, self.model(key).await).await
     }
 
@@ -211,7 +211,7 @@ impl Builds {
             cache.get(key).map(|cached| Arc::clone(&cached.model)).unwrap_or_else(|| {
                 let model =
                     Arc::new(tokio::sync::Mutex::new(self.empty_model(&StreamTag::default())));
-                cache.insert(key.clone(), Cached { model: Arc::clone(&model), bytes: 0 });
+                cache.insert(key.clone(), CachedModel { model: Arc::clone(&model), bytes: 0 });
                 model
             })
         };
@@ -227,7 +227,7 @@ impl Builds {
         &self,
         key: &RunKey,
         mut model: OwnedMutexGuard<Model>,
-    ) -> Result<Option<Snapshot>, Error> {
+    ) -> Result<Option<BuildSnapshot>, Error> {
         let shared = Arc::clone(OwnedMutexGuard::mutex(&model));
         let mut relists = 0;
         loop {
@@ -252,7 +252,7 @@ impl Builds {
         key: &RunKey,
         mut model: OwnedMutexGuard<Model>,
         listing: Listing,
-    ) -> Result<Snapshot, Error> {
+    ) -> Result<BuildSnapshot, Error> {
         // Events from a spool can arrive after later ones.
         let unlisted = listing.missing_until(model.fold.build().last_event);
         if model.stream != listing.stream || unlisted < model.unlisted_events {
@@ -278,7 +278,7 @@ impl Builds {
             })
             .await?;
             let bytes = model.fold.memory_bytes() as u64;
-            let cached = Cached { model: Arc::clone(OwnedMutexGuard::mutex(&model)), bytes };
+            let cached = CachedModel { model: Arc::clone(OwnedMutexGuard::mutex(&model)), bytes };
             lock(&self.cache).insert(key.clone(), cached);
         }
         let silence = match model.fold.build() {
@@ -288,7 +288,7 @@ impl Builds {
         model.fold.set_silent(silence >= ABANDONED_AFTER);
         model.checked = Some(Instant::now());
         let build = Arc::clone(model.fold.build());
-        Ok(Snapshot { build, listing, silence, received_ms: model.fold.received_ms })
+        Ok(BuildSnapshot { build, listing, silence, received_ms: model.fold.received_ms })
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct Filter<'a> {
     position: u64,
     /// The fields that enclose `position`, outermost first.
     open: Vec<OpenField>,
-    state: State,
+    state: FilterState,
     /// The low bits of an incomplete varint, and their count.
     varint: (u64, u32),
 }
@@ -64,7 +64,7 @@ struct OpenField {
 
 /// What the next input is.
 #[derive(Clone, Copy, PartialEq)]
-enum State {
+enum FilterState {
     Key,
     Value {
         key: u64,
@@ -90,7 +90,7 @@ impl<'a> Filter<'a> {
             kept_bytes: 0,
             position: 0,
             open: Vec::new(),
-            state: State::Key,
+            state: FilterState::Key,
             varint: (0, 0),
         }
     }
@@ -103,7 +103,7 @@ impl<'a> Filter<'a> {
     /// Takes the next part of the message.
     pub(crate) fn push(&mut self, mut input: &[u8]) {
         while !input.is_empty() && !self.output.malformed {
-            if let State::Bytes { left, keep } = self.state {
+            if let FilterState::Bytes { left, keep } = self.state {
                 let taken = left.min(input.len() as u64) as usize;
                 let copied = keep.min(taken);
                 self.output.bytes.extend_from_slice(&input[..copied]);
@@ -132,7 +132,7 @@ impl<'a> Filter<'a> {
     }
 
     fn is_between_fields(&self) -> bool {
-        self.state == State::Key && self.varint.1 == 0
+        self.state == FilterState::Key && self.varint.1 == 0
     }
 
     fn push_varint_byte(&mut self, byte: u8) {
@@ -144,8 +144,8 @@ impl<'a> Filter<'a> {
             return;
         }
         match (self.state, value & 7) {
-            (State::Value { key }, _) => self.start_field(key, value),
-            (_, VARINT | DELIMITED) => self.state = State::Value { key: value },
+            (FilterState::Value { key }, _) => self.start_field(key, value),
+            (_, VARINT | DELIMITED) => self.state = FilterState::Value { key: value },
             (_, FIXED_64) => self.expect_bytes(8, 0),
             (_, FIXED_32) => self.expect_bytes(4, 0),
             _ => self.output.malformed = true,
@@ -160,7 +160,7 @@ impl<'a> Filter<'a> {
         encode_varint(key, &mut self.output.bytes);
         match field.content {
             Content::Varint => return encode_varint(value, &mut self.output.bytes),
-            Content::Message(_) => self.state = State::Key,
+            Content::Message(_) => self.state = FilterState::Key,
             Content::Text => {
                 let space = MAX_KEPT_BYTES.saturating_sub(self.kept_bytes).max(SHORT_TEXT_BYTES);
                 let keep = length.min(space as u64) as usize;
@@ -194,7 +194,7 @@ impl<'a> Filter<'a> {
     fn expect_bytes(&mut self, left: u64, keep: usize) {
         let end = self.open.last().map_or(u64::MAX, |open| open.input_end);
         self.output.malformed |= left > end - self.position;
-        self.state = if left == 0 { State::Key } else { State::Bytes { left, keep } };
+        self.state = if left == 0 { FilterState::Key } else { FilterState::Bytes { left, keep } };
     }
 
     /// Makes a field's text valid, and puts its length in front.

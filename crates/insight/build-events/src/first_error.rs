@@ -17,7 +17,7 @@ const MAX_INTRODUCTION_LINES: usize = 4;
 
 /// A kind of evidence. Each rule has the pattern of the line that begins an error, and that of a
 /// later line with its message, or `HERE`.
-struct Kind {
+struct EvidenceKind {
     rules: &'static [(&'static str, &'static str)],
     /// Whether the last match counts, because a program survived the earlier ones.
     is_last: bool,
@@ -28,9 +28,9 @@ const NEXT_TEXT: &str = r"\S";
 const EXCEPTION: &str = r"^[A-Za-z_][\w.]*(: |$)";
 
 /// The best kind comes first.
-const KINDS: [Kind; 5] = [
+const EVIDENCE_KINDS: [EvidenceKind; 5] = [
     // A test framework reports a failed case.
-    Kind {
+    EvidenceKind {
         is_last: false,
         rules: &[
             (r"^(\S+:\d+|unknown file): (Failure|FAILED:|(FATAL )?ERROR:)$", HERE), // GoogleTest, Catch2
@@ -46,7 +46,7 @@ const KINDS: [Kind; 5] = [
         ],
     },
     // A compiler or linker rejects its input.
-    Kind {
+    EvidenceKind {
         is_last: false,
         rules: &[
             (r"^[^\s:]*[^\s:\d][^\s:]*(:\d+){1,2}: ((fatal )?error|Error|Fatal Error)\b", HERE), // GCC, Clang, javac
@@ -59,7 +59,7 @@ const KINDS: [Kind; 5] = [
         ],
     },
     // A program crashes.
-    Kind {
+    EvidenceKind {
         is_last: false,
         rules: &[
             (r"^(==\d+==)?(ERROR|WARNING): \w+Sanitizer: |^\S+: runtime error: ", HERE),
@@ -69,7 +69,7 @@ const KINDS: [Kind; 5] = [
         ],
     },
     // A script prints an exception.
-    Kind {
+    EvidenceKind {
         is_last: true,
         rules: &[
             (r"^Traceback \(most recent call last\):$", EXCEPTION),
@@ -77,7 +77,7 @@ const KINDS: [Kind; 5] = [
         ],
     },
     // Any tool gives up.
-    Kind {
+    EvidenceKind {
         is_last: false,
         rules: &[
             (r"^([^\s:]+: )?(fatal|error|fatal error): |^FAIL(ED)?\b", HERE),
@@ -99,14 +99,17 @@ struct Patterns {
 }
 
 static PATTERNS: LazyLock<Patterns> = LazyLock::new(|| {
-    let of_kind = |kind: &Kind| {
+    let of_kind = |kind: &EvidenceKind| {
         let headings: Vec<_> = kind.rules.iter().map(|rule| rule.0).collect();
         let rules = kind.rules.iter().map(|&(heading, message)| {
             (compile(heading), (message != HERE).then(|| compile(message)))
         });
         (compile(&headings.join("|")), rules.collect())
     };
-    Patterns { kinds: KINDS.iter().map(of_kind).collect(), introduction: compile(INTRODUCTION) }
+    Patterns {
+        kinds: EVIDENCE_KINDS.iter().map(of_kind).collect(),
+        introduction: compile(INTRODUCTION),
+    }
 });
 
 /// Where an error is in some output. Lines count from 0.
@@ -123,7 +126,7 @@ impl FirstError {
     pub fn find(output: &str) -> Option<Self> {
         let bytes = output.as_bytes();
         let (offset, rules) =
-            KINDS.iter().zip(&PATTERNS.kinds).find_map(|(kind, (any, rules))| {
+            EVIDENCE_KINDS.iter().zip(&PATTERNS.kinds).find_map(|(kind, (any, rules))| {
                 let found =
                     if kind.is_last { any.find_iter(bytes).last() } else { any.find(bytes) };
                 Some((found?.start(), rules))

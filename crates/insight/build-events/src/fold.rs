@@ -4,13 +4,13 @@
 //! divided into chunks or how often they were sent.
 
 mod convert;
+mod memory_limit;
 mod selection;
-mod space;
 mod targets;
 
 use std::sync::Arc;
 
-use self::{convert::millis, space::Space, targets::TargetIndex};
+use self::{convert::millis, memory_limit::MemoryLimit, targets::TargetIndex};
 use crate::{
     chunk,
     model::{Build, BuildOption, Configuration, Outcome},
@@ -27,7 +27,7 @@ const MAX_LOG_BYTES: usize = 32 << 20;
 pub(crate) struct Fold {
     build: Arc<Build>,
     targets: TargetIndex,
-    space: Space,
+    memory: MemoryLimit,
     log_bytes: usize,
     /// When the latest target was configured.
     analyzed_ms: u64,
@@ -42,7 +42,7 @@ impl Fold {
         Self {
             build: Arc::default(),
             targets: TargetIndex::default(),
-            space: Space::new(limit_bytes - log_bytes),
+            memory: MemoryLimit::new(limit_bytes - log_bytes),
             log_bytes,
             analyzed_ms: 0,
             received_ms: 0,
@@ -55,7 +55,7 @@ impl Fold {
 
     /// An estimate of the memory in use.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.space.used_bytes() + self.build.log.head.len() + self.build.log.tail.len()
+        self.memory.used_bytes() + self.build.log.head.len() + self.build.log.tail.len()
     }
 
     /// Applies the events that follow those already applied.
@@ -116,7 +116,7 @@ impl Fold {
         if let Payload::Configured(_) = payload {
             self.analyzed_ms = build.updated_ms;
         }
-        let fits = self.space.take(&payload, bytes.len());
+        let fits = self.memory.take(&payload, bytes.len());
         build.omitted.oversize_events += u64::from(stored.shortened || !fits);
         if fits {
             self.apply_payload(id, payload);

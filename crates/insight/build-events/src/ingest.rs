@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use self::{
-    reader::Reader,
-    writer::{Destination, Writer},
+    reader::EventReader,
+    writer::{ChunkWriter, WriterContext},
 };
 pub use self::{
     reader::{Piece, StreamError},
@@ -38,7 +38,7 @@ const BUSY_LINGER: Duration = Duration::from_millis(250);
 /// The receiving side of the Build Event Service, without its transport.
 #[derive(Clone)]
 pub struct Ingest {
-    destination: Arc<Destination>,
+    context: Arc<WriterContext>,
     memory: Budget,
     tasks: TaskGroup,
 }
@@ -53,7 +53,7 @@ impl Ingest {
         tasks: &TaskGroup,
     ) -> Self {
         Self {
-            destination: Arc::new(Destination::new(upkeep, redaction)),
+            context: Arc::new(WriterContext::new(upkeep, redaction)),
             memory: Budget::new(memory_bytes.max(2 * reader::BUSY_STREAM_BYTES)),
             tasks: tasks.clone(),
         }
@@ -65,34 +65,34 @@ impl Ingest {
         &self,
         requests: BoxStream<'static, Result<Piece, StreamError>>,
     ) -> BoxStream<'static, Result<Acks, StreamError>> {
-        let (acks, mut answer) = mpsc::channel(MAX_UNREAD_ACKS);
+        let (acks, mut responses) = mpsc::channel(MAX_UNREAD_ACKS);
         let ingest = self.clone();
         // As a task, the stream stores its last events even if the client is gone.
         self.tasks.spawn("build events", async move {
-            lock(&ingest.destination.stats).open_streams += 1;
-            let result = ingest.run(Reader::new(requests, ingest.memory.clone()), &acks).await;
-            lock(&ingest.destination.stats).open_streams -= 1;
+            lock(&ingest.context.stats).open_streams += 1;
+            let result = ingest.run(EventReader::new(requests, ingest.memory.clone()), &acks).await;
+            lock(&ingest.context.stats).open_streams -= 1;
             if let Err(error) = result {
                 ingest.tasks.stop().until_requested(acks.send(Err(error))).await;
             }
         });
-        stream::poll_fn(move |context| answer.poll_recv(context)).boxed()
+        stream::poll_fn(move |task| responses.poll_recv(task)).boxed()
     }
 
     /// The counters since the start.
     pub fn stats(&self) -> IngestStats {
-        lock(&self.destination.stats).clone()
+        lock(&self.context.stats).clone()
     }
 
     async fn run(
         &self,
-        mut reader: Reader,
+        mut reader: EventReader,
         acks: &mpsc::Sender<Result<Acks, StreamError>>,
     ) -> Result<(), StreamError> {
         let stop = self.tasks.stop();
         let first = stop.until_requested(reader.next()).await.ok_or(StreamError::Stopping)?;
         let Some(first) = first? else { return Ok(()) };
-        let mut writer = Writer::new(&self.destination, first)?;
+        let mut writer = ChunkWriter::new(&self.context, first)?;
         loop {
             let ended = tokio::select! {
                 biased;
@@ -113,7 +113,10 @@ impl Ingest {
 }
 
 /// Moves events to `writer` until it is time to flush. Returns whether the stream has ended.
-async fn collect(reader: &mut Reader, writer: &mut Writer<'_>) -> Result<bool, StreamError> {
+async fn collect(
+    reader: &mut EventReader,
+    writer: &mut ChunkWriter<'_>,
+) -> Result<bool, StreamError> {
     let started = Instant::now();
     while !writer.must_flush() {
         let mut due = writer.due();

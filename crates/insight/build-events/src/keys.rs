@@ -14,8 +14,8 @@ use std::{collections::BTreeMap, fmt, time::SystemTime};
 use bbb_digest::{Digest, Function};
 use object_store::{ObjectMeta, path::Path};
 
-pub(crate) const OPEN: &str = "inv-open";
-pub(crate) const KEPT: &str = "inv-kept";
+pub(crate) const OPEN_MARKERS: &str = "inv-open";
+pub(crate) const RETAINED_MARKERS: &str = "inv-kept";
 
 /// An invocation id in a form that is safe in keys and file names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +33,7 @@ impl BuildKey {
         Self::new(marker.location.filename().unwrap_or(""))
     }
 
-    /// The marker in [`OPEN`] or [`KEPT`].
+    /// The marker in [`OPEN_MARKERS`] or [`RETAINED_MARKERS`].
     pub(crate) fn marker(&self, folder: &str) -> Path {
         Path::from_iter([folder, &self.0])
     }

@@ -42,9 +42,12 @@ pub use model::{
     MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,
     TargetStatus, Test, TestAttempt, TestStatus,
 };
-pub use origin::reads as describes_origin;
+pub use origin::describes_origin;
 pub use profile::{Profile, Span};
 pub use redact::{Redaction, Redactor, SecretPattern};
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
-pub use upkeep::{Host, Retention, Upkeep};
+pub use upkeep::{Retention, Upkeep, UpkeepHost};
+
+// Former names, which other crates still use.
+pub use self::UpkeepHost as Host;

@@ -47,7 +47,7 @@ const SERVER: &[&str] = &["GITHUB_SERVER_URL"];
 const MAX_VALUE_BYTES: usize = 512;
 
 /// Whether the variable or metadata key `name` sets a part of the [`Origin`].
-pub fn reads(name: &str) -> bool {
+pub fn describes_origin(name: &str) -> bool {
     [USER, HOST, REPO, BRANCH, COMMIT, GROUP, ROLE, CI, SERVER]
         .iter()
         .any(|names| names.contains(&name))

@@ -19,7 +19,7 @@ use bbb_digest::{Digest, Function};
 use bbb_rows::spelling::decode_twice_encoded;
 use regex::bytes::{Regex, RegexBuilder};
 
-use self::assignment::{Assignment, Context, is_secret_name};
+use self::assignment::{Assignment, AssignmentContext, is_secret_name};
 use crate::{
     model::REDACTED,
     origin,
@@ -29,7 +29,7 @@ use crate::{
 const MASK: &str = "<redacted>";
 
 /// Variables whose values are kept, beside those that describe a build's origin.
-const KEPT_ENV: [&str; 10] =
+const VISIBLE_VARIABLES: [&str; 10] =
     ["PATH", "PWD", "HOME", "SHELL", "LANG", "LC_ALL", "TZ", "CC", "CXX", "JAVA_HOME"];
 
 /// Fields that identify things. A password such as `postgres` must not change a label.
@@ -248,7 +248,8 @@ impl Redactor {
         let named = Assignment::in_option(option).into_iter();
         let found = named.chain(Assignment::all(option)).find(|found| self.is_secret(found));
         let Some(found) = found else { return };
-        let mask = if found.context == Context::Environment && !is_secret_name(found.name) {
+        let mask = if found.context == AssignmentContext::Environment && !is_secret_name(found.name)
+        {
             // 16 bits tell values apart, and are too few to identify one.
             let digest = Digest::of(Function::Blake3, found.rest.as_bytes());
             format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
@@ -279,9 +280,9 @@ impl Redactor {
 
     fn is_secret(&self, found: &Assignment<'_>) -> bool {
         match found.context {
-            Context::Header => true,
-            Context::Environment => !self.keeps(found.name),
-            Context::Other => {
+            AssignmentContext::Header => true,
+            AssignmentContext::Environment => !self.keeps(found.name),
+            AssignmentContext::Other => {
                 is_secret_name(found.name) && !found.is_trivial() && !self.keeps(found.name)
             }
         }
@@ -296,7 +297,9 @@ impl Redactor {
             }
             None => kept.eq_ignore_ascii_case(name),
         };
-        KEPT_ENV.contains(&name) || origin::reads(name) || self.rules.keep_env.iter().any(matches)
+        VISIBLE_VARIABLES.contains(&name)
+            || origin::describes_origin(name)
+            || self.rules.keep_env.iter().any(matches)
     }
 
     fn learn(&mut self, secret: &str) {

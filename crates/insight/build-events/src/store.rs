@@ -54,11 +54,11 @@ pub struct Backlog {
     pub dropped_events: u64,
 }
 
-pub(crate) struct Store {
+pub(crate) struct EventStore {
     shared: Arc<dyn ObjectStore>,
     spool: Option<Spool>,
     /// Set from a failed write until an upload from the spool succeeds.
-    is_away: AtomicBool,
+    is_unreachable: AtomicBool,
     spooled_bytes: AtomicU64,
     /// Held exclusively to count the spool, and shared to write to it.
     counting: RwLock<()>,
@@ -67,12 +67,12 @@ pub(crate) struct Store {
     pub dropped_events: AtomicU64,
 }
 
-impl Store {
+impl EventStore {
     pub(crate) fn new(shared: Arc<dyn ObjectStore>, spool: Option<Spool>) -> Self {
         Self {
             shared,
             spool,
-            is_away: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
             spooled_bytes: AtomicU64::new(0),
             counting: RwLock::new(()),
             spool_written: Notify::new(),
@@ -90,19 +90,20 @@ impl Store {
 
     /// The time since `written`, which is a time of the shared store's clock.
     pub(crate) async fn age(&self, written: SystemTime) -> Duration {
-        if !self.is_away.load(Relaxed) {
+        if !self.is_unreachable.load(Relaxed) {
             self.clock.check(&*self.shared).await;
         }
         self.clock.at(SystemTime::now()).duration_since(written).unwrap_or_default()
     }
 
     /// The result of `reads`, unless they fail or a build would have to wait for them.
-    pub(crate) async fn if_prompt<T>(
+    pub(crate) async fn unless_slow<T>(
         &self,
         reads: impl Future<Output = Result<T, Error>>,
     ) -> Option<T> {
-        let patience = if self.is_away.load(Relaxed) { SPOOL_READ_WITHIN } else { SPOOL_AFTER };
-        timeout(patience, reads).await.ok()?.ok()
+        let max_wait =
+            if self.is_unreachable.load(Relaxed) { SPOOL_READ_WITHIN } else { SPOOL_AFTER };
+        timeout(max_wait, reads).await.ok()?.ok()
     }
 
     /// Writes to the shared store.
@@ -113,10 +114,10 @@ impl Store {
     /// Writes to the shared store if it answers soon, or else to the spool.
     pub(crate) async fn put_or_spool(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
         let Some(spool) = &self.spool else { return self.put(path, bytes).await };
-        if !self.is_away.load(Relaxed) {
+        if !self.is_unreachable.load(Relaxed) {
             let written = timeout(SPOOL_AFTER, self.put(path, bytes.clone())).await;
             let Err(error) = written.map_err(Error::from).flatten() else { return Ok(()) };
-            if !self.is_away.swap(true, Relaxed) {
+            if !self.is_unreachable.swap(true, Relaxed) {
                 let error = with_causes(&error);
                 tracing::warn!(error, "Failed to write build events to the bucket; spooling them");
             }
@@ -153,7 +154,7 @@ impl Store {
             }
         }
         let has_events = objects.iter().any(|meta| meta.location.extension() == Some("zst"));
-        if !has_events || !self.is_away.load(Relaxed) {
+        if !has_events || !self.is_unreachable.load(Relaxed) {
             objects.extend(list(&*self.shared, folder).await?);
         }
         Ok(objects)
@@ -189,7 +190,7 @@ impl Store {
             match self.upload_all(&*spool.objects).await {
                 Ok(0) => {
                     failures = 0;
-                    self.is_away.store(false, Relaxed);
+                    self.is_unreachable.store(false, Relaxed);
                     self.spool_written.notified().await;
                 }
                 Ok(objects) => tracing::info!(objects, "Uploaded spooled build events"),
@@ -206,13 +207,13 @@ impl Store {
         let counting = self.counting.write().await;
         let listed = list(spool, &Path::default()).await;
         // A spool that cannot be read must not keep events from the bucket.
-        let objects = listed.inspect_err(|_| self.is_away.store(false, Relaxed))?;
+        let objects = listed.inspect_err(|_| self.is_unreachable.store(false, Relaxed))?;
         self.spooled_bytes.store(objects.iter().map(|meta| meta.size + FILE_BYTES).sum(), Relaxed);
         drop(counting);
         let count = objects.len();
         let upload = |meta: ObjectMeta| async move {
             self.put(&meta.location, read(spool, &meta.location).await?).await?;
-            self.is_away.store(false, Relaxed);
+            self.is_unreachable.store(false, Relaxed);
             delete(spool, &[meta.location]).await
         };
         stream::iter(objects).map(Ok).try_for_each_concurrent(CONCURRENT_REQUESTS, upload).await?;

@@ -25,31 +25,31 @@ use tokio::{
 };
 
 use self::settle::Settler;
-pub use self::{host::Host, sweep::Retention};
+pub use self::{host::UpkeepHost, sweep::Retention};
 use crate::{builds::Builds, keys::BuildKey};
 
 /// The most jobs that wait. Further builds are left to the sweep.
 const MAX_JOBS: usize = 10_000;
 const CONCURRENT_JOBS: usize = 4;
 /// When a running build gets its row. By then its options and workspace status are usually stored.
-const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
+const RECORD_START_AFTER: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// How long due jobs continue when the node stops. Rows of a job that is cut short are lost.
 const STOP_GRACE: Duration = Duration::from_secs(8);
 
 /// A handle to the background work.
 #[derive(Clone)]
-pub struct Upkeep(Arc<Shared>);
+pub struct Upkeep(Arc<UpkeepState>);
 
-struct Shared {
+struct UpkeepState {
     settler: Settler,
-    jobs: Mutex<BTreeSet<(Instant, Job, BuildKey)>>,
+    jobs: Mutex<BTreeSet<(Instant, UpkeepJob, BuildKey)>>,
     job_added: Notify,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Job {
-    Announce,
+enum UpkeepJob {
+    RecordStart,
     Settle,
 }
 
@@ -58,7 +58,7 @@ impl Upkeep {
     /// unless there are events.
     pub fn start(
         builds: Builds,
-        host: Arc<dyn Host>,
+        host: Arc<dyn UpkeepHost>,
         retention: Retention,
         tasks: &TaskGroup,
     ) -> Self {
@@ -68,7 +68,8 @@ impl Upkeep {
             stop.until_requested(store.run_uploader()).await;
         });
         let settler = Settler::new(builds, host);
-        let shared = Arc::new(Shared { settler, jobs: Mutex::default(), job_added: Notify::new() });
+        let shared =
+            Arc::new(UpkeepState { settler, jobs: Mutex::default(), job_added: Notify::new() });
         tasks.spawn("ended builds", Arc::clone(&shared).run_jobs(tasks.stop()));
         let upkeep = Self(Arc::clone(&shared));
         let stop = tasks.stop();
@@ -83,18 +84,18 @@ impl Upkeep {
     }
 
     /// Has a build that just started listed as running.
-    pub(crate) fn announce(&self, key: &BuildKey) {
-        self.0.schedule(Job::Announce, key.clone(), ANNOUNCE_AFTER);
+    pub(crate) fn record_start(&self, key: &BuildKey) {
+        self.0.schedule(UpkeepJob::RecordStart, key.clone(), RECORD_START_AFTER);
     }
 
     /// Has a build settled after `delay`, if it has ended by then.
     pub(crate) fn settle_after(&self, key: &BuildKey, delay: Duration) {
-        self.0.schedule(Job::Settle, key.clone(), delay);
+        self.0.schedule(UpkeepJob::Settle, key.clone(), delay);
     }
 }
 
-impl Shared {
-    fn schedule(&self, job: Job, key: BuildKey, delay: Duration) {
+impl UpkeepState {
+    fn schedule(&self, job: UpkeepJob, key: BuildKey, delay: Duration) {
         let mut jobs = lock(&self.jobs);
         if jobs.len() < MAX_JOBS {
             jobs.insert((Instant::now() + delay, job, key));
@@ -112,7 +113,7 @@ impl Shared {
         }
     }
 
-    async fn next_job(&self) -> (Job, BuildKey) {
+    async fn next_job(&self) -> (UpkeepJob, BuildKey) {
         loop {
             let due = lock(&self.jobs).first().map(|(due, ..)| *due);
             match due {
@@ -127,13 +128,13 @@ impl Shared {
         }
     }
 
-    async fn run_job(&self, job: Job, key: BuildKey) {
+    async fn run_job(&self, job: UpkeepJob, key: BuildKey) {
         if self.settler.builds.backlog().spooled_bytes > 0 {
             return self.schedule(job, key, RETRY_AFTER);
         }
         let result = match job {
-            Job::Announce => self.settler.announce(&key).await,
-            Job::Settle => self.settler.settle(&key).await,
+            UpkeepJob::RecordStart => self.settler.record_start(&key).await,
+            UpkeepJob::Settle => self.settler.settle(&key).await,
         };
         if let Err(error) = result {
             tracing::debug!(

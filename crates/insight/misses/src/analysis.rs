@@ -8,9 +8,9 @@ use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
 use futures::future::try_join_all;
 
 use crate::comparer::{Compared, Comparer};
-use crate::earlier::Earlier;
-use crate::request::{Names, Request, Requests};
-use crate::roots::{Outputs, Tracer};
+use crate::earlier::EarlierRequests;
+use crate::request::{Interner, Request, Requests};
+use crate::roots::{CauseTracer, Outputs};
 use crate::{Result, Sources};
 
 /// How many runs of a build are compared. The first ones usually cause the others.
@@ -42,7 +42,7 @@ pub(crate) async fn stored_and_new(
 async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let all = load(sources, build).await?;
     let runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = Earlier::in_history(&sources.index, &build.row, &runs).await?;
+    let earlier = EarlierRequests::in_history(&sources.index, &build.row, &runs).await?;
     let mut rows = explain(sources, &earlier, &all, &runs).await?;
     let is_new = |reason| reason == MissReason::New;
     if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
@@ -61,7 +61,7 @@ pub(crate) async fn between(
 ) -> Result<Vec<MissRow>> {
     let all = load(sources, after).await?;
     let mut runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = Earlier::in_build(&load(sources, before).await?, &runs);
+    let earlier = EarlierRequests::in_build(&load(sources, before).await?, &runs);
     runs.retain(|run| !earlier.versions(run).is_empty());
     let comparer = Comparer::new(sources);
     compare(&comparer, &earlier, &all, &runs).await
@@ -72,7 +72,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let index = &sources.index;
     let mut rows = index.runs(&row.action, Some(row.ts), MAX_REQUESTS).await?;
     rows.retain(|other| other.invocation == row.invocation);
-    let mut names = Names::default();
+    let mut names = Interner::default();
     let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
@@ -81,7 +81,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
         build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
-    let earlier = Earlier::in_history(index, &build, &runs).await?;
+    let earlier = EarlierRequests::in_history(index, &build, &runs).await?;
     runs.retain(|run| run.ts == row.ts);
     Ok(explain(sources, &earlier, &all, &runs).await?.pop())
 }
@@ -100,7 +100,7 @@ async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
 
 async fn explain(
     sources: &Sources,
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     all: &Requests,
     runs: &[&Request],
 ) -> Result<Vec<MissRow>> {
@@ -124,8 +124,8 @@ async fn explain(
 fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
     // `Execute` can look an action up without leaving a row, but Bazel always asks first.
-    let always_asks = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
-    let was_skipped = !run.was_looked_up && (always_asks || run.miss_reason == Skipped);
+    let always_looks_up = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
+    let was_skipped = !run.was_looked_up && (always_looks_up || run.miss_reason == Skipped);
     match (run.miss_reason, same) {
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(run.miss_reason)
@@ -150,11 +150,11 @@ fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
 
 async fn compare(
     comparer: &Comparer<'_>,
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     all: &Requests,
     runs: &[&Request],
 ) -> Result<Vec<MissRow>> {
-    let mut tracer = Tracer::new(comparer, earlier, all);
+    let mut tracer = CauseTracer::new(comparer, earlier, all);
     let mut rows = Vec::new();
     for batch in runs.chunks(CONCURRENT_RUNS) {
         let reads: Vec<_> = batch.iter().map(|run| read(comparer, earlier, run)).collect();
@@ -177,10 +177,10 @@ async fn compare(
 
 async fn read<'a>(
     comparer: &Comparer<'_>,
-    earlier: &'a Earlier,
+    earlier: &'a EarlierRequests,
     run: &Request,
 ) -> Result<Option<(Compared<'a>, Outputs)>> {
-    let Some(compared) = comparer.nearest(run, &earlier.versions(run)).await? else {
+    let Some(compared) = comparer.closest(run, &earlier.versions(run)).await? else {
         return Ok(None);
     };
     let mut outputs = Outputs::default();
@@ -192,7 +192,7 @@ async fn read<'a>(
 }
 
 fn miss_row(
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     run: &Request,
     reason: MissReason,
     previous: Option<&Request>,

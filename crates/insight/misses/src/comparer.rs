@@ -40,7 +40,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// The first of `versions` that can be read, or a later one that has only a part of its differences.
-    pub(crate) async fn nearest<'r>(
+    pub(crate) async fn closest<'r>(
         &self,
         run: &Request,
         versions: &[&'r Request],
@@ -48,7 +48,7 @@ impl<'a> Comparer<'a> {
         let mut best: Option<Compared<'_>> = None;
         for &earlier in versions {
             if let Some(changes) = self.compare(earlier, run).await?
-                && best.as_ref().is_none_or(|best| is_nearer(&changes, &best.changes))
+                && best.as_ref().is_none_or(|best| is_closer(&changes, &best.changes))
             {
                 best = Some(Compared { earlier, changes });
             }
@@ -144,7 +144,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Whether `changes` has fewer changes than `other` to sources and command or to the environment, and more to neither.
 /// So a version of another person wins only if it does not add that person's edits or settings.
-fn is_nearer(changes: &Changes, other: &Changes) -> bool {
+fn is_closer(changes: &Changes, other: &Changes) -> bool {
     let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
     let (own_code, own_environment) = differences(changes);
     let (other_code, other_environment) = differences(other);

@@ -7,11 +7,11 @@ use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
 
 use crate::comparer::Comparer;
 use crate::explainer::Explainer;
-use crate::request::{Names, Request};
+use crate::request::{Interner, Request};
 use crate::{Result, Sources, analysis};
 
 /// How long a request waits for the analysis of its build, before it is explained on its own.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MAX_WAIT: Duration = Duration::from_secs(3);
 /// How many requests for one action are taken to end in the same microsecond.
 const MAX_SIMULTANEOUS: usize = 4;
 
@@ -27,7 +27,7 @@ impl Explainer {
         let sources = self.sources();
         let mut miss = None;
         if row.outcome.ran() {
-            let misses = self.of_build(&row.invocation, PATIENCE).await;
+            let misses = self.of_build(&row.invocation, MAX_WAIT).await;
             miss = misses.and_then(|misses| misses.get(row.ts, &row.action).cloned());
         }
         if miss.as_ref().is_none_or(|it| it.reason == MissReason::Unknown && it.previous.is_empty())
@@ -69,7 +69,7 @@ async fn difference(
     before: &ActionRow,
     after: &ActionRow,
 ) -> Result<Option<Explanation>> {
-    let mut names = Names::default();
+    let mut names = Interner::default();
     let comparer = Comparer::new(sources);
     let [Some(before), Some(after)] = [before, after].map(|row| Request::of(row, &mut names))
     else {

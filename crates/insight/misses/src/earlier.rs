@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bbb_row_index::{ActionSearch, BuildFilter, Index, Key};
+use bbb_row_index::{ActionSearch, BuildFilter, Index, LookupKey};
 use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
 
 use crate::Result;
-use crate::request::{Job, Names, Request, Requests, hash};
+use crate::request::{ActionIdentity, Interner, Request, Requests, hash};
 
 /// How many of the latest builds of a user, and of a branch, are searched.
 const MAX_BUILDS: usize = 100;
@@ -17,29 +17,29 @@ const MAX_UNRELATED: usize = 8;
 
 /// The earlier requests for the runs of one build.
 #[derive(Default)]
-pub(crate) struct Earlier {
+pub(crate) struct EarlierRequests {
     /// The latest request with a result in another build, by [`action_group`].
     same: HashMap<u64, Request>,
-    /// By [`Job::exact`], in order of preference.
+    /// By [`ActionIdentity::exact`], in order of preference.
     versions: HashMap<u64, Vec<Request>>,
-    /// The requests of the build itself, by [`action_group`] and by [`Job::exact`].
+    /// The requests of the build itself, by [`action_group`] and by [`ActionIdentity::exact`].
     own: HashMap<u64, Vec<Request>>,
     /// The builds that share the user or the branch, or are of the main branch.
-    related: HashMap<String, Related>,
+    related: HashMap<String, RelatedBuild>,
     /// Whether the build names its user or branch.
     has_origin: bool,
     /// Whether a search stopped before the oldest row.
     pub(crate) is_partial: bool,
-    names: Names,
+    names: Interner,
 }
 
-struct Related {
+struct RelatedBuild {
     baseline: Baseline,
     /// A hash of user and branch.
     origin: u64,
 }
 
-impl Earlier {
+impl EarlierRequests {
     /// Searches all that was recorded before `runs`, which belong to `build`.
     pub(crate) async fn in_history(
         index: &Index,
@@ -50,18 +50,20 @@ impl Earlier {
         let Some(until) = runs.iter().map(|run| run.ts).max() else { return Ok(earlier) };
         earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
         earlier.related = related_builds(index, build, until).await?;
-        let search = Search { index, own_id: build.invocation.as_str().into(), until };
+        let search = SearchScope { index, own_id: build.invocation.as_str().into(), until };
         earlier.find_same(&search, runs).await?;
         for &baseline in Baseline::ALL {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
-            earlier.find_versions(&search, runs, Some(builds), Match::Exact).await?;
+            earlier.find_versions(&search, runs, Some(builds), ConfigurationMatch::Exact).await?;
         }
         // Another configuration of one's own sources says more than the same configuration of another user's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
             let lacking =
                 runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
             let lacking: Vec<_> = lacking.collect();
-            earlier.find_versions(&search, &lacking, builds, Match::AnyConfiguration).await?;
+            earlier
+                .find_versions(&search, &lacking, builds, ConfigurationMatch::AnyConfiguration)
+                .await?;
         }
         earlier.is_partial |= index.status().days_to_load > 0;
         earlier.note_repeats(runs);
@@ -70,19 +72,24 @@ impl Earlier {
 
     /// Pairs `runs` with their counterparts in one other build.
     pub(crate) fn in_build(other: &Requests, runs: &[&Request]) -> Self {
-        let mut by_job = HashMap::new();
+        let mut by_identity = HashMap::new();
         let mut earlier = Self::default();
         for request in other.0.iter().filter(|request| request.has_result) {
-            let jobs = request.job.iter().flat_map(|job| [job.exact, job.in_any_configuration]);
-            by_job.extend(jobs.chain([action_group(request)]).map(|job| (job, request)));
+            let identities = request
+                .identity
+                .iter()
+                .flat_map(|identity| [identity.exact, identity.in_any_configuration]);
+            by_identity.extend(
+                identities.chain([action_group(request)]).map(|identity| (identity, request)),
+            );
         }
         for run in runs {
-            let Some(job) = run.job else { continue };
-            let groups = [action_group(run), job.exact, job.in_any_configuration];
-            let counterpart = groups.iter().find_map(|group| by_job.get(group));
+            let Some(identity) = run.identity else { continue };
+            let groups = [action_group(run), identity.exact, identity.in_any_configuration];
+            let counterpart = groups.iter().find_map(|group| by_identity.get(group));
             earlier
                 .versions
-                .insert(job.exact, counterpart.into_iter().map(|&it| it.clone()).collect());
+                .insert(identity.exact, counterpart.into_iter().map(|&it| it.clone()).collect());
         }
         earlier
     }
@@ -97,7 +104,8 @@ impl Earlier {
     /// The latest other versions of the action, the most closely related first.
     pub(crate) fn versions(&self, run: &Request) -> Vec<&Request> {
         // Clients without invocation ids have several builds under one id.
-        let own = run.job.and_then(|job| self.own.get(&job.exact)).into_iter().flatten();
+        let own =
+            run.identity.and_then(|identity| self.own.get(&identity.exact)).into_iter().flatten();
         let own = own.filter(|own| own.ts < run.started).max_by_key(|own| own.ts);
         let mut versions: Vec<&Request> = Vec::new();
         for version in own.into_iter().chain(self.of_other_builds(run)) {
@@ -126,10 +134,12 @@ impl Earlier {
     }
 
     fn of_other_builds(&self, run: &Request) -> &[Request] {
-        run.job.and_then(|job| self.versions.get(&job.exact)).map_or(&[], Vec::as_slice)
+        run.identity
+            .and_then(|identity| self.versions.get(&identity.exact))
+            .map_or(&[], Vec::as_slice)
     }
 
-    fn related_ids(&self, is_wanted: impl Fn(&Related) -> bool) -> Vec<String> {
+    fn related_ids(&self, is_wanted: impl Fn(&RelatedBuild) -> bool) -> Vec<String> {
         let wanted = self.related.iter().filter(|(_, related)| is_wanted(related));
         wanted.map(|(id, _)| id.clone()).collect()
     }
@@ -137,7 +147,7 @@ impl Earlier {
     /// Remembers the runs whose action or job occurs more than once in the build.
     fn note_repeats(&mut self, runs: &[&Request]) {
         let groups =
-            |run: &Request| [action_group(run)].into_iter().chain(run.job.map(|it| it.exact));
+            |run: &Request| [action_group(run)].into_iter().chain(run.identity.map(|it| it.exact));
         let mut counts = HashMap::<u64, usize>::new();
         runs.iter().flat_map(|run| groups(run)).for_each(|it| *counts.entry(it).or_default() += 1);
         for &run in runs.iter().filter(|run| run.has_result && run.outcome != Outcome::Merged) {
@@ -147,11 +157,11 @@ impl Earlier {
         }
     }
 
-    async fn find_same(&mut self, search: &Search<'_>, runs: &[&Request]) -> Result<()> {
+    async fn find_same(&mut self, search: &SearchScope<'_>, runs: &[&Request]) -> Result<()> {
         let mut keys = HashMap::new();
         let mut spans = HashMap::new();
         for run in runs {
-            keys.insert(action_group(run), Key::Hash(run.digest.hex().to_string()));
+            keys.insert(action_group(run), LookupKey::Hash(run.digest.hex().to_string()));
             spans.entry(action_group(run)).or_insert((run.started, run.ts));
         }
         let group_of = move |row: &ActionRow| {
@@ -168,31 +178,33 @@ impl Earlier {
 
     async fn find_versions(
         &mut self,
-        search: &Search<'_>,
+        search: &SearchScope<'_>,
         runs: &[&Request],
         builds: Option<Vec<String>>,
-        matching: Match,
+        matching: ConfigurationMatch,
     ) -> Result<()> {
-        let jobs = || runs.iter().filter_map(|run| Some((run, run.job?)));
+        let identities = || runs.iter().filter_map(|run| Some((run, run.identity?)));
         let mut keys = HashMap::new();
         let mut starts = HashMap::new();
-        for (run, job) in jobs() {
-            keys.insert(matching.group(job), run.job_key());
-            starts.entry(matching.group(job)).or_insert(run.started);
+        for (run, identity) in identities() {
+            keys.insert(matching.group(identity), run.identity_key());
+            starts.entry(matching.group(identity)).or_insert(run.started);
         }
         let group_of = move |row: &ActionRow| {
-            let group = matching.group(Job::of(row)?);
+            let group = matching.group(ActionIdentity::of(row)?);
             (row.ts < *starts.get(&group)?).then_some(group)
         };
-        let per_group = if matching == Match::Exact { 1 } else { MAX_UNRELATED };
+        let per_group = if matching == ConfigurationMatch::Exact { 1 } else { MAX_UNRELATED };
         let found = self.search(search, keys, group_of, builds, per_group).await?;
-        let distinct: HashMap<_, _> = jobs().map(|(_, job)| (job.exact, job)).collect();
-        for job in distinct.into_values() {
-            let Some(found) = found.get(&matching.group(job)) else { continue };
-            let is_exact = |it: &&Request| it.job.is_some_and(|other| other.exact == job.exact);
+        let distinct: HashMap<_, _> =
+            identities().map(|(_, identity)| (identity.exact, identity)).collect();
+        for identity in distinct.into_values() {
+            let Some(found) = found.get(&matching.group(identity)) else { continue };
+            let is_exact =
+                |it: &&Request| it.identity.is_some_and(|other| other.exact == identity.exact);
             let has_exact = found.iter().any(|it| is_exact(&it));
             let best = found.iter().filter(|it| !has_exact || is_exact(it)).cloned();
-            self.versions.entry(job.exact).or_default().extend(best);
+            self.versions.entry(identity.exact).or_default().extend(best);
         }
         Ok(())
     }
@@ -200,8 +212,8 @@ impl Earlier {
     /// The latest requests of other builds that have a result, for each group.
     async fn search(
         &mut self,
-        search: &Search<'_>,
-        keys: HashMap<u64, Key>,
+        search: &SearchScope<'_>,
+        keys: HashMap<u64, LookupKey>,
         group_of: impl Fn(&ActionRow) -> Option<u64> + Send + Sync + 'static,
         builds: Option<Vec<String>>,
         per_group: usize,
@@ -224,21 +236,21 @@ impl Earlier {
 }
 
 /// What all searches for one build have in common.
-struct Search<'a> {
+struct SearchScope<'a> {
     index: &'a Index,
     own_id: Arc<str>,
     until: Timestamp,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Match {
+enum ConfigurationMatch {
     Exact,
     AnyConfiguration,
 }
 
-impl Match {
-    fn group(self, job: Job) -> u64 {
-        if self == Self::Exact { job.exact } else { job.in_any_configuration }
+impl ConfigurationMatch {
+    fn group(self, identity: ActionIdentity) -> u64 {
+        if self == Self::Exact { identity.exact } else { identity.in_any_configuration }
     }
 }
 
@@ -250,22 +262,22 @@ async fn related_builds(
     index: &Index,
     build: &InvocationRow,
     until: Timestamp,
-) -> Result<HashMap<String, Related>> {
-    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-    let (user, branch) = (given(&build.user_name), given(&build.branch));
+) -> Result<HashMap<String, RelatedBuild>> {
+    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let (user, branch) = (non_empty(&build.user_name), non_empty(&build.branch));
     let mut scopes = vec![(user.clone(), branch.clone()), (None, branch.clone()), (user, None)];
     if branch.is_some() {
-        scopes.extend(DEFAULT_BRANCHES.map(|main| (None, given(main))));
+        scopes.extend(DEFAULT_BRANCHES.map(|main| (None, non_empty(main))));
     }
     let mut related = HashMap::new();
     for (user, branch) in scopes.into_iter().filter(|scope| *scope != (None, None)) {
-        let repo = given(&build.repo);
+        let repo = non_empty(&build.repo);
         let filter =
             BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
         for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
             let baseline = relation(build, &other.row);
             let origin = hash((&other.row.user_name, &other.row.branch));
-            related.insert(other.row.invocation, Related { baseline, origin });
+            related.insert(other.row.invocation, RelatedBuild { baseline, origin });
         }
     }
     related.remove(&build.invocation);

@@ -21,8 +21,8 @@ const CONCURRENT_ANALYSES: usize = 2;
 /// The most analyses that wait for their turn. Further pages go without.
 const MAX_QUEUED: usize = 16;
 /// The most answers that are kept, and the most rows in all but the latest.
-const MAX_KEPT: usize = 64;
-const MAX_KEPT_ROWS: usize = 30_000;
+const MAX_CACHED: usize = 64;
+const MAX_CACHED_ROWS: usize = 30_000;
 /// An answer for a running build is reused for this multiple of the time that it took.
 const REUSE_FACTOR: u32 = 10;
 
@@ -31,41 +31,41 @@ const REUSE_FACTOR: u32 = 10;
 pub struct Explainer {
     sources: Sources,
     /// The most recently used first.
-    kept: Arc<Mutex<VecDeque<Entry>>>,
-    queue: mpsc::Sender<Job>,
+    cache: Arc<Mutex<VecDeque<CachedAnalysis>>>,
+    queue: mpsc::Sender<QueuedAnalysis>,
 }
 
 /// A build, and the build that it is compared with, if any.
 #[derive(Clone)]
-struct Question {
+struct AnalysisRequest {
     build: Build,
     against: Option<Build>,
 }
 
-struct Job {
-    question: Question,
+struct QueuedAnalysis {
+    request: AnalysisRequest,
     /// Dropped without an answer after a fault.
-    answer: watch::Sender<Option<Answer>>,
+    analysis: watch::Sender<Option<Analysis>>,
 }
 
 #[derive(Clone)]
-struct Answer {
+struct Analysis {
     misses: Arc<Misses>,
     reusable_until: Instant,
 }
 
 #[derive(Clone)]
-struct Entry {
+struct CachedAnalysis {
     key: u64,
     version: u64,
-    answer: watch::Receiver<Option<Answer>>,
+    analysis: watch::Receiver<Option<Analysis>>,
 }
 
 impl Explainer {
     /// Starts the background task. It reads nothing before the first question.
     pub fn start(sources: Sources, tasks: &TaskGroup) -> Self {
-        let (queue, mut jobs) = mpsc::channel::<Job>(MAX_QUEUED);
-        let explainer = Self { sources: sources.clone(), kept: Arc::default(), queue };
+        let (queue, mut jobs) = mpsc::channel::<QueuedAnalysis>(MAX_QUEUED);
+        let explainer = Self { sources: sources.clone(), cache: Arc::default(), queue };
         let stop = tasks.stop();
         tasks.spawn("miss analysis", async move {
             let jobs = stream::poll_fn(|context| jobs.poll_recv(context));
@@ -76,11 +76,12 @@ impl Explainer {
     }
 
     /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable, or the answer takes
-    /// longer than `patience`; it is then ready for a later call.
-    pub async fn of_build(&self, id: &str, patience: Duration) -> Option<Arc<Misses>> {
-        let ask =
-            async { self.ask(Question { build: self.build(id).await?, against: None }).await };
-        timeout(patience, ask).await.ok()?
+    /// longer than `max_wait`; it is then ready for a later call.
+    pub async fn of_build(&self, id: &str, max_wait: Duration) -> Option<Arc<Misses>> {
+        let misses = async {
+            self.analyze(AnalysisRequest { build: self.build(id).await?, against: None }).await
+        };
+        timeout(max_wait, misses).await.ok()?
     }
 
     /// How the actions that ran in the build `after` differ from their counterparts in `before`.
@@ -89,13 +90,13 @@ impl Explainer {
         &self,
         before: &str,
         after: &str,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<Arc<Misses>> {
-        let ask = async {
+        let misses = async {
             let (build, against) = (self.build(after).await?, self.build(before).await?);
-            self.ask(Question { build, against: Some(against) }).await
+            self.analyze(AnalysisRequest { build, against: Some(against) }).await
         };
-        timeout(patience, ask).await.ok()?
+        timeout(max_wait, misses).await.ok()?
     }
 
     pub(crate) fn sources(&self) -> &Sources {
@@ -106,49 +107,52 @@ impl Explainer {
         self.sources.index.build(id).await.ok()?
     }
 
-    async fn ask(&self, question: Question) -> Option<Arc<Misses>> {
-        if run_count(&question.build) == 0 {
+    async fn analyze(&self, request: AnalysisRequest) -> Option<Arc<Misses>> {
+        if run_count(&request.build) == 0 {
             return Some(Arc::default());
         }
-        let version = question.version(self.sources.index.status().days_to_load);
-        let mut entry = self.entry(&question, version)?;
+        let version = request.version(self.sources.index.status().days_to_load);
+        let mut entry = self.entry(&request, version)?;
         // An outdated analysis that still runs is awaited, so that a build has only one at a time.
-        let answer = entry.answer.wait_for(Option::is_some).await.ok()?.clone()?;
-        if entry.version == version || question.is_running() {
-            return Some(answer.misses);
+        let analysis = entry.analysis.wait_for(Option::is_some).await.ok()?.clone()?;
+        if entry.version == version || request.is_running() {
+            return Some(analysis.misses);
         }
-        let mut entry = self.entry(&question, version)?;
-        let answer = entry.answer.wait_for(Option::is_some).await.ok()?.clone()?;
-        Some(answer.misses)
+        let mut entry = self.entry(&request, version)?;
+        let analysis = entry.analysis.wait_for(Option::is_some).await.ok()?.clone()?;
+        Some(analysis.misses)
     }
 
     /// The kept or running analysis, or else a new one. `None` if too many wait.
-    fn entry(&self, question: &Question, version: u64) -> Option<Entry> {
-        let key = question.key();
-        let mut kept = lock(&self.kept);
-        let old = kept.iter().position(|entry| entry.key == key).and_then(|at| kept.remove(at));
-        let is_usable = |entry: &Entry| match &*entry.answer.borrow() {
-            None => entry.answer.has_changed().is_ok(),
+    fn entry(&self, request: &AnalysisRequest, version: u64) -> Option<CachedAnalysis> {
+        let key = request.key();
+        let mut cache = lock(&self.cache);
+        let old = cache.iter().position(|entry| entry.key == key).and_then(|at| cache.remove(at));
+        let is_usable = |entry: &CachedAnalysis| match &*entry.analysis.borrow() {
+            None => entry.analysis.has_changed().is_ok(),
             Some(_) if entry.version == version => true,
-            Some(answer) => question.is_running() && Instant::now() < answer.reusable_until,
+            Some(analysis) => request.is_running() && Instant::now() < analysis.reusable_until,
         };
         let entry = old.filter(is_usable).or_else(|| {
-            let (sender, answer) = watch::channel(None);
-            self.queue.try_send(Job { question: question.clone(), answer: sender }).ok()?;
-            Some(Entry { key, version, answer })
+            let (sender, analysis) = watch::channel(None);
+            self.queue
+                .try_send(QueuedAnalysis { request: request.clone(), analysis: sender })
+                .ok()?;
+            Some(CachedAnalysis { key, version, analysis })
         })?;
         let mut rows = 0;
-        kept.retain(|entry| {
-            rows += entry.answer.borrow().as_ref().map_or(0, |answer| answer.misses.rows().len());
-            rows <= MAX_KEPT_ROWS
+        cache.retain(|entry| {
+            rows +=
+                entry.analysis.borrow().as_ref().map_or(0, |analysis| analysis.misses.rows().len());
+            rows <= MAX_CACHED_ROWS
         });
-        kept.push_front(entry.clone());
-        kept.truncate(MAX_KEPT);
+        cache.push_front(entry.clone());
+        cache.truncate(MAX_CACHED);
         Some(entry)
     }
 }
 
-impl Question {
+impl AnalysisRequest {
     fn key(&self) -> u64 {
         hash((&self.build.row.invocation, self.against.as_ref().map(|it| &it.row.invocation)))
     }
@@ -166,7 +170,7 @@ impl Question {
         self.build.row.status == BuildStatus::Running
     }
 
-    async fn answer(&self, sources: &Sources) -> Result<Misses> {
+    async fn run(&self, sources: &Sources) -> Result<Misses> {
         let rows = match &self.against {
             Some(against) => analysis::between(sources, against, &self.build).await?,
             None => {
@@ -182,16 +186,17 @@ impl Question {
     }
 }
 
-impl Job {
+impl QueuedAnalysis {
     async fn run(self, sources: &Sources) {
         let started = Instant::now();
-        match self.question.answer(sources).await {
+        match self.request.run(sources).await {
             Ok(misses) => {
                 let reusable_until = Instant::now() + started.elapsed() * REUSE_FACTOR;
-                self.answer.send_replace(Some(Answer { misses: Arc::new(misses), reusable_until }));
+                self.analysis
+                    .send_replace(Some(Analysis { misses: Arc::new(misses), reusable_until }));
             }
             Err(error) => {
-                let build = &self.question.build.row.invocation;
+                let build = &self.request.build.row.invocation;
                 tracing::debug!(
                     build,
                     error = with_causes(&error),

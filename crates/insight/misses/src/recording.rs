@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::Journal;
-use bbb_rows::{BuildStatus, Fact};
+use bbb_row_archive::RowWriter;
+use bbb_rows::{AnyRow, BuildStatus};
 use bbb_sync::with_causes;
 use tokio::time::{Instant, sleep};
 
@@ -26,11 +26,11 @@ impl Explainer {
     pub fn spawn_recording(
         &self,
         node: String,
-        journal: Journal,
+        row_writer: RowWriter,
         active: impl Fn() -> Vec<String> + Send + Sync + 'static,
         tasks: &TaskGroup,
     ) {
-        let recording = Recording { sources: self.sources().clone(), node, journal };
+        let recording = MissRecorder { sources: self.sources().clone(), node, row_writer };
         let stop = tasks.stop();
         tasks.spawn("miss recording", async move {
             stop.until_requested(recording.run(active)).await;
@@ -38,25 +38,25 @@ impl Explainer {
     }
 }
 
-pub(crate) struct Recording {
+pub(crate) struct MissRecorder {
     pub(crate) sources: Sources,
     pub(crate) node: String,
-    pub(crate) journal: Journal,
+    pub(crate) row_writer: RowWriter,
 }
 
-struct Waiting {
+struct PendingBuild {
     last_run: Instant,
     due: Instant,
 }
 
-impl Recording {
+impl MissRecorder {
     async fn run(&self, active: impl Fn() -> Vec<String>) {
-        let mut waiting = HashMap::<String, Waiting>::new();
+        let mut waiting = HashMap::<String, PendingBuild>::new();
         loop {
             let now = Instant::now();
             for id in active() {
                 if waiting.len() < MAX_WAITING || waiting.contains_key(&id) {
-                    waiting.insert(id, Waiting { last_run: now, due: now + SETTLED_AFTER });
+                    waiting.insert(id, PendingBuild { last_run: now, due: now + SETTLED_AFTER });
                 }
             }
             let next =
@@ -86,7 +86,7 @@ impl Recording {
     pub(crate) async fn record(&self, id: &str) -> Result<bool> {
         let index = &self.sources.index;
         // Rows that are still queued would be missed, or stored twice.
-        self.journal.flush().await.map_err(bbb_row_index::Error::from)?;
+        self.row_writer.flush().await.map_err(bbb_row_index::Error::from)?;
         let build = index.build(id).await?;
         if index.status().days_to_load > 0 {
             return Ok(false);
@@ -97,7 +97,7 @@ impl Recording {
         }
         let (_, new) = stored_and_new(&self.sources, &build).await?;
         let own = new.into_iter().filter(|row| row.node == self.node);
-        self.journal.append(own.map(Fact::from).collect()).await;
+        self.row_writer.append(own.map(AnyRow::from).collect()).await;
         Ok(true)
     }
 }

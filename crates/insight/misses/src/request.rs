@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bbb_action_diff::action_digest;
 use bbb_digest::Digest;
-use bbb_row_index::{Index, Key};
+use bbb_row_index::{Index, LookupKey};
 use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
 
 use crate::Result;
@@ -27,7 +27,7 @@ pub(crate) struct Request {
     pub(crate) output_bytes: u64,
     pub(crate) shape: u64,
     /// `None` if nothing identifies the action's job.
-    pub(crate) job: Option<Job>,
+    pub(crate) identity: Option<ActionIdentity>,
     pub(crate) instance: Arc<str>,
     pub(crate) node: Arc<str>,
     pub(crate) invocation: Arc<str>,
@@ -39,12 +39,12 @@ pub(crate) struct Request {
 
 /// Hashes that are equal for the versions of an action, which differ in their inputs or command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Job {
+pub(crate) struct ActionIdentity {
     pub(crate) in_any_configuration: u64,
     pub(crate) exact: u64,
 }
 
-impl Job {
+impl ActionIdentity {
     pub(crate) fn of(row: &ActionRow) -> Option<Self> {
         if row.shape == 0 {
             return None;
@@ -61,7 +61,7 @@ impl Job {
 }
 
 impl Request {
-    pub(crate) fn of(row: &ActionRow, names: &mut Names) -> Option<Self> {
+    pub(crate) fn of(row: &ActionRow, names: &mut Interner) -> Option<Self> {
         Some(Self {
             digest: action_digest(row)?,
             ts: row.ts,
@@ -74,7 +74,7 @@ impl Request {
             exec_us: row.exec_us,
             output_bytes: row.output_bytes,
             shape: row.shape,
-            job: Job::of(row),
+            identity: ActionIdentity::of(row),
             instance: names.intern(&row.instance),
             node: names.intern(&row.node),
             invocation: names.intern(&row.invocation),
@@ -86,11 +86,11 @@ impl Request {
     }
 
     /// A key that the rows of all versions of the action have.
-    pub(crate) fn job_key(&self) -> Key {
+    pub(crate) fn identity_key(&self) -> LookupKey {
         if self.is_test() {
-            Key::Target(self.target.to_string())
+            LookupKey::Target(self.target.to_string())
         } else {
-            Key::Shape(self.shape.cast_signed())
+            LookupKey::Shape(self.shape.cast_signed())
         }
     }
 
@@ -129,9 +129,9 @@ impl Request {
 
 /// Stores each repeated name once.
 #[derive(Default)]
-pub(crate) struct Names(HashSet<Arc<str>>);
+pub(crate) struct Interner(HashSet<Arc<str>>);
 
-impl Names {
+impl Interner {
     fn intern(&mut self, name: &str) -> Arc<str> {
         self.0.get(name).cloned().unwrap_or_else(|| {
             let name = Arc::from(name);
@@ -147,7 +147,7 @@ pub(crate) struct Requests(pub(crate) Vec<Request>);
 
 impl Requests {
     pub(crate) async fn load(index: &Index, id: &str) -> Result<Self> {
-        let mut names = Names::default();
+        let mut names = Interner::default();
         let all = index.map_actions_of(id, move |row| Request::of(&row, &mut names)).await?;
         Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(Self::new(all))).await?)
     }

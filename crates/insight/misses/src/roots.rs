@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 
 use crate::Result;
 use crate::comparer::{Compared, Comparer};
-use crate::earlier::Earlier;
-use crate::request::{Names, Request, Requests};
+use crate::earlier::EarlierRequests;
+use crate::request::{Interner, Request, Requests};
 
 /// The most causes of one action.
 const MAX_CAUSES: usize = 20;
@@ -28,13 +28,13 @@ const TRIED_ACTIONS: usize = 4;
 
 /// The root causes of one action.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Roots {
+pub(crate) struct RootCauses {
     pub(crate) causes: BTreeSet<Cause>,
     /// Whether there may be further ones.
     pub(crate) has_more: bool,
 }
 
-impl Roots {
+impl RootCauses {
     fn add(&mut self, cause: Cause) {
         self.causes.insert(cause);
         if self.causes.len() > MAX_CAUSES {
@@ -57,24 +57,28 @@ pub(crate) struct Outputs {
 }
 
 /// Knows which action of a build wrote which file. It must see the runs in the order of their start.
-pub(crate) struct Tracer<'a> {
+pub(crate) struct CauseTracer<'a> {
     comparer: &'a Comparer<'a>,
-    earlier: &'a Earlier,
+    earlier: &'a EarlierRequests,
     /// The runs by the content of their output files.
     writers: HashMap<Digest, Vec<&'a Request>>,
     /// The roots of each change of a file from one content to another.
-    changed_files: HashMap<(Digest, Digest), Option<Roots>>,
+    changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
     /// The roots of each changed output directory, and the build that it was compared with.
-    changed_directories: HashMap<String, (&'a str, Roots)>,
+    changed_directories: HashMap<String, (&'a str, RootCauses)>,
     /// The roots of each test, by its label.
-    tests: HashMap<&'a str, Roots>,
+    tests: HashMap<&'a str, RootCauses>,
     hits_by_folder: HashMap<&'a str, Vec<&'a Request>>,
     hits_by_size: HashMap<u64, Vec<&'a Request>>,
     searches: usize,
 }
 
-impl<'a> Tracer<'a> {
-    pub(crate) fn new(comparer: &'a Comparer<'a>, earlier: &'a Earlier, all: &'a Requests) -> Self {
+impl<'a> CauseTracer<'a> {
+    pub(crate) fn new(
+        comparer: &'a Comparer<'a>,
+        earlier: &'a EarlierRequests,
+        all: &'a Requests,
+    ) -> Self {
         let mut hits_by_folder = HashMap::<_, Vec<_>>::new();
         let mut hits_by_size = HashMap::<_, Vec<_>>::new();
         for hit in all.0.iter().filter(|request| request.outcome == Outcome::Hit) {
@@ -100,7 +104,7 @@ impl<'a> Tracer<'a> {
         run: &'a Request,
         compared: &Compared<'a>,
         outputs: &Outputs,
-    ) -> Result<Roots> {
+    ) -> Result<RootCauses> {
         if run.is_test_report() {
             // Its log and its arguments differ with each run of the test.
             return Ok(self.tests.get(&*run.target).cloned().unwrap_or_default());
@@ -129,7 +133,7 @@ impl<'a> Tracer<'a> {
     }
 
     /// Two actions can make the same change to their outputs. It is then not known whose output an input is.
-    fn note_change(&mut self, before: Digest, after: Digest, roots: &Roots) {
+    fn note_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
         if before != after {
             let known = self.changed_files.entry((before, after));
             known
@@ -144,9 +148,10 @@ impl<'a> Tracer<'a> {
         after: &'s Request,
         changes: &'s Changes,
         depth: usize,
-    ) -> BoxFuture<'s, Result<Roots>> {
+    ) -> BoxFuture<'s, Result<RootCauses>> {
         let roots = async move {
-            let mut roots = Roots { has_more: changes.inputs.truncated, ..Roots::default() };
+            let mut roots =
+                RootCauses { has_more: changes.inputs.truncated, ..RootCauses::default() };
             for cause in &changes.settings {
                 let name =
                     if cause.kind == CauseKind::Command { &*after.target } else { &cause.name };
@@ -170,7 +175,7 @@ impl<'a> Tracer<'a> {
         after: &Request,
         input: &FileChange,
         depth: usize,
-    ) -> Result<Option<Roots>> {
+    ) -> Result<Option<RootCauses>> {
         // A source may have a copy among the outputs. Where outputs have a folder of their own, the path tells.
         if is_generated(&after.output) && !is_generated(&input.path) {
             return Ok(None);
@@ -203,9 +208,9 @@ impl<'a> Tracer<'a> {
         path: &str,
         (old, new): (Digest, Digest),
         depth: usize,
-    ) -> Result<Option<Roots>> {
+    ) -> Result<Option<RootCauses>> {
         if self.searches >= MAX_SEARCHES {
-            return Ok(Some(Roots { has_more: true, ..Roots::default() }));
+            return Ok(Some(RootCauses { has_more: true, ..RootCauses::default() }));
         }
         self.searches += 1;
         let candidates = self.possible_writers(path, new);
@@ -214,7 +219,7 @@ impl<'a> Tracer<'a> {
         let mut rows = index.of_shape(writer.shape, Some(reader.ts), SEARCHED_ROWS).await?;
         // Another person's version can have the same output, and differ by that person's edits.
         rows.retain(|row| self.earlier.share_origin(&row.invocation, &reader.invocation));
-        let mut names = Names::default();
+        let mut names = Interner::default();
         let mut versions: Vec<_> =
             rows.iter().filter_map(|it| Request::of(it, &mut names)).collect();
         versions.dedup_by_key(|version| version.digest);

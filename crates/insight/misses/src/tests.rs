@@ -6,9 +6,9 @@ use bbb_row_index::rollup;
 use bbb_rows::{Baseline, MissReason};
 
 use self::project::{Checkout, Edit};
-use self::rig::{Cluster, PATIENCE};
+use self::rig::{Cluster, MAX_WAIT};
 use crate::Wording;
-use crate::recording::Recording;
+use crate::recording::MissRecorder;
 
 const HEADER: &str = "lib/h0.h";
 
@@ -55,7 +55,7 @@ async fn says_when_it_compares_with_the_build_of_someone_else() {
         cluster.sentences(&id).await,
         ["10 actions ran because the variable TZ was added, compared with the main branch."]
     );
-    let misses = cluster.node().await.of_build(&id, PATIENCE).await.unwrap();
+    let misses = cluster.node().await.of_build(&id, MAX_WAIT).await.unwrap();
     assert!(misses.rows().iter().all(|row| row.baseline == Baseline::Main));
 }
 
@@ -83,7 +83,7 @@ async fn a_comparison_names_all_that_differs_from_the_chosen_build() {
         checkout.edit(path, Edit::Code);
         last = cluster.build(&mut checkout).await;
     }
-    let misses = cluster.node().await.between(&chosen, &last, PATIENCE).await.unwrap();
+    let misses = cluster.node().await.between(&chosen, &last, MAX_WAIT).await.unwrap();
     let link = misses.rows().iter().find(|row| row.mnemonic == "Link").unwrap();
     assert!(link.causes.contains("file changed src/c1.c"), "{link:?}");
     let first = misses.findings(Wording::Comparison)[0].to_string();
@@ -103,13 +103,13 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     let explainer = cluster.node().await;
     let sources = explainer.sources();
     for node in ["n0", "n1", "n0"] {
-        let recording = Recording {
+        let recording = MissRecorder {
             sources: sources.clone(),
             node: node.into(),
-            journal: cluster.journal.clone(),
+            row_writer: cluster.row_writer.clone(),
         };
         assert!(recording.record(&id).await.unwrap());
-        cluster.journal.flush().await.unwrap();
+        cluster.row_writer.flush().await.unwrap();
         sources.index.sync().await.unwrap();
     }
     assert_eq!(sources.index.misses_of(&id).await.unwrap().len(), 10);

@@ -5,7 +5,7 @@
 //! - It is written only if that version was still current one request earlier. Two writers can both pass this check,
 //!   and the later one then undoes the additions of the other.
 //! - So a segment is deleted only after the files that contain it have stayed unchanged for
-//!   [`Schedule::settle_after`], when no such write can be under way.
+//!   [`CompactionSchedule::settle_after`], when no such write can be under way.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -15,19 +15,19 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_rows::{Fact, Table, Timestamp};
+use bbb_rows::{AnyRow, RowTable, Timestamp};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    archive::RowArchive,
     day::Day,
-    day_file::{DayFile, DayWriter, Footer, Summary},
+    day_file::{DayFile, DayWriter, Footer, RowSummary},
     error::{Error, Result, blocking},
     segment::{Segment, decode_rows, encode_rows, schema_version},
     segment_set::SegmentSet,
-    store::Store,
     tombstone::{Tombstone, Tombstones},
 };
 
@@ -47,7 +47,7 @@ const IMPORT_BATCH_ROWS: usize = 1024;
 
 /// When a compactor acts.
 #[derive(Clone, Copy, Debug)]
-pub struct Schedule {
+pub struct CompactionSchedule {
     /// The time between passes.
     pub pass_every: Duration,
     /// A day is compacted once its oldest pending segment is this old.
@@ -58,7 +58,7 @@ pub struct Schedule {
     pub keep: Duration,
 }
 
-impl Schedule {
+impl CompactionSchedule {
     /// Compacts about once an hour.
     pub const fn hourly(keep: Duration) -> Self {
         Self {
@@ -73,18 +73,18 @@ impl Schedule {
 /// Maintains day files with summaries of the type `S`.
 #[derive(Debug)]
 pub struct Compactor<S> {
-    store: Store,
+    archive: RowArchive,
     summary: PhantomData<fn() -> S>,
 }
 
-impl<S: Summary> Compactor<S> {
+impl<S: RowSummary> Compactor<S> {
     /// A compactor that does nothing until it is called or spawned.
-    pub fn new(store: Store) -> Self {
-        Self { store, summary: PhantomData }
+    pub fn new(archive: RowArchive) -> Self {
+        Self { archive, summary: PhantomData }
     }
 
     /// Runs passes until `tasks` stops, taking turns with other nodes.
-    pub fn spawn(self, schedule: Schedule, tasks: &TaskGroup) {
+    pub fn spawn(self, schedule: CompactionSchedule, tasks: &TaskGroup) {
         let passes = async move {
             loop {
                 sleep(schedule.pass_every.mul_f64(rand::random_range(1.0..1.2))).await;
@@ -106,10 +106,10 @@ impl<S: Summary> Compactor<S> {
     }
 
     /// Does all that is due at `now`, a time of the store's clock. A day that fails does not hold up the others.
-    pub async fn pass(&self, schedule: Schedule, now: Timestamp) -> Result<()> {
-        let tombstones = Arc::new(Tombstones::list(&self.store).await?);
-        let segments = Segment::list(&self.store, None).await?;
-        let files = DayFile::list(&self.store).await?;
+    pub async fn pass(&self, schedule: CompactionSchedule, now: Timestamp) -> Result<()> {
+        let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
+        let segments = Segment::list(&self.archive, None).await?;
+        let files = DayFile::list(&self.archive).await?;
         let first_day = Day::of(before(now, schedule.keep));
         let mut outcome = self.expire(first_day, &segments, &files, &tombstones).await;
         let days: BTreeSet<_> = segments.iter().map(|segment| segment.day).collect();
@@ -130,9 +130,9 @@ impl<S: Summary> Compactor<S> {
 
     /// Stores a tombstone and removes its subject from the journal and the day files. It can be repeated after an error.
     pub async fn forget(&self, tombstone: &Tombstone) -> Result<()> {
-        self.store.put(&tombstone.key(), Bytes::new()).await?;
-        let tombstones = Arc::new(Tombstones::list(&self.store).await?);
-        let mut segments = Segment::list(&self.store, None).await?;
+        self.archive.put(&tombstone.key(), Bytes::new()).await?;
+        let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
+        let mut segments = Segment::list(&self.archive, None).await?;
         segments.retain(|&segment| {
             tables_of(segment).any(|table| tombstone.affects(table, segment.day))
         });
@@ -146,7 +146,7 @@ impl<S: Summary> Compactor<S> {
                 other => other?,
             }
         }
-        let files = DayFile::list(&self.store).await?;
+        let files = DayFile::list(&self.archive).await?;
         outcome.and(match self.scrub_files(&files, &tombstones, tombstone.written).await {
             Err(Error::Changed(_)) => {
                 self.scrub_files(&files, &tombstones, tombstone.written).await
@@ -156,14 +156,19 @@ impl<S: Summary> Compactor<S> {
     }
 
     /// Writes rows of any tables straight to the files of a day that has none yet.
-    pub async fn import(&self, day: Day, rows: impl IntoIterator<Item = Fact>) -> Result<()> {
+    pub async fn import(&self, day: Day, rows: impl IntoIterator<Item = AnyRow>) -> Result<()> {
         let mut tables = BTreeMap::new();
         for row in rows {
             let (writer, batch) = match tables.entry(row.table()) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    let writer =
-                        DayWriter::<S>::new(&self.store, row.table(), day, None, &Arc::default())?;
+                    let writer = DayWriter::<S>::new(
+                        &self.archive,
+                        row.table(),
+                        day,
+                        None,
+                        &Arc::default(),
+                    )?;
                     entry.insert((writer, Vec::new()))
                 }
             };
@@ -179,17 +184,17 @@ impl<S: Summary> Compactor<S> {
         Ok(())
     }
 
-    async fn pass_if_due(&self, schedule: Schedule) -> Result<()> {
+    async fn pass_if_due(&self, schedule: CompactionSchedule) -> Result<()> {
         let marker = Path::from(MARKER);
         let marked_at = || async {
-            let meta = self.store.head(&marker).await?;
+            let meta = self.archive.head(&marker).await?;
             Result::<_>::Ok(Timestamp(meta.map_or(0, |meta| meta.last_modified.timestamp_micros())))
         };
         let age = Duration::from_micros(marked_at().await?.0.abs_diff(Timestamp::now().0));
         if age < schedule.pass_every {
             return Ok(());
         }
-        self.store.put(&marker, Bytes::new()).await?;
+        self.archive.put(&marker, Bytes::new()).await?;
         // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
         self.pass(schedule, marked_at().await?.min(Timestamp::now())).await
     }
@@ -225,7 +230,7 @@ impl<S: Summary> Compactor<S> {
     ) -> Result<()> {
         let mut footers = BTreeMap::new();
         for file in files {
-            footers.insert(file.table, file.footer(&self.store).await?);
+            footers.insert(file.table, file.footer(&self.archive).await?);
         }
         let lacks = |table, segment: Segment| {
             segment.has(table)
@@ -238,7 +243,7 @@ impl<S: Summary> Compactor<S> {
         if pending.iter().all(|segment| segment.written > due) {
             return outcome;
         }
-        for &table in Table::ALL {
+        for &table in RowTable::ALL {
             if pending.iter().any(|&segment| lacks(table, segment)) {
                 outcome = outcome
                     .and(self.write(table, day, footers.get(&table), &pending, tombstones).await);
@@ -250,14 +255,14 @@ impl<S: Summary> Compactor<S> {
     /// Writes the successor of `old`, with the rows of those `segments` that it lacks.
     async fn write(
         &self,
-        table: Table,
+        table: RowTable,
         day: Day,
         old: Option<&Footer>,
         segments: &[Segment],
         tombstones: &Arc<Tombstones>,
     ) -> Result<()> {
         let mut writer =
-            DayWriter::<S>::new(&self.store, table, day, old.map(|old| &old.file), tombstones)?;
+            DayWriter::<S>::new(&self.archive, table, day, old.map(|old| &old.file), tombstones)?;
         let written = timeout(WRITE_TIMEOUT, self.fill(&mut writer, table, old, segments)).await;
         let written = written
             .unwrap_or_else(|_| Err(Error::Unavailable("writing a day file took too long".into())));
@@ -270,21 +275,21 @@ impl<S: Summary> Compactor<S> {
     async fn fill(
         &self,
         writer: &mut DayWriter<S>,
-        table: Table,
+        table: RowTable,
         old: Option<&Footer>,
         segments: &[Segment],
     ) -> Result<()> {
         let started = Instant::now();
         let mut contained = old.map(|old| old.segments().clone()).unwrap_or_default();
         if let Some(old) = old {
-            writer.carry_over(&self.store, old).await?;
+            writer.carry_over(&self.archive, old).await?;
         }
         let lacking = segments.iter().copied().filter(|&segment| !contained.contains(segment));
         let (needed, unrelated): (Vec<_>, Vec<_>) = lacking.partition(|segment| segment.has(table));
         // Listing these too keeps the runs of the set long.
         unrelated.into_iter().for_each(|segment| contained.insert(segment));
         let fetch = |segment: Segment| async move {
-            segment.fetch(&self.store).await.map(|content| (segment, content))
+            segment.fetch(&self.archive).await.map(|content| (segment, content))
         };
         let mut fetched = stream::iter(needed).map(fetch).buffered(CONCURRENT_REQUESTS);
         while let Some((segment, content)) = fetched.try_next().await? {
@@ -324,9 +329,14 @@ impl<S: Summary> Compactor<S> {
         outcome
     }
 
-    async fn scrub_file(&self, table: Table, day: Day, tombstones: &Arc<Tombstones>) -> Result<()> {
-        let Some(current) = DayFile::find(&self.store, table, day).await? else { return Ok(()) };
-        let old = current.footer(&self.store).await?;
+    async fn scrub_file(
+        &self,
+        table: RowTable,
+        day: Day,
+        tombstones: &Arc<Tombstones>,
+    ) -> Result<()> {
+        let Some(current) = DayFile::find(&self.archive, table, day).await? else { return Ok(()) };
+        let old = current.footer(&self.archive).await?;
         if old.has_applied(tombstones) {
             return Ok(());
         }
@@ -334,7 +344,7 @@ impl<S: Summary> Compactor<S> {
     }
 
     async fn scrub_segment(&self, segment: Segment, tombstones: Arc<Tombstones>) -> Result<()> {
-        let content = segment.fetch(&self.store).await?;
+        let content = segment.fetch(&self.archive).await?;
         let scrubbed = blocking(move || {
             let mut rows = Vec::new();
             for table in tables_of(segment) {
@@ -345,18 +355,18 @@ impl<S: Summary> Compactor<S> {
         match scrubbed.await? {
             None => Ok(()),
             Some(_) if segment.schema > schema_version() => Err(Error::Newer(segment.to_string())),
-            Some(content) => self.store.put(&segment.key(), content).await,
+            Some(content) => self.archive.put(&segment.key(), content).await,
         }
     }
 
     async fn delete(&self, keys: Vec<Path>) -> Result<()> {
-        let deletes = stream::iter(keys).map(|key| async move { self.store.delete(&key).await });
+        let deletes = stream::iter(keys).map(|key| async move { self.archive.delete(&key).await });
         deletes.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
     }
 }
 
-fn tables_of(segment: Segment) -> impl Iterator<Item = Table> {
-    Table::ALL.iter().copied().filter(move |&table| segment.has(table))
+fn tables_of(segment: Segment) -> impl Iterator<Item = RowTable> {
+    RowTable::ALL.iter().copied().filter(move |&table| segment.has(table))
 }
 
 fn before(time: Timestamp, span: Duration) -> Timestamp {

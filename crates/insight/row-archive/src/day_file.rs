@@ -10,4 +10,4 @@ mod write;
 pub use columns::GroupLayout;
 pub use read::{Block, DayFile, Footer};
 pub(crate) use write::DayWriter;
-pub use write::Summary;
+pub use write::RowSummary;

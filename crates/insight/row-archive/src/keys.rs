@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use bbb_rows::{Fact, Table, Value};
+use bbb_rows::{AnyRow, RowTable, Value};
 use parquet::bloom_filter::Sbbf;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ const FILTER_BLOCK_BYTES: usize = 32;
 
 /// What to look up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Key {
+pub enum LookupKey {
     /// The id of an invocation.
     Invocation(String),
     /// The hash of an action or of an evicted entry, without a size.
@@ -34,7 +34,7 @@ pub enum Key {
     Target(String),
 }
 
-impl Key {
+impl LookupKey {
     /// Selects the filter page for this key: take the result modulo the number of pages.
     pub fn page_selector(&self) -> u32 {
         crc32fast::hash(&self.bytes())
@@ -45,7 +45,7 @@ impl Key {
         page.len() >= FILTER_BLOCK_BYTES && Sbbf::new(page).check(&self.bytes())
     }
 
-    pub(crate) fn column(&self, table: Table) -> Option<usize> {
+    pub(crate) fn column(&self, table: RowTable) -> Option<usize> {
         match self {
             Self::Invocation(_) => table.column("invocation"),
             Self::Hash(_) => hash_column(table),
@@ -97,7 +97,7 @@ pub struct PartKeys {
 
 impl PartKeys {
     /// Describes rows of one table.
-    pub fn of(table: Table, rows: &[Fact]) -> Result<Self> {
+    pub fn of(table: RowTable, rows: &[AnyRow]) -> Result<Self> {
         let values =
             |column: Option<usize>| rows.iter().filter_map(move |row| Some(row.get(column?)));
         let shapes: Vec<_> = values(table.column("shape")).filter_map(shape_bytes).collect();
@@ -124,7 +124,7 @@ impl PartKeys {
 }
 
 /// The invocation that a row belongs to, if any.
-pub fn invocation_of(row: &Fact) -> Option<&str> {
+pub fn invocation_of(row: &AnyRow) -> Option<&str> {
     Some(text_of(row.get(row.table().column("invocation")?))).filter(|id| !id.is_empty())
 }
 
@@ -143,7 +143,7 @@ fn filter(keys: &HashSet<&[u8]>) -> Result<Vec<u8>> {
     Ok(filter)
 }
 
-fn hash_column(table: Table) -> Option<usize> {
+fn hash_column(table: RowTable) -> Option<usize> {
     table.column("action").or_else(|| table.column("digest"))
 }
 

@@ -10,6 +10,7 @@
 //! A day file lists the segments that it contains. So the rows of a table are those of its day files, plus those of
 //! the segments that the files do not list, at every moment. ADR 34 has the reasons.
 
+mod archive;
 mod compactor;
 mod compression;
 mod day;
@@ -18,17 +19,19 @@ mod error;
 mod keys;
 mod segment;
 mod segment_set;
-mod store;
 mod tombstone;
 mod writer;
 
-pub use compactor::{Compactor, Schedule};
+pub use archive::RowArchive;
+pub use compactor::{CompactionSchedule, Compactor};
 pub use day::Day;
-pub use day_file::{Block, DayFile, Footer, GroupLayout, Summary};
+pub use day_file::{Block, DayFile, Footer, GroupLayout, RowSummary};
 pub use error::{Error, Result, blocking};
-pub use keys::{FILTER_PAGE_BYTES, Key, PartKeys, invocation_of};
+pub use keys::{FILTER_PAGE_BYTES, LookupKey, PartKeys, invocation_of};
 pub use segment::{Segment, decode_rows, encode_rows, schema_version};
 pub use segment_set::SegmentSet;
-pub use store::Store;
 pub use tombstone::{Subject, Tombstone, Tombstones};
-pub use writer::Journal;
+pub use writer::RowWriter;
+
+// Former names, which other crates still use.
+pub use self::{CompactionSchedule as Schedule, RowArchive as Store, RowWriter as Journal};

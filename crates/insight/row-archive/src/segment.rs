@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use bbb_rows::{Fact, Table, Timestamp};
+use bbb_rows::{AnyRow, RowTable, Timestamp};
 use bytes::Bytes;
 use object_store::path::Path;
 
 use crate::{
+    archive::RowArchive,
     compression::{compress, decompress},
     day::Day,
     error::{Error, Result},
-    keys::Key,
-    store::Store,
+    keys::LookupKey,
 };
 
 const FOLDER: &str = "journal";
@@ -19,7 +19,7 @@ const SUFFIX: &str = ".jsonl.zst";
 
 /// A number that grows with every table, column and word that a release adds.
 pub fn schema_version() -> u32 {
-    let columns = Table::ALL.iter().flat_map(|table| table.columns());
+    let columns = RowTable::ALL.iter().flat_map(|table| table.columns());
     columns.map(|column| 1 + column.words.len() as u32).sum()
 }
 
@@ -34,7 +34,7 @@ pub struct Segment {
     pub number: u32,
     /// The day of all its rows.
     pub day: Day,
-    /// A bit for each table with rows, in the order of [`Table::ALL`].
+    /// A bit for each table with rows, in the order of [`RowTable::ALL`].
     pub tables: u64,
     /// The writer's [`schema_version`].
     pub schema: u32,
@@ -42,9 +42,9 @@ pub struct Segment {
 
 impl Segment {
     /// Lists the journal, or the part of it written after a time, oldest first.
-    pub async fn list(store: &Store, after: Option<Timestamp>) -> Result<Vec<Self>> {
+    pub async fn list(archive: &RowArchive, after: Option<Timestamp>) -> Result<Vec<Self>> {
         let after = after.map(|time| Path::from(format!("{FOLDER}/{:016}", time.0)));
-        let mut segments = store
+        let mut segments = archive
             .list(FOLDER, after.as_ref(), |meta| Self::parse(meta.location.filename()?))
             .await?;
         segments.sort_unstable();
@@ -67,13 +67,13 @@ impl Segment {
     }
 
     /// Whether the segment has rows of a table.
-    pub fn has(self, table: Table) -> bool {
+    pub fn has(self, table: RowTable) -> bool {
         self.tables & (1 << table as u32) != 0
     }
 
     /// Downloads the content, for [`decode_rows`].
-    pub async fn fetch(self, store: &Store) -> Result<Bytes> {
-        store.get(&self.key()).await
+    pub async fn fetch(self, archive: &RowArchive) -> Result<Bytes> {
+        archive.get(&self.key()).await
     }
 
     pub(crate) fn key(self) -> Path {
@@ -89,7 +89,7 @@ impl fmt::Display for Segment {
 }
 
 /// The content of a segment with these rows.
-pub fn encode_rows(rows: &[Fact]) -> Result<Bytes> {
+pub fn encode_rows(rows: &[AnyRow]) -> Result<Bytes> {
     let mut lines = Vec::new();
     for row in rows {
         serde_json::to_writer(&mut lines, row).map_err(Error::damaged)?;
@@ -99,13 +99,17 @@ pub fn encode_rows(rows: &[Fact]) -> Result<Bytes> {
 }
 
 /// The rows of one table in a segment, or those of them that match `key`. Unknown columns are skipped.
-pub fn decode_rows(content: &[u8], table: Table, key: Option<&Key>) -> Result<Vec<Fact>> {
+pub fn decode_rows(
+    content: &[u8],
+    table: RowTable,
+    key: Option<&LookupKey>,
+) -> Result<Vec<AnyRow>> {
     let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
     let start = format!("{{\"{}\":", table.name());
-    let needle = key.map(Key::json_fragment).unwrap_or_default();
+    let needle = key.map(LookupKey::json_fragment).unwrap_or_default();
     let mut rows = Vec::new();
     for line in lines.lines().filter(|line| line.starts_with(&start) && line.contains(&needle)) {
-        rows.push(serde_json::from_str::<Fact>(line).map_err(Error::damaged)?);
+        rows.push(serde_json::from_str::<AnyRow>(line).map_err(Error::damaged)?);
     }
     if let Some(key) = key {
         let column = key.column(table);

@@ -6,10 +6,10 @@ use std::{
     ops::RangeInclusive,
 };
 
-use bbb_rows::{Fact, InvocationRow, Table, TestRow, Timestamp};
+use bbb_rows::{AnyRow, InvocationRow, RowTable, TestRow, Timestamp};
 use object_store::path::Path;
 
-use crate::{day::Day, error::Result, keys::invocation_of, store::Store};
+use crate::{archive::RowArchive, day::Day, error::Result, keys::invocation_of};
 
 const FOLDER: &str = "forgotten";
 
@@ -50,11 +50,11 @@ pub struct Tombstone {
 
 impl Tombstone {
     /// Whether a table may hold the subject on that day.
-    pub(crate) fn affects(&self, table: Table, day: Day) -> bool {
+    pub(crate) fn affects(&self, table: RowTable, day: Day) -> bool {
         self.days.contains(&day)
             && match self.subject {
                 Subject::Build(_) => table.column("invocation").is_some(),
-                Subject::User(_) => matches!(table, Table::Invocations | Table::Tests),
+                Subject::User(_) => matches!(table, RowTable::Invocations | RowTable::Tests),
             }
     }
 
@@ -95,9 +95,9 @@ pub struct Tombstones {
 
 impl Tombstones {
     /// Reads them with one listing.
-    pub async fn list(store: &Store) -> Result<Self> {
+    pub async fn list(archive: &RowArchive) -> Result<Self> {
         let mut all =
-            store.list(FOLDER, None, |meta| Tombstone::parse(meta.location.filename()?)).await?;
+            archive.list(FOLDER, None, |meta| Tombstone::parse(meta.location.filename()?)).await?;
         all.sort_by_key(|tombstone| tombstone.written);
         let latest = all.iter().map(|tombstone| (tombstone.subject, tombstone.written)).collect();
         Ok(Self { all, latest })
@@ -114,7 +114,7 @@ impl Tombstones {
     }
 
     /// Removes forgotten builds and names from `rows`. Returns whether there were any.
-    pub fn scrub(&self, rows: &mut Vec<Fact>) -> bool {
+    pub fn scrub(&self, rows: &mut Vec<AnyRow>) -> bool {
         let count = rows.len();
         let mut renamed = false;
         rows.retain_mut(|row| {
@@ -124,17 +124,17 @@ impl Tombstones {
         renamed || rows.len() < count
     }
 
-    pub(crate) fn hides(&self, row: &Fact) -> bool {
+    pub(crate) fn hides(&self, row: &AnyRow) -> bool {
         !self.all.is_empty()
             && invocation_of(row).is_some_and(|id| self.latest.contains_key(&Subject::build(id)))
     }
 
-    pub(crate) fn scrub_name(&self, row: &mut Fact) -> bool {
+    pub(crate) fn scrub_name(&self, row: &mut AnyRow) -> bool {
         if self.all.is_empty() {
             return false;
         }
         let (started, texts) = match row {
-            Fact::Invocation(InvocationRow {
+            AnyRow::Invocation(InvocationRow {
                 started,
                 user_name,
                 host,
@@ -145,7 +145,7 @@ impl Tombstones {
                 flags,
                 ..
             }) => (*started, vec![user_name, host, repo, branch, build_group, pattern, flags]),
-            Fact::Test(TestRow { started, repo, branch, .. }) => (*started, vec![repo, branch]),
+            AnyRow::Test(TestRow { started, repo, branch, .. }) => (*started, vec![repo, branch]),
             _ => return false,
         };
         let is_forgotten = |name: &str| {
@@ -153,7 +153,7 @@ impl Tombstones {
             let spellings = typed.as_deref().into_iter().chain([name]);
             spellings
                 .filter_map(|name| self.latest.get(&Subject::user(name)))
-                .any(|&asked| started <= asked)
+                .any(|&requested_at| started <= requested_at)
         };
         // A name is recognised as a whole value, or as a component of a path such as the branch `dev1/fix`.
         let names = texts.iter().flat_map(|text| text.split('/').chain([text.as_str()]));
@@ -168,7 +168,7 @@ impl Tombstones {
     }
 
     /// The names of the tombstones that a day file must have applied.
-    pub(crate) fn affecting(&self, table: Table, day: Day) -> Vec<String> {
+    pub(crate) fn affecting(&self, table: RowTable, day: Day) -> Vec<String> {
         self.all.iter().filter(|one| one.affects(table, day)).map(Tombstone::to_string).collect()
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_rows::{Fact, Receiver, Recorder, Table, Timestamp};
+use bbb_rows::{AnyRow, Recorder, RowReceiver, RowTable, Timestamp};
 use bytes::Bytes;
 use tokio::{
     sync::Notify,
@@ -18,11 +18,11 @@ use tokio::{
 };
 
 use crate::{
+    archive::RowArchive,
     day::Day,
     error::{Result, blocking},
     keys::invocation_of,
     segment::{Segment, encode_rows, schema_version},
-    store::Store,
 };
 
 /// How long rows gather in the recorder before the writer looks at them.
@@ -42,37 +42,37 @@ const MAX_SEGMENT_BYTES: usize = 4 << 20;
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// A segment that has waited this long is reported by [`Journal::is_behind`].
-const BEHIND_AFTER: Duration = Duration::from_secs(5);
+/// A segment that has waited this long is reported by [`RowWriter::is_behind`].
+const REPORT_BACKLOG_AFTER: Duration = Duration::from_secs(5);
 
 /// How long the last segments may delay the exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The writing end of the journal. Clones share one queue.
 #[derive(Clone, Debug)]
-pub struct Journal(Arc<Shared>);
+pub struct RowWriter(Arc<WriterState>);
 
 #[derive(Debug)]
-struct Shared {
-    store: Store,
+struct WriterState {
+    archive: RowArchive,
     recorder: Recorder,
     writer: u64,
     max_segment_bytes: usize,
     max_queued_bytes: usize,
-    queue: Mutex<Queue>,
+    queue: Mutex<SegmentQueue>,
     queued: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    segments: VecDeque<Queued>,
+struct SegmentQueue {
+    segments: VecDeque<QueuedSegment>,
     bytes: usize,
     next_number: u32,
     has_overflowed: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Queued {
+struct QueuedSegment {
     /// Fixed before the first attempt, so a repeated write cannot duplicate rows.
     name: Segment,
     content: Bytes,
@@ -80,11 +80,11 @@ struct Queued {
     since: Instant,
 }
 
-impl Journal {
+impl RowWriter {
     /// A journal that queues at most `max_queued_bytes` of compressed rows, and counts drops in `recorder`.
-    pub fn new(store: Store, recorder: Recorder, max_queued_bytes: usize) -> Self {
-        Self(Arc::new(Shared {
-            store,
+    pub fn new(archive: RowArchive, recorder: Recorder, max_queued_bytes: usize) -> Self {
+        Self(Arc::new(WriterState {
+            archive,
             recorder,
             writer: rand::random(),
             max_segment_bytes: MAX_SEGMENT_BYTES.min(max_queued_bytes / 2),
@@ -95,13 +95,16 @@ impl Journal {
     }
 
     /// Writes the rows of `receiver` until `tasks` stops, and the remaining ones then.
-    pub fn spawn_writer(&self, receiver: Receiver, tasks: &TaskGroup) {
-        let journal = self.clone();
+    pub fn spawn_writer(&self, receiver: RowReceiver, tasks: &TaskGroup) {
+        let row_writer = self.clone();
         let stop = tasks.stop();
         tasks.spawn("journal", async move {
-            tokio::join!(journal.collect(&receiver, &stop), stop.until_requested(journal.upload()));
-            if !matches!(timeout(SHUTDOWN_TIMEOUT, journal.flush()).await, Ok(Ok(()))) {
-                let rows = journal.queued_rows();
+            tokio::join!(
+                row_writer.collect(&receiver, &stop),
+                stop.until_requested(row_writer.upload())
+            );
+            if !matches!(timeout(SHUTDOWN_TIMEOUT, row_writer.flush()).await, Ok(Ok(()))) {
+                let rows = row_writer.queued_rows();
                 tracing::warn!(
                     rows,
                     "Failed to store recorded rows before the exit; pages will lack them"
@@ -111,9 +114,9 @@ impl Journal {
     }
 
     /// Queues `rows` as segments.
-    pub async fn append(&self, rows: Vec<Fact>) {
-        let journal = self.clone();
-        if let Err(error) = blocking(move || journal.split(rows)).await {
+    pub async fn append(&self, rows: Vec<AnyRow>) {
+        let row_writer = self.clone();
+        if let Err(error) = blocking(move || row_writer.split(rows)).await {
             tracing::error!(%error, "Failed to encode recorded rows; pages will lack them");
         }
     }
@@ -122,7 +125,7 @@ impl Journal {
     pub async fn flush(&self) -> Result<()> {
         loop {
             let Some(first) = self.queue().segments.front().cloned() else { return Ok(()) };
-            self.0.store.put(&first.name.key(), first.content.clone()).await?;
+            self.0.archive.put(&first.name.key(), first.content.clone()).await?;
             let mut queue = self.queue();
             if queue.segments.pop_front_if(|front| front.name == first.name).is_some() {
                 queue.bytes -= first.content.len();
@@ -140,7 +143,7 @@ impl Journal {
     pub fn is_behind(&self) -> Option<String> {
         let waited = self.queue().segments.front()?.since.elapsed();
         let seconds = waited.as_secs();
-        (waited >= BEHIND_AFTER).then(|| {
+        (waited >= REPORT_BACKLOG_AFTER).then(|| {
             format!(
                 "{} recorded rows have waited up to {seconds} s to be stored.",
                 self.queued_rows()
@@ -148,7 +151,7 @@ impl Journal {
         })
     }
 
-    async fn collect(&self, receiver: &Receiver, stop: &Stop) {
+    async fn collect(&self, receiver: &RowReceiver, stop: &Stop) {
         let mut open = OpenSegment::default();
         while !stop.is_requested() {
             let due = open.due();
@@ -177,8 +180,8 @@ impl Journal {
         }
     }
 
-    fn split(&self, rows: Vec<Fact>) -> Result<()> {
-        let mut days = BTreeMap::<Day, (Vec<Fact>, usize)>::new();
+    fn split(&self, rows: Vec<AnyRow>) -> Result<()> {
+        let mut days = BTreeMap::<Day, (Vec<AnyRow>, usize)>::new();
         for row in rows {
             let day = Day::of(row.ts());
             let (rows, bytes) = days.entry(day).or_default();
@@ -193,7 +196,7 @@ impl Journal {
         days.into_iter().try_for_each(|(day, (rows, _))| self.enqueue(day, &rows))
     }
 
-    fn enqueue(&self, day: Day, rows: &[Fact]) -> Result<()> {
+    fn enqueue(&self, day: Day, rows: &[AnyRow]) -> Result<()> {
         let content = encode_rows(rows)?;
         let mut queue = self.queue();
         if queue.bytes + content.len() > self.0.max_queued_bytes {
@@ -215,12 +218,17 @@ impl Journal {
         };
         queue.next_number = queue.next_number.wrapping_add(1);
         queue.bytes += content.len();
-        queue.segments.push_back(Queued { name, content, rows: rows.len(), since: Instant::now() });
+        queue.segments.push_back(QueuedSegment {
+            name,
+            content,
+            rows: rows.len(),
+            since: Instant::now(),
+        });
         self.0.queued.notify_one();
         Ok(())
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, SegmentQueue> {
         bbb_sync::lock(&self.0.queue)
     }
 }
@@ -228,19 +236,19 @@ impl Journal {
 /// Rows that are not queued yet.
 #[derive(Default)]
 struct OpenSegment {
-    rows: Vec<Fact>,
+    rows: Vec<AnyRow>,
     bytes: usize,
     deadline: Option<Instant>,
     last_row_of: HashMap<String, Instant>,
 }
 
 impl OpenSegment {
-    fn add(&mut self, rows: Vec<Fact>) {
+    fn add(&mut self, rows: Vec<AnyRow>) {
         let now = Instant::now();
         let mut previous = None;
         for row in &rows {
             let invocation = invocation_of(row);
-            let is_of_build = invocation.is_some() || row.table() == Table::Actions;
+            let is_of_build = invocation.is_some() || row.table() == RowTable::Actions;
             let deadline = now + if is_of_build { MAX_BUILD_DELAY } else { MAX_DELAY };
             self.deadline = Some(self.deadline.map_or(deadline, |earlier| earlier.min(deadline)));
             self.bytes += row.memory_bytes();

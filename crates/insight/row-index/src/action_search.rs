@@ -7,8 +7,8 @@ use std::{
     vec,
 };
 
-use bbb_row_archive::{Key, blocking};
-use bbb_rows::{ActionRow, Fact, RunId, Table, Timestamp};
+use bbb_row_archive::{LookupKey, blocking};
+use bbb_rows::{ActionRow, AnyRow, RowTable, RunId, Timestamp};
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::{
@@ -29,7 +29,7 @@ type GroupOf = dyn Fn(&ActionRow) -> Option<u64> + Send + Sync;
 #[derive(Clone)]
 pub struct ActionSearch {
     /// For each group, a key that all its rows have.
-    pub keys: HashMap<u64, Key>,
+    pub keys: HashMap<u64, LookupKey>,
     /// The group that a row belongs to, if any.
     pub group_of: Arc<GroupOf>,
     /// Only rows of these invocations count; `None` for all.
@@ -60,7 +60,7 @@ impl Index {
 }
 
 async fn run(snapshot: Snapshot, search: ActionSearch) -> Result<FoundActions> {
-    let mut scan = snapshot.session.run(|db| Scan::start(db, search)).await?;
+    let mut scan = snapshot.session.run(|db| PartScan::start(db, search)).await?;
     loop {
         let next;
         (next, scan) = snapshot.session.run(|db| scan.next_part(db).map(|it| (it, scan))).await?;
@@ -74,7 +74,7 @@ async fn run(snapshot: Snapshot, search: ActionSearch) -> Result<FoundActions> {
     }
 }
 
-struct Scan {
+struct PartScan {
     /// Its `keys` lose the groups that are full.
     search: ActionSearch,
     /// Each with the number of pages of its filter.
@@ -85,7 +85,7 @@ struct Scan {
     filter_tests: usize,
 }
 
-impl Scan {
+impl PartScan {
     fn start(db: &Connection, mut search: ActionSearch) -> rusqlite::Result<Self> {
         search.builds.iter_mut().for_each(|builds| builds.sort_unstable());
         let source = if search.builds.is_some() {
@@ -100,7 +100,7 @@ impl Scan {
         let builds = search.builds.as_deref().map(invocations).transpose()?;
         let parts = select.query_map((search.before.0, builds), |row| {
             let last = Timestamp(row.get(1)?);
-            Ok((Part { id: row.get(0)?, table: Table::Actions, last }, row.get(2)?))
+            Ok((Part { id: row.get(0)?, table: RowTable::Actions, last }, row.get(2)?))
         })?;
         let parts = parts.collect::<rusqlite::Result<Vec<_>>>()?.into_iter();
         let found = FoundActions::default();
@@ -108,7 +108,10 @@ impl Scan {
     }
 
     /// The next part worth reading, and its key if only one can match.
-    fn next_part(&mut self, db: &Connection) -> rusqlite::Result<Option<(Part, Option<Key>)>> {
+    fn next_part(
+        &mut self,
+        db: &Connection,
+    ) -> rusqlite::Result<Option<(Part, Option<LookupKey>)>> {
         while let Some((part, pages)) = self.parts.next() {
             let last_wanted = self.search.per_group.saturating_sub(1);
             self.search.keys.retain(|group, _| {
@@ -136,7 +139,12 @@ impl Scan {
     }
 
     /// Up to two of the keys that the part may hold.
-    fn two_keys_in(&self, db: &Connection, part: Part, pages: u32) -> rusqlite::Result<Vec<Key>> {
+    fn two_keys_in(
+        &self,
+        db: &Connection,
+        part: Part,
+        pages: u32,
+    ) -> rusqlite::Result<Vec<LookupKey>> {
         let mut select =
             db.prepare_cached("SELECT bits FROM part_filters WHERE part = ? AND page = ?")?;
         let mut loaded = HashMap::<u32, Vec<u8>>::new();
@@ -159,11 +167,11 @@ impl Scan {
         Ok(keys)
     }
 
-    fn add(&mut self, rows: Vec<Fact>) {
+    fn add(&mut self, rows: Vec<AnyRow>) {
         let ActionSearch { keys, group_of, builds, before, per_group } = &self.search;
         self.rows_read += rows.len() as u64;
-        for fact in rows {
-            if let Fact::Action(row) = fact
+        for row in rows {
+            if let AnyRow::Action(row) = row
                 && row.ts < *before
                 && builds.as_ref().is_none_or(|ids| ids.binary_search(&row.invocation).is_ok())
                 && let Some(group) = group_of(&row).filter(|group| keys.contains_key(group))

@@ -1,7 +1,7 @@
 //! Finds the other attempts of a build: runs with the same invocation id, and Bazel's own repetitions.
 
-use bbb_row_archive::Key;
-use bbb_rows::{Fact, MAX_RUNS, RunId, Table};
+use bbb_row_archive::LookupKey;
+use bbb_rows::{AnyRow, MAX_RUNS, RowTable, RunId};
 use rusqlite::Connection;
 
 use crate::{
@@ -37,14 +37,15 @@ impl Index {
 
     /// The sums of the action rows of one run. This reads the rows.
     pub async fn action_totals(&self, id: &str) -> Result<ActionTotals> {
-        self.with_snapshot(|snapshot| action_totals(snapshot, Key::Invocation(id.to_owned()))).await
+        self.with_snapshot(|snapshot| action_totals(snapshot, LookupKey::Invocation(id.to_owned())))
+            .await
     }
 }
 
 fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
-    let Some(known) = read_summary(db, invocation)? else { return Ok(Attempts::default()) };
-    let totals = known.totals;
-    let runs = known.into_builds().into_iter().map(|build| with_status(db, build));
+    let Some(summary) = read_summary(db, invocation)? else { return Ok(Attempts::default()) };
+    let totals = summary.totals;
+    let runs = summary.into_builds().into_iter().map(|build| with_status(db, build));
     let mut builds = runs.collect::<rusqlite::Result<Vec<_>>>()?;
     let shared_totals = (builds.len() > 1).then_some(totals);
     let mut visited = 0;
@@ -61,13 +62,13 @@ fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
     Ok(Attempts { builds, shared_totals })
 }
 
-async fn action_totals(snapshot: Snapshot, key: Key) -> Result<ActionTotals> {
+async fn action_totals(snapshot: Snapshot, key: LookupKey) -> Result<ActionTotals> {
     let wanted = key.clone();
-    let find = move |db: &mut Connection| parts::find(db, Table::Actions, Some(&wanted), None);
+    let find = move |db: &mut Connection| parts::find(db, RowTable::Actions, Some(&wanted), None);
     let mut totals = ActionTotals::default();
     for part in snapshot.session.run(find).await? {
         for row in snapshot.rows(part, Some(key.clone())).await? {
-            if let Fact::Action(row) = row {
+            if let AnyRow::Action(row) = row {
                 totals.add(ActionTotals::of(&row));
             }
         }

@@ -1,6 +1,6 @@
 //! Builds: what the rows of an invocation add up to, with or without build events.
 
-mod known;
+mod invocation_summary;
 pub(crate) mod retries;
 pub(crate) mod runs;
 
@@ -9,7 +9,7 @@ use bbb_rows::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, RunId, Valu
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::known::Known;
+pub(crate) use self::invocation_summary::InvocationSummary;
 use crate::sqlite::{insert, json_column, to_json, values_of};
 
 /// The columns of `builds` that sum up action rows, without their prefix `a_`.
@@ -144,23 +144,29 @@ pub(crate) fn schema() -> String {
 /// The build with this [`RunId`].
 pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
     let RunId { invocation, start_ms } = RunId::parse(id);
-    let builds = read_summary(db, invocation)?.map(Known::into_builds).unwrap_or_default();
-    let is_wanted = |build: &Build| start_ms.is_none_or(|ms| ms == known::start_ms(&build.row));
+    let builds =
+        read_summary(db, invocation)?.map(InvocationSummary::into_builds).unwrap_or_default();
+    let is_wanted =
+        |build: &Build| start_ms.is_none_or(|ms| ms == invocation_summary::start_ms(&build.row));
     builds.into_iter().rfind(is_wanted).map(|build| with_status(db, build)).transpose()
 }
 
-pub(crate) fn add(db: &Connection, day: Day, mut known: Known) -> rusqlite::Result<()> {
-    let id = known.row.invocation.clone();
+pub(crate) fn add(
+    db: &Connection,
+    day: Day,
+    mut summary: InvocationSummary,
+) -> rusqlite::Result<()> {
+    let id = summary.row.invocation.clone();
     let mut select =
         db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? AND day = ?")?;
     if let Some(earlier) = select.query_row((&id, day.0), |row| json_column(row, 0)).optional()? {
-        let later = std::mem::replace(&mut known, earlier);
-        known.merge(later);
+        let later = std::mem::replace(&mut summary, earlier);
+        summary.merge(later);
     }
     db.prepare_cached("REPLACE INTO build_days VALUES (?, ?, ?)")?.execute((
         &id,
         day.0,
-        to_json(&known)?,
+        to_json(&summary)?,
     ))?;
     update_listing(db, &id)
 }
@@ -173,18 +179,22 @@ pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
 }
 
 /// What all days know about an invocation id.
-pub(crate) fn read_summary(db: &Connection, invocation: &str) -> rusqlite::Result<Option<Known>> {
+pub(crate) fn read_summary(
+    db: &Connection,
+    invocation: &str,
+) -> rusqlite::Result<Option<InvocationSummary>> {
     let mut select =
         db.prepare_cached("SELECT known FROM build_days WHERE invocation = ? ORDER BY day DESC")?;
-    let mut days = select.query_map([invocation], |row| json_column::<Known>(row, 0))?;
-    let Some(mut known) = days.next().transpose()? else { return Ok(None) };
-    while !known.is_full()
+    let mut days =
+        select.query_map([invocation], |row| json_column::<InvocationSummary>(row, 0))?;
+    let Some(mut summary) = days.next().transpose()? else { return Ok(None) };
+    while !summary.is_full()
         && let Some(earlier) = days.next()
     {
-        let later = std::mem::replace(&mut known, earlier?);
-        known.merge(later);
+        let later = std::mem::replace(&mut summary, earlier?);
+        summary.merge(later);
     }
-    Ok(Some(known))
+    Ok(Some(summary))
 }
 
 /// Sets the status `Retried` if Bazel repeated the build.
@@ -197,7 +207,8 @@ pub(crate) fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result
 
 /// Brings the rows of an invocation id in `builds` up to date.
 fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
-    let builds = read_summary(db, invocation)?.map(Known::into_builds).unwrap_or_default();
+    let builds =
+        read_summary(db, invocation)?.map(InvocationSummary::into_builds).unwrap_or_default();
     let former = runs::replace(db, invocation, &builds)?;
     for id in former.iter().map(String::as_str).chain([invocation]) {
         db.prepare_cached("DELETE FROM builds WHERE invocation = ?")?.execute([id])?;

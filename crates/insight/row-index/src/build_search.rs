@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use bbb_row_archive::{Key, invocation_of};
-use bbb_rows::{BuildStatus, Table, Timestamp, spelling};
+use bbb_row_archive::{LookupKey, invocation_of};
+use bbb_rows::{BuildStatus, RowTable, Timestamp, spelling};
 use rusqlite::{Connection, params_from_iter, types::Value};
 use serde::Serialize;
 
@@ -85,15 +85,15 @@ impl Index {
     ) -> Result<BuildPage> {
         let conditions = Conditions::of(filter, cursor)?;
         let limit = limit.clamp(1, MAX_PAGE_BUILDS);
-        if let Some(label) = given(filter.target.as_deref()) {
+        if let Some(label) = non_blank(filter.target.as_deref()) {
             let search = |snapshot| {
-                with_target(snapshot, conditions.clone(), Key::Target(label.into()), limit)
+                with_target(snapshot, conditions.clone(), LookupKey::Target(label.into()), limit)
             };
             return self.with_snapshot(search).await;
         }
         self.read(move |db| {
             let mut found = conditions.select(db, limit + 1)?;
-            let next = found.get(limit).map(Position::cursor);
+            let next = found.get(limit).map(ListPosition::cursor);
             found.truncate(limit);
             page(db, &found, next)
         })
@@ -105,13 +105,13 @@ impl Index {
 async fn with_target(
     snapshot: Snapshot,
     mut conditions: Conditions,
-    target: Key,
+    target: LookupKey,
     limit: usize,
 ) -> Result<BuildPage> {
     let key = target.clone();
     let select = move |db: &mut Connection| -> rusqlite::Result<_> {
         let mut parts = HashMap::new();
-        for table in [Table::Targets, Table::Actions] {
+        for table in [RowTable::Targets, RowTable::Actions] {
             parts.extend(
                 parts::find(db, table, Some(&key), None)?.into_iter().map(|part| (part.id, part)),
             );
@@ -123,7 +123,7 @@ async fn with_target(
                 AND +part IN (SELECT value FROM json_each(?)))",
             to_json(&parts.keys().collect::<Vec<_>>())?,
         );
-        let with_parts = |build: Position| Ok((parts::of_build(db, &build.id)?, build));
+        let with_parts = |build: ListPosition| Ok((parts::of_build(db, &build.id)?, build));
         let candidates = conditions.select(db, MAX_CANDIDATES + 1)?.into_iter().map(with_parts);
         Ok((parts, candidates.collect::<rusqlite::Result<Vec<_>>>()?))
     };
@@ -155,18 +155,22 @@ async fn with_target(
     snapshot.session.run(move |db| page(db, &found, next)).await
 }
 
-fn page(db: &Connection, found: &[Position], next: Option<String>) -> rusqlite::Result<BuildPage> {
+fn page(
+    db: &Connection,
+    found: &[ListPosition],
+    next: Option<String>,
+) -> rusqlite::Result<BuildPage> {
     let builds = found.iter().filter_map(|position| build::get(db, &position.id).transpose());
     Ok(BuildPage { builds: builds.collect::<Result<_, _>>()?, next })
 }
 
 /// The place of a build in the listing.
-struct Position {
+struct ListPosition {
     started: i64,
     id: String,
 }
 
-impl Position {
+impl ListPosition {
     fn cursor(&self) -> String {
         format!("{}_{}", self.started, self.id)
     }
@@ -187,12 +191,12 @@ struct Conditions {
 impl Conditions {
     fn of(filter: &BuildFilter, cursor: Option<&str>) -> Result<Self> {
         let mut conditions = Self::default();
-        let branch = given(filter.branch.as_deref()).map(|text| match spelling::branch(text) {
+        let branch = non_blank(filter.branch.as_deref()).map(|text| match spelling::branch(text) {
             "" => text.to_owned(),
             name => name.to_owned(),
         });
         let repo =
-            given(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
+            non_blank(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
         for (value, sql) in [
             (&filter.user, "user_name = ? COLLATE NOCASE"),
             (&branch, "branch = ? COLLATE NOCASE"),
@@ -212,7 +216,7 @@ impl Conditions {
                     tool, command, pattern)), lower(?))",
             ),
         ] {
-            if let Some(value) = given(value.as_deref()) {
+            if let Some(value) = non_blank(value.as_deref()) {
                 conditions.add(sql, value.to_owned());
             }
         }
@@ -227,8 +231,8 @@ impl Conditions {
                 conditions.add(sql, time);
             }
         }
-        if let Some(cursor) = given(cursor) {
-            let Position { started, id } = Position::parse(cursor).ok_or_else(|| {
+        if let Some(cursor) = non_blank(cursor) {
+            let ListPosition { started, id } = ListPosition::parse(cursor).ok_or_else(|| {
                 Error::Query("the cursor does not come from a list of builds".into())
             })?;
             conditions.add(&format!("(started, invocation) <= ({started}, ?)"), id);
@@ -242,17 +246,17 @@ impl Conditions {
         self.sql += &format!(" AND ({})", sql.replace('?', &format!("?{}", self.values.len())));
     }
 
-    fn select(&self, db: &Connection, limit: usize) -> rusqlite::Result<Vec<Position>> {
+    fn select(&self, db: &Connection, limit: usize) -> rusqlite::Result<Vec<ListPosition>> {
         let mut select = db.prepare(&format!(
             "SELECT started, invocation FROM builds WHERE 1 {} ORDER BY started DESC, invocation DESC LIMIT {limit}",
             self.sql
         ))?;
         let position =
-            |row: &rusqlite::Row<'_>| Ok(Position { started: row.get(0)?, id: row.get(1)? });
+            |row: &rusqlite::Row<'_>| Ok(ListPosition { started: row.get(0)?, id: row.get(1)? });
         select.query_map(params_from_iter(&self.values), position)?.collect()
     }
 }
 
-fn given(value: Option<&str>) -> Option<&str> {
+fn non_blank(value: Option<&str>) -> Option<&str> {
     value.map(str::trim).filter(|value| !value.is_empty())
 }

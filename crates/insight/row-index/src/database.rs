@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bbb_rows::Table;
+use bbb_rows::RowTable;
 use rusqlite::{Connection, OpenFlags};
 
 use crate::{
@@ -83,7 +83,7 @@ impl Database {
 
 fn schema() -> String {
     let totals = TOTALS.map(|name| format!("a_{name} INTEGER")).join(", ");
-    let invocations = column_definitions(Table::Invocations);
+    let invocations = column_definitions(RowTable::Invocations);
     let rollups = rollup::SCHEMA;
     format!(
         "CREATE TABLE tombstones (checksum INTEGER);

@@ -16,7 +16,7 @@ pub enum Error {
     Unavailable(String),
     /// Rows could not be read from the store or written to it.
     #[error(transparent)]
-    Store(#[from] bbb_row_archive::Error),
+    RowArchive(#[from] bbb_row_archive::Error),
     /// The local file failed.
     #[error("the local index failed: {0}")]
     Database(#[from] rusqlite::Error),

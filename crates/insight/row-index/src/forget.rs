@@ -67,9 +67,9 @@ impl Index {
         });
         // The index hides what an earlier request has forgotten, but that request may have failed halfway.
         let tombstones: Vec<_> =
-            Tombstones::list(&self.store).await?.of(subject).cloned().chain(new).collect();
+            Tombstones::list(&self.archive).await?.of(subject).cloned().chain(new).collect();
         for tombstone in &tombstones {
-            Compactor::new(self.store.clone()).forget(tombstone).await?;
+            Compactor::new(self.archive.clone()).forget(tombstone).await?;
         }
         self.relist().await?;
         Ok(!tombstones.is_empty())

@@ -7,8 +7,8 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{Day, Journal, Key, Store, blocking};
-use bbb_rows::{Fact, Recorder, Table};
+use bbb_row_archive::{Day, LookupKey, RowArchive, RowWriter, blocking};
+use bbb_rows::{AnyRow, Recorder, RowTable};
 use object_store::memory::InMemory;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -21,10 +21,10 @@ use crate::{
     build::runs::{self, Runs},
     database::Database,
     error::{Error, Result},
-    load::Loaded,
-    parts::{Part, Source},
+    load::LoadedDay,
+    parts::{Part, PartSource},
     sqlite::Session,
-    updater::{Control, Progress, Status, Updater},
+    updater::{IndexStatus, UpdateProgress, Updater, UpdaterControl},
 };
 
 /// A query sees all that the store held this long before it.
@@ -50,10 +50,10 @@ pub struct IndexSettings {
 /// Answers questions about the rows in a store. Clones share one index.
 #[derive(Clone, Debug)]
 pub struct Index {
-    pub(crate) store: Store,
+    pub(crate) archive: RowArchive,
     database: Database,
-    control: Arc<Control>,
-    pub(crate) progress: watch::Receiver<Progress>,
+    control: Arc<UpdaterControl>,
+    pub(crate) progress: watch::Receiver<UpdateProgress>,
     queries: Arc<Semaphore>,
     pub(crate) sql_queries: Arc<Semaphore>,
 }
@@ -62,7 +62,7 @@ pub struct Index {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TableCount {
     /// The table.
-    pub table: Table,
+    pub table: RowTable,
     /// Its rows, in the day files and the journal.
     pub rows: u64,
     /// The size of its day files.
@@ -72,25 +72,29 @@ pub struct TableCount {
 /// One state of the index.
 pub(crate) struct Snapshot {
     pub(crate) session: Session,
-    store: Store,
+    archive: RowArchive,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Index {
     /// Starts the index. It touches neither disk nor store before the first query, unless an earlier run left a file.
-    pub fn start(store: Store, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
+    pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);
         let control = Arc::default();
-        let (sender, progress) = watch::channel(Progress::default());
-        let updater =
-            Updater::new(store.clone(), database.clone(), settings.max_bytes, Arc::clone(&control));
+        let (sender, progress) = watch::channel(UpdateProgress::default());
+        let updater = Updater::new(
+            archive.clone(),
+            database.clone(),
+            settings.max_bytes,
+            Arc::clone(&control),
+        );
         let stop = tasks.stop();
         tasks.spawn("index", async move {
             stop.until_requested(updater.run(sender)).await;
         });
         let queries = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
         Self {
-            store,
+            archive,
             database,
             control,
             progress,
@@ -100,13 +104,13 @@ impl Index {
     }
 
     /// An index of `rows` in a store in memory, for tests and examples.
-    pub async fn with_rows(folder: &Path, rows: Vec<Fact>, tasks: &TaskGroup) -> Result<Self> {
-        let store = Store::new(Arc::new(InMemory::new()));
-        let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
-        journal.append(rows).await;
-        journal.flush().await?;
+    pub async fn with_rows(folder: &Path, rows: Vec<AnyRow>, tasks: &TaskGroup) -> Result<Self> {
+        let archive = RowArchive::new(Arc::new(InMemory::new()));
+        let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
+        row_writer.append(rows).await;
+        row_writer.flush().await?;
         let index = Self::start(
-            store,
+            archive,
             &IndexSettings { folder: folder.to_owned(), max_bytes: u64::MAX },
             tasks,
         );
@@ -117,7 +121,8 @@ impl Index {
     /// Waits until the index has all that the store holds now.
     pub async fn sync(&self) -> Result<()> {
         self.relist().await?;
-        let is_over = |now: &Progress| now.status.days_to_load == 0 || now.status.error.is_some();
+        let is_over =
+            |now: &UpdateProgress| now.status.days_to_load == 0 || now.status.error.is_some();
         self.wait_for(is_over)
             .await?
             .status
@@ -126,8 +131,8 @@ impl Index {
     }
 
     /// Whether answers are complete, as of the last query.
-    pub fn status(&self) -> Status {
-        let Progress { mut status, first_day, .. } = self.progress.borrow().clone();
+    pub fn status(&self) -> IndexStatus {
+        let UpdateProgress { mut status, first_day, .. } = self.progress.borrow().clone();
         if self.control.is_slow.load(Ordering::SeqCst) {
             status.error.get_or_insert("the latest rows are still being read".into());
         }
@@ -145,16 +150,16 @@ impl Index {
         query: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
         let snapshot = self.snapshot().await?;
-        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.notice(error))
+        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.note_corruption(error))
     }
 
     /// The size of each table.
     pub async fn counts(&self) -> Result<Vec<TableCount>> {
         self.read(|db| {
-            let days = Loaded::all(db)?;
+            let days = LoadedDay::all(db)?;
             let mut select =
                 db.prepare("SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?")?;
-            let count = |&table: &Table| {
+            let count = |&table: &RowTable| {
                 let rows: i64 = select.query_row([table.name()], |row| row.get(0))?;
                 let files = days.values().filter_map(|day| day.files.get(&table));
                 Ok(TableCount {
@@ -163,7 +168,7 @@ impl Index {
                     bytes: files.map(|(file, _)| file.bytes).sum(),
                 })
             };
-            Table::ALL.iter().map(count).collect()
+            RowTable::ALL.iter().map(count).collect()
         })
         .await
     }
@@ -174,7 +179,9 @@ impl Index {
         query: impl Fn(Snapshot) -> F,
     ) -> Result<T> {
         match query(self.snapshot().await?).await {
-            Err(error @ (Error::Store(_) | Error::Database(_))) => self.notice(&error),
+            Err(error @ (Error::RowArchive(_) | Error::Database(_))) => {
+                self.note_corruption(&error)
+            }
             answer => return answer,
         }
         let _ = timeout(QUERY_TIMEOUT, self.sync()).await;
@@ -182,7 +189,7 @@ impl Index {
     }
 
     async fn snapshot(&self) -> Result<Snapshot> {
-        self.freshen().await;
+        self.wait_until_fresh().await;
         let permit = timeout(QUERY_TIMEOUT, Arc::clone(&self.queries).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else {
             return Err(Error::Unavailable("too many queries are running".into()));
@@ -190,12 +197,12 @@ impl Index {
         let session = match self.begin().await {
             Ok(session) => session,
             Err(error) => {
-                self.notice(&error);
+                self.note_corruption(&error);
                 let _ = timeout(QUERY_TIMEOUT, self.relist()).await;
                 self.begin().await?
             }
         };
-        Ok(Snapshot { session, store: self.store.clone(), _permit: permit })
+        Ok(Snapshot { session, archive: self.archive.clone(), _permit: permit })
     }
 
     async fn begin(&self) -> Result<Session> {
@@ -214,49 +221,53 @@ impl Index {
     }
 
     /// Waits for a recent round, unless days are still to be loaded or the store is slow.
-    async fn freshen(&self) {
-        let asked = Instant::now();
-        let is_fresh =
-            |now: &Progress| now.started.is_some_and(|started| started + MAX_STALENESS >= asked);
+    async fn wait_until_fresh(&self) {
+        let requested_at = Instant::now();
+        let is_fresh = |now: &UpdateProgress| {
+            now.started.is_some_and(|started| started + MAX_STALENESS >= requested_at)
+        };
         let last = self.progress.borrow().clone();
         if is_fresh(&last) {
             return;
         }
-        self.control.wanted.notify_one();
+        self.control.round_requested.notify_one();
         if last.status.days_to_load > 0 || self.control.is_slow.load(Ordering::SeqCst) {
             return;
         }
         if timeout(MAX_UPDATE_WAIT, self.wait_for(is_fresh)).await.is_err() {
-            self.control.is_slow.store(true, Ordering::SeqCst);
+            self.control.is_slow.archive(true, Ordering::SeqCst);
         }
     }
 
     /// Waits for a round that lists everything.
-    pub(crate) async fn relist(&self) -> Result<Progress> {
+    pub(crate) async fn relist(&self) -> Result<UpdateProgress> {
         let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
-        self.control.wanted.notify_one();
+        self.control.round_requested.notify_one();
         self.wait_for(|now| now.relistings > earlier).await
     }
 
-    async fn wait_for(&self, is_met: impl FnMut(&Progress) -> bool) -> Result<Progress> {
+    async fn wait_for(
+        &self,
+        is_met: impl FnMut(&UpdateProgress) -> bool,
+    ) -> Result<UpdateProgress> {
         let mut progress = self.progress.clone();
         let met = progress.wait_for(is_met).await.map(|met| met.clone());
         met.map_err(|_| Error::Unavailable("the node is stopping".into()))
     }
 
-    fn notice(&self, error: &Error) {
+    fn note_corruption(&self, error: &Error) {
         self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
     }
 }
 
 impl Snapshot {
     /// The rows of a part, or those that match `key`. Each names its run.
-    pub(crate) async fn rows(&self, part: Part, key: Option<Key>) -> Result<Vec<Fact>> {
+    pub(crate) async fn rows(&self, part: Part, key: Option<LookupKey>) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
-            Ok((Source::of(db, part)?, Runs::in_part(db, part)?))
+            Ok((PartSource::of(db, part)?, Runs::in_part(db, part)?))
         };
         let (source, runs) = self.session.run(find).await?;
-        let read = source.rows(&self.store, part.table, key.as_ref().map(runs::stored_key));
+        let read = source.rows(&self.archive, part.table, key.as_ref().map(runs::stored_key));
         let rows = timeout(QUERY_TIMEOUT, read).await;
         let mut rows =
             rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;

@@ -26,7 +26,7 @@ mod updater;
 
 pub use action_search::{ActionSearch, FoundActions};
 pub use attempts::Attempts;
-pub use bbb_row_archive::Key;
+pub use bbb_row_archive::LookupKey;
 pub use build::{ActionTotals, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
@@ -35,4 +35,4 @@ pub use lookup::MAX_ROWS_OF_BUILD;
 pub use sql::SqlAnswer;
 pub use suggestions::{FilterValues, LabelMatches};
 pub use summary::{Compactor, IndexSummary};
-pub use updater::Status;
+pub use updater::IndexStatus;

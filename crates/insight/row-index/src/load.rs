@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use bbb_row_archive::{
-    Block, Day, DayFile, Footer, PartKeys, Segment, SegmentSet, Store, Summary as _, Tombstones,
-    decode_rows, encode_rows,
+    Block, Day, DayFile, Footer, PartKeys, RowArchive, RowSummary as _, Segment, SegmentSet,
+    Tombstones, decode_rows, encode_rows,
 };
-use bbb_rows::{Fact, Table};
+use bbb_rows::{AnyRow, RowTable};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::try_join_all, stream};
 use rusqlite::Connection;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::Result,
-    parts::{self, Source},
+    parts::{self, PartSource},
     sqlite::{Session, json_column, to_json},
     summary::IndexSummary,
 };
@@ -27,32 +27,32 @@ const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
 /// What the store holds of a day.
 #[derive(Debug, Default)]
-pub(crate) struct Listed {
+pub(crate) struct ListedDay {
     pub(crate) files: Vec<DayFile>,
     pub(crate) segments: Vec<Segment>,
 }
 
 /// What the index holds of a day.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedDay {
     /// Each file with the segments that it contains.
-    pub(crate) files: BTreeMap<Table, (DayFile, SegmentSet)>,
+    pub(crate) files: BTreeMap<RowTable, (DayFile, SegmentSet)>,
     /// The segments that were read for rows that the files lack.
     segments: SegmentSet,
 }
 
-impl Loaded {
+impl LoadedDay {
     pub(crate) fn all(db: &Connection) -> rusqlite::Result<BTreeMap<Day, Self>> {
         let mut select = db.prepare("SELECT day, sources FROM days")?;
         select.query_map([], |row| Ok((Day(row.get(0)?), json_column(row, 1)?)))?.collect()
     }
 
-    pub(crate) fn is_current(&self, listed: &Listed) -> bool {
+    pub(crate) fn is_current(&self, listed: &ListedDay) -> bool {
         self.can_extend_to(listed) && listed.segments.iter().all(|&one| self.lacks(one).is_empty())
     }
 
     /// Whether the store differs at most by new segments.
-    fn can_extend_to(&self, listed: &Listed) -> bool {
+    fn can_extend_to(&self, listed: &ListedDay) -> bool {
         let is_loaded = |file: &DayFile| {
             self.files.get(&file.table).is_some_and(|(old, _)| old.version == file.version)
         };
@@ -63,13 +63,13 @@ impl Loaded {
     }
 
     /// The tables whose rows in `segment` the index lacks.
-    fn lacks(&self, segment: Segment) -> Vec<Table> {
+    fn lacks(&self, segment: Segment) -> Vec<RowTable> {
         if self.segments.contains(segment) {
             return Vec::new();
         }
         let is_in_file =
             |table| self.files.get(&table).is_some_and(|(_, set)| set.contains(segment));
-        Table::ALL
+        RowTable::ALL
             .iter()
             .copied()
             .filter(|&table| segment.has(table) && !is_in_file(table))
@@ -80,14 +80,14 @@ impl Loaded {
 /// The loading of one day.
 pub(crate) struct DayLoad<'a> {
     pub(crate) session: &'a Session,
-    pub(crate) store: &'a Store,
+    pub(crate) archive: &'a RowArchive,
     pub(crate) tombstones: &'a Arc<Tombstones>,
     pub(crate) day: Day,
 }
 
 impl DayLoad<'_> {
     /// Brings the day from `loaded` to `listed`, or leaves it as it was.
-    pub(crate) async fn run(&self, loaded: Loaded, listed: &Listed) -> Result<Loaded> {
+    pub(crate) async fn run(&self, loaded: LoadedDay, listed: &ListedDay) -> Result<LoadedDay> {
         let outcome = self.transact(loaded, listed).await;
         if outcome.is_err() {
             self.session
@@ -97,16 +97,16 @@ impl DayLoad<'_> {
         outcome
     }
 
-    async fn transact(&self, mut loaded: Loaded, listed: &Listed) -> Result<Loaded> {
+    async fn transact(&self, mut loaded: LoadedDay, listed: &ListedDay) -> Result<LoadedDay> {
         let day = self.day;
         let mut batch =
-            Batch { day, tombstones: Arc::clone(self.tombstones), summary: Box::default() };
+            LoadBatch { day, tombstones: Arc::clone(self.tombstones), summary: Box::default() };
         self.session.run(|db| db.execute_batch("BEGIN")).await?;
         if !loaded.can_extend_to(listed) {
-            loaded = Loaded::default();
+            loaded = LoadedDay::default();
             self.session.run(move |db| delete_day(db, day)).await?;
             let footers: Vec<_> =
-                listed.files.iter().map(|file| file.clone().footer(self.store)).collect();
+                listed.files.iter().map(|file| file.clone().footer(self.archive)).collect();
             for footer in try_join_all(footers).await? {
                 batch = self.add_file(batch, &footer).await?;
                 loaded
@@ -116,7 +116,7 @@ impl DayLoad<'_> {
         }
         let new: Vec<_> =
             listed.segments.iter().copied().filter(|&one| !loaded.lacks(one).is_empty()).collect();
-        let fetch = |segment: Segment| async move { (segment, segment.fetch(self.store).await) };
+        let fetch = |segment: Segment| async move { (segment, segment.fetch(self.archive).await) };
         let mut fetched = stream::iter(new).map(fetch).buffered(CONCURRENT_SEGMENTS);
         while let Some((segment, content)) = fetched.next().await {
             let content = content?;
@@ -136,12 +136,12 @@ impl DayLoad<'_> {
     }
 
     /// Loads the blocks of a file, or its rows if the blocks are of no use.
-    async fn add_file(&self, mut batch: Batch, footer: &Footer) -> Result<Batch> {
+    async fn add_file(&self, mut batch: LoadBatch, footer: &Footer) -> Result<LoadBatch> {
         let DayFile { table, day, .. } = footer.file;
-        let source = |layout| Source::RowGroup(footer.file.clone(), layout);
+        let source = |layout| PartSource::RowGroup(footer.file.clone(), layout);
         let Some(blocks) = footer.blocks(IndexSummary::VERSION, self.tombstones) else {
             for layout in &footer.groups {
-                let mut rows = source(layout.clone()).rows(self.store, table, None).await?;
+                let mut rows = source(layout.clone()).rows(self.archive, table, None).await?;
                 let source = source(layout.clone());
                 let add = move |db: &mut Connection| {
                     batch.tombstones.scrub(&mut rows);
@@ -153,7 +153,7 @@ impl DayLoad<'_> {
         };
         let mut sources = footer.groups.iter().cloned().map(source).collect::<Vec<_>>().into_iter();
         for range in blocks {
-            let bytes = footer.file.fetch(self.store, range.clone()).await?;
+            let bytes = footer.file.fetch(self.archive, range.clone()).await?;
             let add = move |db: &mut Connection| -> Result<_> {
                 let block = Block::decode(&bytes)?;
                 for (keys, source) in block.groups.iter().zip(&mut sources) {
@@ -169,18 +169,18 @@ impl DayLoad<'_> {
 }
 
 /// Sums up the rows of many parts, because applying a summary costs the same for few rows as for many.
-struct Batch {
+struct LoadBatch {
     day: Day,
     tombstones: Arc<Tombstones>,
     summary: Box<IndexSummary>,
 }
 
-impl Batch {
+impl LoadBatch {
     fn add_segment(
         mut self,
         db: &Connection,
         segment: Segment,
-        tables: &[Table],
+        tables: &[RowTable],
         content: &Bytes,
     ) -> Result<Self> {
         for &table in tables {
@@ -193,7 +193,7 @@ impl Batch {
             };
             let is_whole = !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
             let content = if is_whole { content.clone() } else { encode_rows(&rows)? };
-            self = self.add_rows(db, table, &rows, &Source::Segment(content))?;
+            self = self.add_rows(db, table, &rows, &PartSource::Segment(content))?;
         }
         Ok(self)
     }
@@ -201,9 +201,9 @@ impl Batch {
     fn add_rows(
         mut self,
         db: &Connection,
-        table: Table,
-        rows: &[Fact],
-        source: &Source,
+        table: RowTable,
+        rows: &[AnyRow],
+        source: &PartSource,
     ) -> Result<Self> {
         parts::add(db, table, self.day, &PartKeys::of(table, rows)?, source)?;
         rows.iter().for_each(|row| self.summary.add(row));

@@ -6,9 +6,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use bbb_row_archive::{Key, blocking};
+use bbb_row_archive::{LookupKey, blocking};
 use bbb_rows::{
-    ActionRow, ConflictRow, EvictionRow, Fact, MissRow, Table, TargetRow, TestRow, Timestamp,
+    ActionRow, AnyRow, ConflictRow, EvictionRow, MissRow, RowTable, TargetRow, TestRow, Timestamp,
     TransferRow,
 };
 use bbb_sync::lock;
@@ -26,17 +26,17 @@ pub const MAX_ROWS_OF_BUILD: usize = 250_000;
 const CONCURRENT_PARTS: usize = 4;
 
 /// A row type that can be looked up.
-trait Stored: Sized + Send {
-    const TABLE: Table;
-    fn of(fact: Fact) -> Option<Self>;
+trait StoredRow: Sized + Send {
+    const TABLE: RowTable;
+    fn of(row: AnyRow) -> Option<Self>;
 }
 
 macro_rules! stored {
     ($($table:ident: $variant:ident($row:ident),)+) => {$(
-        impl Stored for $row {
-            const TABLE: Table = Table::$table;
-            fn of(fact: Fact) -> Option<Self> {
-                if let Fact::$variant(row) = fact { Some(row) } else { None }
+        impl StoredRow for $row {
+            const TABLE: RowTable = RowTable::$table;
+            fn of(row: AnyRow) -> Option<Self> {
+                if let AnyRow::$variant(row) = row { Some(row) } else { None }
             }
         }
     )+};
@@ -67,7 +67,7 @@ impl Index {
     ) -> Result<Vec<T>> {
         let map = Arc::new(Mutex::new(map));
         self.with_snapshot(|snapshot| {
-            map_actions(snapshot, Key::Invocation(id.into()), Arc::clone(&map))
+            map_actions(snapshot, LookupKey::Invocation(id.into()), Arc::clone(&map))
         })
         .await
     }
@@ -105,7 +105,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.latest(Some(Key::Shape(shape.cast_signed())), before, limit).await
+        self.latest(Some(LookupKey::Shape(shape.cast_signed())), before, limit).await
     }
 
     /// The actions of a target, with their final miss reasons.
@@ -115,7 +115,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
-        self.with_final_reasons(Some(Key::Target(label.trim().into())), before, limit).await
+        self.with_final_reasons(Some(LookupKey::Target(label.trim().into())), before, limit).await
     }
 
     /// The builds of a top-level target.
@@ -125,7 +125,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<TargetRow>> {
-        self.latest(Some(Key::Target(label.trim().into())), before, limit).await
+        self.latest(Some(LookupKey::Target(label.trim().into())), before, limit).await
     }
 
     /// The results of a test.
@@ -135,7 +135,7 @@ impl Index {
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<TestRow>> {
-        self.latest(Some(Key::Target(label.trim().into())), before, limit).await
+        self.latest(Some(LookupKey::Target(label.trim().into())), before, limit).await
     }
 
     /// The recorded removals of a blob or result.
@@ -170,7 +170,7 @@ impl Index {
     /// Action rows whose `miss_reason` is the one in the table `misses`, where that has a row.
     async fn with_final_reasons(
         &self,
-        key: Option<Key>,
+        key: Option<LookupKey>,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<ActionRow>> {
@@ -188,16 +188,16 @@ impl Index {
         Ok(rows)
     }
 
-    async fn of_build<R: Stored>(&self, id: &str) -> Result<Vec<R>> {
+    async fn of_build<R: StoredRow>(&self, id: &str) -> Result<Vec<R>> {
         let mut rows =
-            self.latest(Some(Key::Invocation(id.into())), None, MAX_ROWS_OF_BUILD).await?;
+            self.latest(Some(LookupKey::Invocation(id.into())), None, MAX_ROWS_OF_BUILD).await?;
         rows.reverse();
         Ok(rows)
     }
 
-    async fn latest<R: Stored>(
+    async fn latest<R: StoredRow>(
         &self,
-        key: Option<Key>,
+        key: Option<LookupKey>,
         before: Option<Timestamp>,
         limit: usize,
     ) -> Result<Vec<R>> {
@@ -212,11 +212,11 @@ impl Index {
 /// Reads parts, latest first, until no further one can hold one of the `limit` latest rows.
 async fn latest(
     snapshot: Snapshot,
-    table: Table,
-    key: Option<Key>,
+    table: RowTable,
+    key: Option<LookupKey>,
     before: Option<Timestamp>,
     limit: usize,
-) -> Result<Vec<Fact>> {
+) -> Result<Vec<AnyRow>> {
     let wanted = key.clone();
     let parts =
         snapshot.session.run(move |db| parts::find(db, table, wanted.as_ref(), before)).await?;
@@ -243,24 +243,24 @@ async fn latest(
 
 async fn map_actions<T: Send + 'static>(
     snapshot: Snapshot,
-    key: Key,
+    key: LookupKey,
     map: Arc<Mutex<impl FnMut(ActionRow) -> Option<T> + Send + 'static>>,
 ) -> Result<Vec<T>> {
     let wanted = key.clone();
     let parts =
-        snapshot.session.run(move |db| parts::find(db, Table::Actions, Some(&wanted), None));
+        snapshot.session.run(move |db| parts::find(db, RowTable::Actions, Some(&wanted), None));
     let reads = stream::iter(parts.await?).map(|part| snapshot.rows(part, Some(key.clone())));
-    let keep = |mut kept: Vec<T>, rows: Vec<Fact>| {
+    let keep = |mut mapped: Vec<T>, rows: Vec<AnyRow>| {
         let map = Arc::clone(&map);
         blocking(move || {
-            kept.extend(rows.into_iter().filter_map(ActionRow::of).filter_map(&mut *lock(&map)));
-            Ok(kept)
+            mapped.extend(rows.into_iter().filter_map(ActionRow::of).filter_map(&mut *lock(&map)));
+            Ok(mapped)
         })
     };
     reads.buffered(CONCURRENT_PARTS).try_fold(Vec::new(), keep).await
 }
 
-async fn keep_latest(mut rows: Vec<Fact>, limit: usize) -> Result<Vec<Fact>> {
+async fn keep_latest(mut rows: Vec<AnyRow>, limit: usize) -> Result<Vec<AnyRow>> {
     blocking(move || {
         rows.sort_by_cached_key(|row| Reverse(row.ts()));
         rows.truncate(limit);
@@ -269,6 +269,6 @@ async fn keep_latest(mut rows: Vec<Fact>, limit: usize) -> Result<Vec<Fact>> {
     .await
 }
 
-fn hash_key(digest: &str) -> Key {
-    Key::Hash(digest.split('/').next().unwrap_or_default().trim().to_ascii_lowercase())
+fn hash_key(digest: &str) -> LookupKey {
+    LookupKey::Hash(digest.split('/').next().unwrap_or_default().trim().to_ascii_lowercase())
 }

@@ -1,9 +1,10 @@
 //! The catalog of parts: which row groups and segments may hold a key, and where they are.
 
 use bbb_row_archive::{
-    Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, Key, PartKeys, Store, blocking, decode_rows,
+    Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, PartKeys, RowArchive, blocking,
+    decode_rows,
 };
-use bbb_rows::{Fact, RunId, Table, Timestamp};
+use bbb_rows::{AnyRow, RowTable, RunId, Timestamp};
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension as _};
 
@@ -14,20 +15,20 @@ use crate::sqlite::{json_column, to_json};
 pub(crate) struct Part {
     /// Valid within the transaction that found it.
     pub(crate) id: i64,
-    pub(crate) table: Table,
+    pub(crate) table: RowTable,
     /// The time of its latest row.
     pub(crate) last: Timestamp,
 }
 
 /// Where the rows of a part are.
-pub(crate) enum Source {
+pub(crate) enum PartSource {
     /// In the store.
     RowGroup(DayFile, GroupLayout),
     /// In the index, in the form of a segment: a build can span thousands of small ones.
     Segment(Bytes),
 }
 
-impl Source {
+impl PartSource {
     pub(crate) fn of(db: &Connection, part: Part) -> rusqlite::Result<Self> {
         let mut select =
             db.prepare_cached("SELECT row_group, segment FROM part_sources WHERE part = ?")?;
@@ -39,13 +40,13 @@ impl Source {
 
     pub(crate) async fn rows(
         self,
-        store: &Store,
-        table: Table,
-        key: Option<Key>,
-    ) -> bbb_row_archive::Result<Vec<Fact>> {
+        archive: &RowArchive,
+        table: RowTable,
+        key: Option<LookupKey>,
+    ) -> bbb_row_archive::Result<Vec<AnyRow>> {
         match self {
             Self::RowGroup(file, layout) => {
-                let bytes = file.fetch(store, layout.range.clone()).await?;
+                let bytes = file.fetch(archive, layout.range.clone()).await?;
                 blocking(move || layout.decode(&bytes, key.as_ref())).await
             }
             Self::Segment(content) => {
@@ -58,13 +59,13 @@ impl Source {
 /// The parts that may hold rows with `key` from before a time, latest first.
 pub(crate) fn find(
     db: &Connection,
-    table: Table,
-    key: Option<&Key>,
+    table: RowTable,
+    key: Option<&LookupKey>,
     before: Option<Timestamp>,
 ) -> rusqlite::Result<Vec<Part>> {
     let (source, argument): (_, rusqlite::types::Value) = match key {
         None => ("NULL FROM parts WHERE ?3", 1.into()),
-        Some(Key::Invocation(id)) => (
+        Some(LookupKey::Invocation(id)) => (
             "NULL FROM part_builds CROSS JOIN parts ON part = id WHERE invocation = ?3",
             RunId::parse(id).invocation.to_owned().into(),
         ),
@@ -104,10 +105,10 @@ pub(crate) fn days_of_build(db: &Connection, id: &str) -> rusqlite::Result<Optio
 
 pub(crate) fn add(
     db: &Connection,
-    table: Table,
+    table: RowTable,
     day: Day,
     keys: &PartKeys,
-    source: &Source,
+    source: &PartSource,
 ) -> rusqlite::Result<()> {
     let pages = keys.filter.chunks(FILTER_PAGE_BYTES);
     let values = (day.0, table.name(), keys.rows, keys.first_us, keys.last_us, pages.len() as i64);
@@ -115,8 +116,8 @@ pub(crate) fn add(
         db.prepare_cached("INSERT INTO parts VALUES (NULL, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
     let mut insert = db.prepare_cached("INSERT INTO part_sources VALUES (?, ?, ?)")?;
     insert.execute(match source {
-        Source::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
-        Source::Segment(content) => (id, None, Some(&content[..])),
+        PartSource::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
+        PartSource::Segment(content) => (id, None, Some(&content[..])),
     })?;
     let mut insert = db.prepare_cached("INSERT INTO part_builds VALUES (?, ?)")?;
     for invocation in &keys.invocations {

@@ -16,7 +16,7 @@ mod tests;
 mod usage;
 mod workers;
 
-use bbb_rows::{ActionRow, Fact, MissRow, Outcome, Peer, TransferRow};
+use bbb_rows::{ActionRow, AnyRow, MissRow, Outcome, Peer, TransferRow};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -94,22 +94,22 @@ pub struct Rollup {
 
 impl Rollup {
     /// Counts a row.
-    pub fn add(&mut self, fact: &Fact) {
-        match fact {
-            Fact::Action(row) => self.add_action(row),
-            Fact::Transfer(row) => self.add_transfer(row),
-            Fact::Test(row) => {
+    pub fn add(&mut self, row: &AnyRow) {
+        match row {
+            AnyRow::Action(row) => self.add_action(row),
+            AnyRow::Transfer(row) => self.add_transfer(row),
+            AnyRow::Test(row) => {
                 self.tests.add(&row.target, &row.into());
                 self.test_runs.add_result(row);
             }
-            Fact::Conflict(row) => {
+            AnyRow::Conflict(row) => {
                 let first_output = row.paths.lines().next().unwrap_or_default();
                 self.conflicts.add(target_or(&row.target, first_output), &row.into());
             }
-            Fact::Miss(row) => self.add_miss(row),
-            Fact::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
-            Fact::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
-            Fact::Invocation(_) | Fact::Target(_) | Fact::Node(_) => {}
+            AnyRow::Miss(row) => self.add_miss(row),
+            AnyRow::Eviction(row) => self.evictions.add(row.tier.as_str(), &row.into()),
+            AnyRow::Pool(row) => self.pools.update(&row.pool, |load| load.add_sample(row)),
+            AnyRow::Invocation(_) | AnyRow::Target(_) | AnyRow::Node(_) => {}
         }
     }
 

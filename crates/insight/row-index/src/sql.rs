@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bbb_rows::{Fact, Table};
+use bbb_rows::{AnyRow, RowTable};
 use bbb_sync::lock;
 use rusqlite::{
     Connection, ErrorCode,
@@ -33,7 +33,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// SQLite has one limit for all connections of a process. The others need a few MiB each.
 const HEAP_LIMIT_BYTES: i64 = 128 << 20;
 
-/// How much of the recorded tables one statement gets, by [`Fact::memory_bytes`]. SQLite needs about half of that.
+/// How much of the recorded tables one statement gets, by [`AnyRow::memory_bytes`]. SQLite needs about half of that.
 const MAX_COPIED_BYTES: usize = 64 << 20;
 
 const MAX_STATEMENT_BYTES: usize = 16 << 10;
@@ -70,12 +70,13 @@ impl Index {
                 "the query is longer than {MAX_STATEMENT_BYTES} bytes"
             )));
         }
-        let turn = tokio::time::timeout(TIME_LIMIT, Arc::clone(&self.sql_queries).acquire_owned());
-        let Ok(Ok(turn)) = turn.await else {
+        let permit =
+            tokio::time::timeout(TIME_LIMIT, Arc::clone(&self.sql_queries).acquire_owned());
+        let Ok(Ok(permit)) = permit.await else {
             return Err(Error::Unavailable("another query is running; try again".into()));
         };
-        let turn = Arc::new(turn);
-        self.with_snapshot(|snapshot| run(snapshot, text.to_owned(), limit, Arc::clone(&turn)))
+        let permit = Arc::new(permit);
+        self.with_snapshot(|snapshot| run(snapshot, text.to_owned(), limit, Arc::clone(&permit)))
             .await
     }
 }
@@ -84,7 +85,7 @@ async fn run(
     snapshot: Snapshot,
     text: String,
     limit: Duration,
-    turn: Arc<OwnedSemaphorePermit>,
+    permit: Arc<OwnedSemaphorePermit>,
 ) -> Result<SqlAnswer> {
     let statement = text.clone();
     let tables = snapshot.session.run(move |db| check(db, &statement)).await?;
@@ -94,17 +95,17 @@ async fn run(
     }
     let answer = snapshot.session.run(move |db| {
         // The statement keeps running if the client goes away.
-        let _turn = turn;
-        execute(db, &text, limit).map_err(explain)
+        let _permit = permit;
+        execute(db, &text, limit).map_err(query_error)
     });
     Ok(SqlAnswer { notes, ..answer.await? })
 }
 
 /// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
-fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
+fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>> {
     db.pragma_update(None, "hard_heap_limit", HEAP_LIMIT_BYTES)?;
     db.pragma_update(None, "temp_store", "memory")?;
-    for &table in Table::ALL {
+    for &table in RowTable::ALL {
         db.execute_batch(&format!(
             "CREATE TEMP TABLE {} ({})",
             table.name(),
@@ -115,12 +116,12 @@ fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
     let seen = Arc::clone(&read);
     db.authorizer(Some(move |context: AuthContext<'_>| {
         if let AuthAction::Read { table_name, .. } = context.action {
-            lock(&seen).extend(Table::parse(&table_name.to_ascii_lowercase()));
+            lock(&seen).extend(RowTable::parse(&table_name.to_ascii_lowercase()));
         }
-        only_reads(context)
+        allow_only_reads(context)
     }))?;
     let is_select =
-        db.prepare(text).map(|it| it.column_count() > 0 && it.readonly()).map_err(explain)?;
+        db.prepare(text).map(|it| it.column_count() > 0 && it.readonly()).map_err(query_error)?;
     if !is_select {
         return Err(not_a_select());
     }
@@ -130,12 +131,12 @@ fn check(db: &mut Connection, text: &str) -> Result<BTreeSet<Table>> {
     let lower = text.to_ascii_lowercase();
     let words = || lower.split(|c: char| !c.is_alphanumeric() && c != '_');
     if words().any(|word| matches!(word, "using" | "natural")) {
-        read.extend(words().filter_map(Table::parse));
+        read.extend(words().filter_map(RowTable::parse));
     }
     Ok(read)
 }
 
-fn only_reads(context: AuthContext<'_>) -> Authorization {
+fn allow_only_reads(context: AuthContext<'_>) -> Authorization {
     use AuthAction::{Function, Read, Recursive, Select};
     match context.action {
         Select | Recursive | Read { .. } | Function { .. } => Authorization::Allow,
@@ -146,7 +147,7 @@ fn only_reads(context: AuthContext<'_>) -> Authorization {
 /// Fills a temporary table. Returns a note if not all rows fit.
 async fn copy_latest(
     snapshot: &Snapshot,
-    table: Table,
+    table: RowTable,
     max_bytes: usize,
     limit: Duration,
 ) -> Result<Option<String>> {
@@ -161,7 +162,7 @@ async fn copy_latest(
             )));
         }
         let rows = snapshot.rows(part, None).await?;
-        bytes += rows.iter().map(Fact::memory_bytes).sum::<usize>();
+        bytes += rows.iter().map(AnyRow::memory_bytes).sum::<usize>();
         count += rows.len();
         let copy = move |db: &mut Connection| {
             let columns = 0..table.columns().len();
@@ -175,7 +176,7 @@ async fn copy_latest(
 
 fn execute(db: &mut Connection, text: &str, limit: Duration) -> rusqlite::Result<SqlAnswer> {
     let started = Instant::now();
-    db.authorizer(Some(only_reads))?;
+    db.authorizer(Some(allow_only_reads))?;
     db.progress_handler(STEPS_PER_CHECK, Some(move || started.elapsed() > limit))?;
     db.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
     db.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, MAX_PATTERN_BYTES)?;
@@ -209,7 +210,7 @@ fn to_json(value: ValueRef<'_>) -> Value {
     }
 }
 
-fn explain(error: rusqlite::Error) -> Error {
+fn query_error(error: rusqlite::Error) -> Error {
     Error::Query(match (error.sqlite_error_code(), error) {
         (Some(ErrorCode::AuthorizationForStatementDenied), _)
         | (_, rusqlite::Error::MultipleStatement) => {

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex};
 
 use bbb_row_archive::blocking;
-use bbb_rows::{ColumnType, Row, Table, Value};
+use bbb_rows::{ColumnType, Row, RowTable, Value};
 use bbb_sync::lock;
 use rusqlite::{
     Connection, params_from_iter,
@@ -36,7 +36,7 @@ impl Session {
     }
 }
 
-pub(crate) fn column_definitions(table: Table) -> String {
+pub(crate) fn column_definitions(table: RowTable) -> String {
     let definitions = table.columns().iter().map(|column| {
         let kind = if column.kind == ColumnType::Text { "TEXT" } else { "INTEGER" };
         format!("\"{}\" {kind}", column.name)

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use bbb_row_archive::{Day, Error, Summary, invocation_of};
-use bbb_rows::Fact;
+use bbb_row_archive::{Day, Error, RowSummary, invocation_of};
+use bbb_rows::AnyRow;
 use rusqlite::Connection;
 
 use crate::{
-    build::{self, Known},
+    build::{self, InvocationSummary},
     rollup::{self, Rollup},
 };
 
-/// Changes whenever a release would misread the serialized form of [`Known`].
+/// Changes whenever a release would misread the serialized form of [`InvocationSummary`].
 const BUILDS_VERSION: u32 = 1;
 
 /// The compactor whose files an [`Index`](crate::Index) loads without reading their rows.
@@ -21,27 +21,27 @@ pub type Compactor = bbb_row_archive::Compactor<IndexSummary>;
 #[derive(Debug, Default)]
 pub struct IndexSummary {
     rollup: Rollup,
-    builds: BTreeMap<String, Known>,
+    builds: BTreeMap<String, InvocationSummary>,
     row_bytes: usize,
 }
 
-impl Summary for IndexSummary {
+impl RowSummary for IndexSummary {
     const VERSION: u32 = BUILDS_VERSION + rollup::VERSION;
 
-    fn add(&mut self, fact: &Fact) {
-        self.rollup.add(fact);
-        let build = match fact {
-            _ if invocation_of(fact).is_none() => return,
-            Fact::Invocation(row) => Known::of_row(row),
-            Fact::Action(row) => match self.builds.get_mut(&row.invocation) {
-                Some(known) => return known.add_action(row),
-                None => Known::of_action(row),
+    fn add(&mut self, row: &AnyRow) {
+        self.rollup.add(row);
+        let build = match row {
+            _ if invocation_of(row).is_none() => return,
+            AnyRow::Invocation(row) => InvocationSummary::of_row(row),
+            AnyRow::Action(row) => match self.builds.get_mut(&row.invocation) {
+                Some(invocation) => return invocation.add_action(row),
+                None => InvocationSummary::of_action(row),
             },
             _ => return,
         };
-        self.row_bytes += fact.memory_bytes();
+        self.row_bytes += row.memory_bytes();
         match self.builds.get_mut(&build.row.invocation) {
-            Some(known) => known.merge(build),
+            Some(invocation) => invocation.merge(build),
             None => _ = self.builds.insert(build.row.invocation.clone(), build),
         }
     }
@@ -67,7 +67,7 @@ impl Summary for IndexSummary {
 impl IndexSummary {
     /// Adds the summary to what the index knows about `day`.
     pub(crate) fn apply(self, db: &Connection, day: Day) -> rusqlite::Result<()> {
-        self.builds.into_values().try_for_each(|known| build::add(db, day, known))?;
+        self.builds.into_values().try_for_each(|invocation| build::add(db, day, invocation))?;
         self.rollup.apply(db, day.0)
     }
 

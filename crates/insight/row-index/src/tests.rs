@@ -4,9 +4,9 @@
 
 mod attempts;
 mod compaction;
+mod faults;
 mod forgetting;
 mod formats;
-mod gate;
 mod queries;
 mod rig;
 mod sql;

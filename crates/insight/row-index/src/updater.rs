@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_row_archive::{Day, DayFile, Segment, Store, Tombstones, blocking};
+use bbb_row_archive::{Day, DayFile, RowArchive, Segment, Tombstones, blocking};
 use bbb_rows::Timestamp;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     database::Database,
     error::{Error, Result},
-    load::{DayLoad, Listed, Loaded, delete_day},
+    load::{DayLoad, ListedDay, LoadedDay, delete_day},
     sqlite::Session,
 };
 
@@ -43,7 +43,7 @@ const RETRY_OLD_DAYS_EVERY: Duration = Duration::from_secs(3600);
 
 /// What pages should tell their readers about the index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Status {
+pub struct IndexStatus {
     /// Days that are still to be loaded. The latest are loaded first.
     pub days_to_load: usize,
     /// Why answers may lack rows.
@@ -52,19 +52,19 @@ pub struct Status {
 
 /// The outcome of the last round.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct UpdateProgress {
     pub(crate) started: Option<Instant>,
     /// The number of requests for a full listing that came before the round.
     pub(crate) relistings: u64,
-    pub(crate) status: Status,
+    pub(crate) status: IndexStatus,
     /// Earlier days do not fit on the disk.
     pub(crate) first_day: Day,
 }
 
 /// Connects queries with the updater.
 #[derive(Debug, Default)]
-pub(crate) struct Control {
-    pub(crate) wanted: Notify,
+pub(crate) struct UpdaterControl {
+    pub(crate) round_requested: Notify,
     pub(crate) relistings: AtomicU64,
     pub(crate) is_corrupt: AtomicBool,
     /// Whether a query has given up waiting for the running round.
@@ -72,13 +72,13 @@ pub(crate) struct Control {
 }
 
 pub(crate) struct Updater {
-    store: Store,
+    archive: RowArchive,
     database: Database,
     max_bytes: u64,
-    control: Arc<Control>,
+    control: Arc<UpdaterControl>,
     session: Option<Session>,
-    loaded: BTreeMap<Day, Loaded>,
-    listed: BTreeMap<Day, Listed>,
+    loaded: BTreeMap<Day, LoadedDay>,
+    listed: BTreeMap<Day, ListedDay>,
     /// Days that are not tried again before the next full listing.
     damaged: BTreeMap<Day, String>,
     tombstones: Arc<Tombstones>,
@@ -90,13 +90,13 @@ pub(crate) struct Updater {
 
 impl Updater {
     pub(crate) fn new(
-        store: Store,
+        archive: RowArchive,
         database: Database,
         max_bytes: u64,
-        control: Arc<Control>,
+        control: Arc<UpdaterControl>,
     ) -> Self {
         Self {
-            store,
+            archive,
             database,
             max_bytes,
             control,
@@ -112,10 +112,11 @@ impl Updater {
         }
     }
 
-    pub(crate) async fn run(mut self, progress: watch::Sender<Progress>) {
+    pub(crate) async fn run(mut self, progress: watch::Sender<UpdateProgress>) {
         loop {
-            let is_wanted = timeout(IDLE_ROUND_EVERY, self.control.wanted.notified()).await.is_ok();
-            if !is_wanted && !self.database.exists() {
+            let is_requested =
+                timeout(IDLE_ROUND_EVERY, self.control.round_requested.notified()).await.is_ok();
+            if !is_requested && !self.database.exists() {
                 continue;
             }
             let started = Instant::now();
@@ -129,15 +130,15 @@ impl Updater {
             }
             let days_to_load = self.outdated_days().len();
             if outcome.is_ok() && days_to_load > 0 {
-                self.control.wanted.notify_one();
+                self.control.round_requested.notify_one();
             }
             let error = outcome.err().map(|error| error.to_string());
-            let status = Status {
+            let status = IndexStatus {
                 days_to_load,
                 error: error.or_else(|| self.damaged.values().next().cloned()),
             };
-            self.control.is_slow.store(false, Ordering::SeqCst);
-            progress.send_replace(Progress {
+            self.control.is_slow.archive(false, Ordering::SeqCst);
+            progress.send_replace(UpdateProgress {
                 started: Some(started),
                 relistings,
                 status,
@@ -151,7 +152,7 @@ impl Updater {
         tracing::debug!(%error, "Failed to update the index");
         self.listing_expires = Instant::now();
         self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
-        !matches!(error, Error::Store(bbb_row_archive::Error::Unavailable(_)))
+        !matches!(error, Error::RowArchive(bbb_row_archive::Error::Unavailable(_)))
     }
 
     async fn round(&mut self) -> Result<()> {
@@ -196,7 +197,7 @@ impl Updater {
                 database.clear()?;
             }
             let db = database.writer()?;
-            Ok((Loaded::all(&db)?, Some(Session::new(db))))
+            Ok((LoadedDay::all(&db)?, Some(Session::new(db))))
         });
         (self.loaded, self.session) = opening.await?;
         Ok(())
@@ -206,8 +207,8 @@ impl Updater {
         let now = Timestamp::now();
         // The journal comes first: a segment that it no longer has is in the files that are listed afterwards.
         let (segments, tombstones) =
-            tokio::try_join!(Segment::list(&self.store, None), Tombstones::list(&self.store))?;
-        let files = DayFile::list(&self.store).await?;
+            tokio::try_join!(Segment::list(&self.archive, None), Tombstones::list(&self.archive))?;
+        let files = DayFile::list(&self.archive).await?;
         let pages = 1 + (segments.len() + files.len()) / KEYS_PER_PAGE;
         self.listing_expires =
             Instant::now() + IDLE_ROUND_EVERY.min(REUSE_LISTING_PER_PAGE * pages as u32);
@@ -227,7 +228,7 @@ impl Updater {
     async fn list_tail(&mut self) -> Result<()> {
         let now = Timestamp::now();
         let after = Timestamp(self.tail_listed.0 - TAIL_OVERLAP_US);
-        self.add_listed(Segment::list(&self.store, Some(after)).await?, now);
+        self.add_listed(Segment::list(&self.archive, Some(after)).await?, now);
         Ok(())
     }
 
@@ -252,14 +253,14 @@ impl Updater {
     async fn load(&mut self, day: Day) -> Result<()> {
         let load = DayLoad {
             session: self.session()?,
-            store: &self.store,
+            archive: &self.archive,
             tombstones: &self.tombstones,
             day,
         };
         match load.run(self.loaded.get(&day).cloned().unwrap_or_default(), &self.listed[&day]).await
         {
             Ok(loaded) => _ = self.loaded.insert(day, loaded),
-            Err(Error::Store(error @ bbb_row_archive::Error::Damaged(_))) => {
+            Err(Error::RowArchive(error @ bbb_row_archive::Error::Damaged(_))) => {
                 self.damaged.insert(day, format!("{day}: {error}"));
             }
             Err(error) => return Err(error),

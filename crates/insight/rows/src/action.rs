@@ -1,7 +1,7 @@
 //! Rows about actions. Fingerprints have 53 bits, so that JSON readers keep them exact; 0 means not known.
 
 use crate::column::Timestamp;
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then runs has two rows:
@@ -113,7 +113,7 @@ pub fn misses(miss_rows: u64, ran_rows: u64) -> u64 {
     miss_rows.max(ran_rows)
 }
 
-words! {
+text_enum! {
     /// How a request for an action was answered.
     Outcome {
         /// The action cache had the result.
@@ -136,7 +136,7 @@ impl Outcome {
     }
 }
 
-words! {
+text_enum! {
     /// Why an action was not served from the cache.
     MissReason {
         /// No earlier action with this target and these outputs is recorded.
@@ -166,7 +166,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// What an action waited for in the queue. `Unknown` if it did not wait noticeably.
     QueueCause {
         /// No worker matched its pool and properties.

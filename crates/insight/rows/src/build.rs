@@ -1,7 +1,7 @@
 //! Rows that come from the build events of a client.
 
 use crate::column::Timestamp;
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// One finished run of a build tool. Join `actions` and `transfers` on `invocation` for its work in the cluster.
@@ -81,7 +81,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// The state of an invocation.
     BuildStatus {
         /// It has not ended.
@@ -123,7 +123,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// How the build of a target ended.
     TargetStatus {
         /// It was built.
@@ -183,7 +183,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// How a test ended.
     TestStatus {
         /// It passed.

@@ -66,7 +66,7 @@ macro_rules! table {
 }
 
 /// Declares an enumeration that is stored as text, with the additional variant `Unknown`.
-macro_rules! words {
+macro_rules! text_enum {
     ($(#[doc = $doc:literal])+ $name:ident { $($(#[doc = $about:literal])+ $variant:ident = $word:literal,)+ }) => {
         $(#[doc = $doc])+
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -137,4 +137,4 @@ macro_rules! words {
     };
 }
 
-pub(crate) use {table, words};
+pub(crate) use {table, text_enum};

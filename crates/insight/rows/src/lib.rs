@@ -5,10 +5,10 @@
 //! that it does not know, and takes an absent one as empty. No row holds the value of an option or variable of an action.
 
 mod action;
+mod any_row;
 mod build;
 mod column;
 mod declare;
-mod fact;
 mod miss;
 mod node;
 mod recorder;
@@ -18,10 +18,13 @@ pub mod spelling;
 mod tests;
 
 pub use action::{ActionRow, ConflictRow, MissReason, Outcome, QueueCause, misses};
+pub use any_row::{AnyRow, RowTable};
 pub use build::{BuildStatus, InvocationRow, TargetRow, TargetStatus, TestRow, TestStatus};
 pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
-pub use fact::{Fact, Table};
 pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
-pub use recorder::{Receiver, Recorder};
+pub use recorder::{Recorder, RowReceiver};
 pub use run_id::{MAX_RUNS, RunId};
+
+// Former names, which other crates still use.
+pub use self::{AnyRow as Fact, RowTable as Table};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::action::MissReason;
 use crate::column::Timestamp;
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// Why an action ran, judged by the rows of all nodes. It is written about 15 seconds after the build.
@@ -48,7 +48,7 @@ impl MissRow {
     }
 }
 
-words! {
+text_enum! {
     /// How an earlier build is related to a later one, the closest first. `Unknown` without build events.
     Baseline {
         /// The same user built the same branch.
@@ -64,7 +64,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// What a root cause names.
     CauseKind {
         /// An environment variable.
@@ -86,7 +86,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// What happened to the subject of a root cause.
     Change {
         /// Both actions have it, with different values.

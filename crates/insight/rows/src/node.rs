@@ -1,6 +1,6 @@
 //! Rows about the traffic, storage and load of nodes.
 
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// The requests of one kind that a node served or made during a period: at most a minute, unless it is idle.
@@ -23,7 +23,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// The other side of a transfer.
     Peer {
         /// A build tool.
@@ -57,7 +57,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// What a store holds.
     EntryKind {
         /// A blob of the CAS.
@@ -67,7 +67,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// A level of storage.
     Tier {
         /// The disk of a node.
@@ -77,7 +77,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// Why an entry was removed.
     EvictionReason {
         /// The store needed the space.

@@ -5,48 +5,48 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::any_row::{AnyRow, RowTable};
 use crate::column::Timestamp;
-use crate::fact::{Fact, Table};
 
 /// Rows are handed over at this size at the latest. The rest of the buffer is for times when the receiver is slow.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
 /// The sending end. Clones share one buffer. The default records nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Recorder(Option<Arc<Shared>>);
+pub struct Recorder(Option<Arc<RecorderState>>);
 
 /// The receiving end of a [`Recorder`].
 #[derive(Debug)]
-pub struct Receiver(Arc<Shared>);
+pub struct RowReceiver(Arc<RecorderState>);
 
 #[derive(Debug)]
-struct Shared {
+struct RecorderState {
     node: String,
     max_bytes: usize,
     /// A batch of this size is handed over at once.
     batch_bytes: usize,
-    buffer: Mutex<Buffer>,
+    buffer: Mutex<RowBuffer>,
     grown: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Buffer {
-    rows: Vec<Fact>,
+struct RowBuffer {
+    rows: Vec<AnyRow>,
     bytes: usize,
-    dropped: [u64; Table::ALL.len()],
+    dropped: [u64; RowTable::ALL.len()],
 }
 
 impl Recorder {
     /// A recorder for the node with this name, which buffers at most `max_bytes` of rows.
-    pub fn new(node: impl Into<String>, max_bytes: usize) -> (Self, Receiver) {
-        let shared = Arc::new(Shared {
+    pub fn new(node: impl Into<String>, max_bytes: usize) -> (Self, RowReceiver) {
+        let shared = Arc::new(RecorderState {
             node: node.into(),
             max_bytes,
             batch_bytes: max_bytes.div_ceil(4).min(MAX_BATCH_BYTES),
             buffer: Mutex::default(),
             grown: Notify::new(),
         });
-        (Self(Some(Arc::clone(&shared))), Receiver(shared))
+        (Self(Some(Arc::clone(&shared))), RowReceiver(shared))
     }
 
     /// A recorder that discards all rows without counting them.
@@ -60,21 +60,21 @@ impl Recorder {
     }
 
     /// Adds a row, or counts it as dropped if the buffer is full. Fills in `ts` and `node` if they are empty.
-    pub fn record(&self, row: impl Into<Fact>) {
+    pub fn record(&self, row: impl Into<AnyRow>) {
         if let Some(shared) = &self.0 {
             shared.push(row.into());
         }
     }
 
     /// Counts rows that were lost before or after this buffer.
-    pub fn count_dropped(&self, table: Table, rows: u64) {
+    pub fn count_dropped(&self, table: RowTable, rows: u64) {
         if let Some(shared) = &self.0 {
             shared.lock().dropped[table as usize] += rows;
         }
     }
 
     /// The rows of one table that were dropped since the start.
-    pub fn dropped(&self, table: Table) -> u64 {
+    pub fn dropped(&self, table: RowTable) -> u64 {
         self.0.as_ref().map_or(0, |shared| shared.lock().dropped[table as usize])
     }
 
@@ -84,54 +84,54 @@ impl Recorder {
     }
 }
 
-impl Receiver {
+impl RowReceiver {
     /// Waits for a row, then for `linger` or until a batch is full, and takes all rows.
     /// Dropping the future loses none.
-    pub async fn next_batch(&self, linger: Duration) -> Vec<Fact> {
-        self.holds(1).await;
-        let _ = tokio::time::timeout(linger, self.holds(self.0.batch_bytes)).await;
+    pub async fn next_batch(&self, linger: Duration) -> Vec<AnyRow> {
+        self.wait_for_bytes(1).await;
+        let _ = tokio::time::timeout(linger, self.wait_for_bytes(self.0.batch_bytes)).await;
         self.take()
     }
 
     /// Takes all buffered rows, in the order in which they were recorded.
-    pub fn take(&self) -> Vec<Fact> {
+    pub fn take(&self) -> Vec<AnyRow> {
         let mut buffer = self.0.lock();
         buffer.bytes = 0;
         std::mem::take(&mut buffer.rows)
     }
 
-    async fn holds(&self, bytes: usize) {
+    async fn wait_for_bytes(&self, bytes: usize) {
         while self.0.lock().bytes < bytes {
             self.0.grown.notified().await;
         }
     }
 }
 
-impl Shared {
-    fn push(&self, mut fact: Fact) {
-        let (ts, node) = fact.ts_and_node();
+impl RecorderState {
+    fn push(&self, mut row: AnyRow) {
+        let (ts, node) = row.ts_and_node();
         if *ts == Timestamp::default() {
             *ts = Timestamp::now();
         }
         if node.is_empty() {
             node.clone_from(&self.node);
         }
-        let bytes = fact.memory_bytes();
+        let bytes = row.memory_bytes();
         let mut buffer = self.lock();
         let before = buffer.bytes;
         if before + bytes > self.max_bytes {
-            buffer.dropped[fact.table() as usize] += 1;
+            buffer.dropped[row.table() as usize] += 1;
             return;
         }
         buffer.bytes += bytes;
-        buffer.rows.push(fact);
+        buffer.rows.push(row);
         drop(buffer);
         if before == 0 || (before < self.batch_bytes && before + bytes >= self.batch_bytes) {
             self.grown.notify_one();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Buffer> {
+    fn lock(&self) -> MutexGuard<'_, RowBuffer> {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

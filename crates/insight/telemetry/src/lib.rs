@@ -3,10 +3,10 @@
 //! All three are made from the action's [`ActionRow`], so they agree with each other and with the pages. The node
 //! that accepted the request reports it. A report never waits for the network.
 
-mod answer;
 mod client;
 mod metrics;
 mod otlp;
+mod response;
 mod spans;
 
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Telemetry {
 }
 
 /// How a request ended, as one word for labels and log lines.
-fn outcome(row: &ActionRow) -> &'static str {
+fn outcome_label(row: &ActionRow) -> &'static str {
     match (row.outcome, row.status, row.exit_code) {
         (Outcome::Miss, ..) => "miss",
         (Outcome::Hit, ..) => "hit",
@@ -61,7 +61,7 @@ fn log(row: &ActionRow, client: &Client) {
             invocation = row.invocation,
             target = row.target,
             action = row.action,
-            outcome = outcome(row),
+            outcome = outcome_label(row),
             "Action looked up"
         );
         return;
@@ -75,7 +75,7 @@ fn log(row: &ActionRow, client: &Client) {
         target = name,
         mnemonic = row.mnemonic,
         action = row.action,
-        outcome = outcome(row),
+        outcome = outcome_label(row),
         exit_code = row.exit_code,
         worker = row.worker,
         queue_ms = ms(row.queue_us),

@@ -13,7 +13,7 @@ use bbb_metrics::{Counters, Histograms, Scrape, SeriesLimit, counters, histogram
 use bbb_rows::{ActionRow, Outcome};
 use bbb_sync::lock;
 
-use crate::{Client, outcome};
+use crate::{Client, outcome_label};
 
 const FAILED_PRECONDITION: u64 = 9;
 const MAX_POOLS: usize = 50;
@@ -113,7 +113,7 @@ impl ActionMetrics {
             return;
         }
         let [pool] = self.pools.admit([&row.pool]);
-        self.by_outcome.with_label_values(&[pool, outcome(row)]).inc();
+        self.by_outcome.with_label_values(&[pool, outcome_label(row)]).inc();
         let certificate = client.certificate_name.as_deref().unwrap_or_default();
         let client = self.clients.admit([&row.tool, &row.instance, certificate]);
         self.by_client.with_label_values(&client).inc();

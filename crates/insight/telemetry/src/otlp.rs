@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     Client,
-    answer::{Answer, PartialSuccess},
+    response::{ExportResponse, PartialSuccess},
     spans,
 };
 
@@ -91,7 +91,7 @@ impl TraceExporter {
 
     pub(crate) fn add(&self, row: &ActionRow, client: &Client) {
         match self.queue.try_reserve() {
-            Ok(place) => place.send((row.clone(), client.clone())),
+            Ok(permit) => permit.send((row.clone(), client.clone())),
             Err(_) => _ = self.dropped.fetch_add(1, Relaxed),
         }
     }
@@ -137,13 +137,17 @@ impl BatchSender {
         let mut retries = 0;
         let error = loop {
             let request = self.http.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
-            match Answer::read(request.body(body.clone()).send().await).await {
-                Answer::Accepted(partial) => return self.count_rejected(&partial, batch.len()),
-                Answer::Retry { after, .. } if retries + 1 < MAX_ATTEMPTS => {
+            match ExportResponse::read(request.body(body.clone()).send().await).await {
+                ExportResponse::Accepted(partial) => {
+                    return self.count_rejected(&partial, batch.len());
+                }
+                ExportResponse::Retry { after, .. } if retries + 1 < MAX_ATTEMPTS => {
                     sleep(self.backoff.jittered(retries).max(after.min(MAX_RETRY_AFTER))).await;
                     retries += 1;
                 }
-                Answer::Retry { error, .. } | Answer::Refused { error } => break error,
+                ExportResponse::Retry { error, .. } | ExportResponse::Refused { error } => {
+                    break error;
+                }
             }
         };
         self.dropped.fetch_add(batch.len() as u64, Relaxed);
@@ -186,8 +190,8 @@ mod tests {
     const OK: &str = "200 OK\r\n\r\n{}";
 
     /// Answers requests in this order, and hangs up for an empty answer. Collects their bodies.
-    async fn collect(listener: TcpListener, answers: &[&str], bodies: &mut Vec<Vec<u8>>) {
-        for answer in answers.iter().chain([OK].iter().cycle()) {
+    async fn collect(listener: TcpListener, responses: &[&str], bodies: &mut Vec<Vec<u8>>) {
+        for response in responses.iter().chain([OK].iter().cycle()) {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
             let mut body = Vec::new();
             while let Some(line) = lines.next_line().await.unwrap().filter(|it| !it.is_empty()) {
@@ -198,14 +202,14 @@ mod tests {
             let mut stream = lines.into_inner();
             stream.read_exact(&mut body).await.unwrap();
             bodies.push(body);
-            if !answer.is_empty() {
-                stream.write_all(format!("HTTP/1.0 {answer}").as_bytes()).await.unwrap();
+            if !response.is_empty() {
+                stream.write_all(format!("HTTP/1.0 {response}").as_bytes()).await.unwrap();
             }
         }
     }
 
     /// Sends three actions. Returns the number of requests and of dropped actions.
-    async fn export(answers: &[&str]) -> (usize, u64) {
+    async fn export(responses: &[&str]) -> (usize, u64) {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sender = BatchSender {
@@ -221,7 +225,7 @@ mod tests {
         let mut bodies = Vec::new();
         tokio::select! {
             () = sender.send(&batch) => {}
-            () = collect(listener, answers, &mut bodies) => {}
+            () = collect(listener, responses, &mut bodies) => {}
         }
         assert!(bodies.iter().all(|body| *body == bodies[0]));
         (bodies.len(), sender.dropped.load(Relaxed))
@@ -230,12 +234,12 @@ mod tests {
     #[tokio::test]
     async fn retries_only_what_otlp_calls_retryable_and_a_bounded_number_of_times() {
         let retryable = ["429 X\r\n\r\n", "502 X\r\n\r\n", "503 X\r\n\r\n", "504 X\r\n\r\n", ""];
-        for answer in retryable {
-            assert_eq!(export(&[answer]).await, (2, 0), "{answer}");
+        for response in retryable {
+            assert_eq!(export(&[response]).await, (2, 0), "{response}");
         }
         assert_eq!(export(&retryable).await, (5, 3));
-        for answer in ["400 X\r\n\r\n", "401 X\r\n\r\n", "500 X\r\n\r\n"] {
-            assert_eq!(export(&[answer]).await, (1, 3), "{answer}");
+        for response in ["400 X\r\n\r\n", "401 X\r\n\r\n", "500 X\r\n\r\n"] {
+            assert_eq!(export(&[response]).await, (1, 3), "{response}");
         }
     }
 
@@ -249,9 +253,9 @@ mod tests {
     #[tokio::test]
     async fn counts_rejected_spans_without_sending_them_again() {
         for (spans, actions) in [(0, 0), (1, 1), (7, 2), (1000, 3)] {
-            let answer =
+            let response =
                 format!("200 OK\r\n\r\n{{\"partialSuccess\":{{\"rejectedSpans\":{spans}}}}}");
-            assert_eq!(export(&[&answer]).await, (1, actions), "{spans}");
+            assert_eq!(export(&[&response]).await, (1, actions), "{spans}");
         }
     }
 }

@@ -8,7 +8,7 @@ use bbb_rows::{ActionRow, Outcome};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::{Client, outcome};
+use crate::{Client, outcome_label};
 
 const SPAN_KIND_INTERNAL: u8 = 1;
 const SPAN_KIND_SERVER: u8 = 2;
@@ -53,7 +53,7 @@ fn spans(row: &ActionRow, client: &Client) -> Vec<Value> {
     action["kind"] = SPAN_KIND_SERVER.into();
     action["attributes"] = action_attributes(row, client);
     if row.failed() {
-        action["status"] = json!({ "code": STATUS_CODE_ERROR, "message": outcome(row) });
+        action["status"] = json!({ "code": STATUS_CODE_ERROR, "message": outcome_label(row) });
     }
     let mut spans = vec![action];
     if row.outcome == Outcome::Executed {
@@ -88,7 +88,7 @@ fn action_attributes(row: &ActionRow, client: &Client) -> Value {
         ("bbb.tool", &row.tool),
         ("bbb.instance_name", &row.instance),
         ("bbb.pool", &row.pool),
-        ("bbb.outcome", outcome(row)),
+        ("bbb.outcome", outcome_label(row)),
         ("bbb.exit_code", exit_code.as_deref().unwrap_or_default()),
     ])
 }

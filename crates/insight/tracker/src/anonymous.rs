@@ -26,9 +26,9 @@ const MAX_CONNECTIONS: usize = 64;
 const PLEASE: &str = "please";
 
 /// The current invocations of each instance, address and tool, the newest last.
-pub(crate) struct AnonymousInvocations(Mutex<Cache<u64, Vec<Current>>>);
+pub(crate) struct AnonymousInvocations(Mutex<Cache<u64, Vec<AnonymousInvocation>>>);
 
-struct Current {
+struct AnonymousInvocation {
     id: u64,
     first: Instant,
     last: Instant,
@@ -72,14 +72,15 @@ impl AnonymousInvocations {
 
 /// Adds a request to one of the `current` invocations or to a new one, and returns its id.
 fn join(
-    current: &mut Vec<Current>,
+    current: &mut Vec<AnonymousInvocation>,
     connection: Option<&Connection>,
     build_id: Option<&str>,
     now: Instant,
 ) -> u64 {
     current.retain(|invocation| invocation.continues(now));
-    let uses = |it: &Current| connection.is_some_and(|own| it.connections.contains(own));
-    let is_named = |it: &Current| it.build_id.as_deref() == build_id;
+    let uses =
+        |it: &AnonymousInvocation| connection.is_some_and(|own| it.connections.contains(own));
+    let is_named = |it: &AnonymousInvocation| it.build_id.as_deref() == build_id;
     let found = match build_id {
         Some(_) => (current.iter().rposition(is_named))
             .or_else(|| current.iter().rposition(|it| it.build_id.is_none())),
@@ -87,7 +88,7 @@ fn join(
     };
     let position = found.unwrap_or_else(|| {
         current.drain(..current.len().saturating_sub(MAX_CONCURRENT - 1));
-        current.push(Current::new(now));
+        current.push(AnonymousInvocation::new(now));
         current.len() - 1
     });
     let is_new_connection = !uses(&current[position]);
@@ -102,7 +103,7 @@ fn join(
     invocation.id
 }
 
-impl Current {
+impl AnonymousInvocation {
     fn new(now: Instant) -> Self {
         let id = RandomState::new().hash_one(now);
         Self { id, first: now, last: now, build_id: None, connections: Vec::new() }

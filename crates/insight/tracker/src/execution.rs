@@ -20,12 +20,12 @@ use bbb_telemetry::Client;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::action_rows::ActionRows;
 use crate::comparison::PartHashes;
-use crate::history::Cause;
-use crate::queue_cause::{QueueObserver, Share};
+use crate::history::MissCause;
+use crate::queue_cause::{ActionCounts, QueueObserver};
 use crate::request::{ActionRequest, bounded};
 use crate::result;
-use crate::rows::ActionRows;
 use crate::shape::{hash, shape};
 
 /// The most executions that are followed without a client. Further ones are recorded as cancelled.
@@ -67,17 +67,17 @@ pub(crate) struct Executions {
     rows: Arc<ActionRows>,
     /// For the messages of failures, which quote the action.
     redaction: Arc<Redaction>,
-    unfinished: Mutex<Unfinished>,
+    unfinished: Mutex<UnfinishedExecutions>,
 }
 
 /// An operation and the hash of an invocation that asked for it.
 type RequestId = (OperationId, u64);
 
 #[derive(Default)]
-struct Unfinished {
-    all: Counts,
+struct UnfinishedExecutions {
+    all: ExecutionCounts,
     /// Has only invocations with unfinished executions.
-    by_invocation: HashMap<u64, Counts>,
+    by_invocation: HashMap<u64, ExecutionCounts>,
     /// The operations that a request at this node has created.
     created: HashSet<OperationId>,
     /// Executions without a client, and when each was last seen.
@@ -86,7 +86,7 @@ struct Unfinished {
 }
 
 #[derive(Default)]
-struct Counts {
+struct ExecutionCounts {
     started: u64,
     ended: u64,
 }
@@ -96,10 +96,10 @@ struct Execution {
     row: ActionRow,
     client: Client,
     parts: Option<PartHashes>,
-    cause: Cause,
+    cause: MissCause,
     queue: QueueObserver,
     /// The executions that had ended when this one started.
-    ended_before: Share,
+    ended_before: ActionCounts,
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
     runs_as_other: bool,
@@ -119,7 +119,7 @@ impl PendingExecution {
         } else {
             let own = unfinished.by_invocation.entry(id.1).or_default();
             own.started += 1;
-            execution.ended_before = Share { own: own.ended, all: unfinished.all.ended };
+            execution.ended_before = ActionCounts { own: own.ended, all: unfinished.all.ended };
             unfinished.all.started += 1;
             // The creator of an operation that has ended may have left `created` already.
             let joined_late =
@@ -192,7 +192,7 @@ impl Executions {
             parts,
             cause,
             queue: QueueObserver::default(),
-            ended_before: Share::default(),
+            ended_before: ActionCounts::default(),
             created_operation: false,
             runs_as_other: false,
             attempt_started: None,
@@ -312,9 +312,13 @@ impl Executions {
     }
 }
 
-impl Unfinished {
+impl UnfinishedExecutions {
     /// Ends an execution, and counts the others that overlapped with it.
-    fn remove(&mut self, (operation, invocation): RequestId, execution: &Execution) -> Share {
+    fn remove(
+        &mut self,
+        (operation, invocation): RequestId,
+        execution: &Execution,
+    ) -> ActionCounts {
         if execution.created_operation {
             self.created.remove(&operation);
         }
@@ -322,8 +326,10 @@ impl Unfinished {
         own.ended += 1;
         self.all.ended += 1;
         let before = execution.ended_before;
-        let overlapping =
-            Share { own: own.started - before.own - 1, all: self.all.started - before.all - 1 };
+        let overlapping = ActionCounts {
+            own: own.started - before.own - 1,
+            all: self.all.started - before.all - 1,
+        };
         if own.ended == own.started {
             self.by_invocation.remove(&invocation);
         }

@@ -19,11 +19,11 @@ const ENTRY_BYTES: usize = 200;
 /// The most paths that a conflict names.
 const MAX_CONFLICT_PATHS: usize = 20;
 
-pub(crate) struct History {
+pub(crate) struct ActionHistory {
     /// By action.
     results: Cache<u64, KnownResult, ResultWeight>,
     /// By shape, and by shape and first output, which includes the configuration.
-    latest: Cache<u64, Previous>,
+    latest: Cache<u64, PreviousAction>,
     /// By action and invocation: whether a result had been seen when the lookup failed.
     failed_lookups: Cache<u64, bool>,
     /// Actions whose result lacked an output at the last lookup.
@@ -32,19 +32,19 @@ pub(crate) struct History {
 
 /// The last action of a shape.
 #[derive(Clone, Copy, Debug)]
-struct Previous {
+struct PreviousAction {
     action: Digest,
     parts: Option<PartHashes>,
 }
 
 /// Why an action runs. The reason is `Unknown` if the action and `previous` must be read to find it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cause {
+pub(crate) struct MissCause {
     pub(crate) reason: MissReason,
     pub(crate) previous: Option<Digest>,
 }
 
-impl From<MissReason> for Cause {
+impl From<MissReason> for MissCause {
     fn from(reason: MissReason) -> Self {
         Self { reason, previous: None }
     }
@@ -73,7 +73,7 @@ impl Weighter<u64, KnownResult> for ResultWeight {
     }
 }
 
-impl History {
+impl ActionHistory {
     pub(crate) fn new(memory_bytes: usize) -> Self {
         let entries = memory_bytes / ENTRY_BYTES;
         Self {
@@ -104,7 +104,7 @@ impl History {
         row: &ActionRow,
         parts: Option<PartHashes>,
         looked_up: bool,
-    ) -> Cause {
+    ) -> MissCause {
         let id = hash(key);
         let lookup = self.failed_lookups.remove(&hash((id, &row.invocation)));
         let was_known = if looked_up { Some(true) } else { lookup.map(|(_, was_known)| was_known) };
@@ -132,7 +132,7 @@ impl History {
         shape: u64,
         output: &str,
         parts: Option<PartHashes>,
-    ) -> Option<Cause> {
+    ) -> Option<MissCause> {
         let (reason, previous) = match self.latest.get(&hash((shape, output))) {
             Some(previous) => {
                 let both = parts.zip(previous.parts);
@@ -143,7 +143,7 @@ impl History {
             }
             None => (MissReason::Config, self.latest.get(&shape)?),
         };
-        (previous.action != action).then_some(Cause { reason, previous: Some(previous.action) })
+        (previous.action != action).then_some(MissCause { reason, previous: Some(previous.action) })
     }
 
     /// Notes the result of a hit or a run. Returns a conflict if a run gave other outputs than the known result.
@@ -159,7 +159,7 @@ impl History {
             && self.latest.get(&exact).is_none_or(|latest| latest.action != key.action)
         {
             for shape in [row.shape, exact] {
-                self.latest.insert(shape, Previous { action: key.action, parts });
+                self.latest.insert(shape, PreviousAction { action: key.action, parts });
             }
         }
         let id = hash(key);

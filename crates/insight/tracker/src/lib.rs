@@ -3,6 +3,7 @@
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.
 
+mod action_rows;
 mod anonymous;
 mod comparison;
 mod execution;
@@ -11,14 +12,13 @@ mod live;
 mod queue_cause;
 mod request;
 mod result;
-mod rows;
 mod shape;
 mod tracker;
 mod transfers;
 
+pub use action_rows::PendingUpload;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use request::ActionRequest;
-pub use rows::PendingUpload;
 pub use tracker::Tracker;
 pub use transfers::{Meter, Transfer};

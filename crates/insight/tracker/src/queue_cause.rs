@@ -8,7 +8,7 @@ const NOTICEABLE_US: u64 = 100_000;
 
 /// A number of actions at this node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Share {
+pub(crate) struct ActionCounts {
     /// Those of one invocation.
     pub(crate) own: u64,
     /// Those of all invocations.
@@ -48,7 +48,12 @@ impl QueueObserver {
     }
 
     /// What accounts for most of `queue_us`. `overlapping` counts the other actions that were unfinished at the same time.
-    pub(crate) fn cause(&self, queue_us: u64, attempts: u64, overlapping: Share) -> QueueCause {
+    pub(crate) fn cause(
+        &self,
+        queue_us: u64,
+        attempts: u64,
+        overlapping: ActionCounts,
+    ) -> QueueCause {
         if attempts > 1 {
             QueueCause::Retry
         } else if self.was_drained {
@@ -84,7 +89,7 @@ mod tests {
             (queued(5, 4), 2, QueueCause::Retry),
         ] {
             let mut observer = QueueObserver::default();
-            let overlapping = Share { own: 8, all: 8 };
+            let overlapping = ActionCounts { own: 8, all: 8 };
             observer.observe(Timestamp(0), &first, 0);
             observer.observe(Timestamp(900_000), &queued(1, 4), 0);
             assert_eq!(observer.cause(1_000_000, attempts, overlapping), expected);
@@ -100,6 +105,6 @@ mod tests {
         for drains in [0, 1, 0] {
             observer.observe(Timestamp(0), &queued, drains);
         }
-        assert_eq!(observer.cause(1_000_000, 1, Share::default()), QueueCause::Drain);
+        assert_eq!(observer.cause(1_000_000, 1, ActionCounts::default()), QueueCause::Drain);
     }
 }

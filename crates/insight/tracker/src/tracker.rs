@@ -13,11 +13,11 @@ use bbb_scheduler::{ActionKey, Dispatch};
 use bbb_store::{ActionResult, Instances};
 use bbb_telemetry::{Client, Telemetry};
 
+use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
 use crate::request::ActionRequest;
-use crate::rows::{ActionRows, PendingUpload};
 use crate::transfers::{Meter, Transfer, Transfers};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -28,10 +28,10 @@ const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
 #[derive(Clone, Default)]
 pub struct Tracker {
     dispatch: Option<Arc<dyn Dispatch>>,
-    recording: Option<Arc<Recording>>,
+    recording: Option<Arc<TrackerState>>,
 }
 
-struct Recording {
+struct TrackerState {
     rows: Arc<ActionRows>,
     executions: Arc<Executions>,
     transfers: Transfers,
@@ -49,7 +49,7 @@ impl Tracker {
         memory_bytes: usize,
     ) -> Self {
         let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
-        let recording = Recording {
+        let recording = TrackerState {
             executions: Arc::new(Executions::new(Arc::clone(&rows), redaction)),
             rows,
             transfers: Transfers::default(),
@@ -161,7 +161,7 @@ impl Tracker {
     }
 }
 
-impl Recording {
+impl TrackerState {
     async fn run(
         self: Arc<Self>,
         instances: Arc<Instances>,

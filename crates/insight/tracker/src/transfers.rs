@@ -42,10 +42,10 @@ impl Meter<'_> {
         if open.len() >= MAX_INVOCATIONS && !open.contains_key(&hash(names)) {
             names = ("", "");
         }
-        let sums = open.entry(hash(names)).or_insert_with(|| Sums {
+        let sums = open.entry(hash(names)).or_insert_with(|| TransferSums {
             instance: names.0.to_owned(),
             invocation: names.1.to_owned(),
-            ..Sums::default()
+            ..TransferSums::default()
         });
         sums.is_active = true;
         for by_transfer in [&mut sums.by_transfer, totals] {
@@ -62,12 +62,12 @@ pub(crate) struct Transfers(Mutex<TransferState>);
 #[derive(Default)]
 struct TransferState {
     /// The sums that are not recorded yet, by the hash of instance and invocation.
-    open: HashMap<u64, Sums>,
+    open: HashMap<u64, TransferSums>,
     totals: [(u64, u64); OPS.len()],
 }
 
 #[derive(Default)]
-struct Sums {
+struct TransferSums {
     instance: String,
     invocation: String,
     by_transfer: [(u64, u64); OPS.len()],
@@ -83,7 +83,7 @@ impl Transfers {
 
     /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of them.
     pub(crate) fn tick(&self, recorder: &Recorder, is_last: bool) {
-        let is_due = |_: &u64, sums: &mut Sums| {
+        let is_due = |_: &u64, sums: &mut TransferSums| {
             sums.ticks += 1;
             !std::mem::take(&mut sums.is_active) || sums.ticks >= MAX_TICKS || is_last
         };

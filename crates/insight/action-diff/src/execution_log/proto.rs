@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use prost::{Message, Oneof};
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Entry {
+pub(super) struct ExecLogEntry {
     #[prost(uint32, tag = "1")]
     pub(super) id: u32,
-    #[prost(oneof = "Kind", tags = "3, 4, 5, 6, 7, 9, 10")]
-    pub(super) kind: Option<Kind>,
+    #[prost(oneof = "EntryKind", tags = "3, 4, 5, 6, 7, 9, 10")]
+    pub(super) kind: Option<EntryKind>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum Kind {
+pub(super) enum EntryKind {
     #[prost(message, tag = "3")]
     File(File),
     #[prost(message, tag = "4")]

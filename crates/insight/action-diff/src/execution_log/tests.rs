@@ -20,12 +20,13 @@ fn entries(action: &str, files: &BTreeMap<String, String>) -> Vec<u8> {
         let previous_set = kinds.len() as u32;
         let set =
             proto::InputSet { input_ids: vec![previous_set + 1], set_ids: vec![previous_set] };
-        kinds.extend([proto::Kind::File(file), proto::Kind::InputSet(set)]);
+        kinds.extend([proto::EntryKind::File(file), proto::EntryKind::InputSet(set)]);
     }
     let spawn =
         proto::Spawn { input_set_id: kinds.len() as u32, digest: Some(digest_message(action)) };
-    kinds.push(proto::Kind::Spawn(spawn));
-    let entry = |(id, kind)| proto::Entry { id, kind: Some(kind) }.encode_length_delimited_to_vec();
+    kinds.push(proto::EntryKind::Spawn(spawn));
+    let entry =
+        |(id, kind)| proto::ExecLogEntry { id, kind: Some(kind) }.encode_length_delimited_to_vec();
     (1..).zip(kinds).flat_map(entry).collect()
 }
 

@@ -26,7 +26,7 @@ impl Builds {
             }
             Ok(listings.last().map(|latest| first.after(&latest.stream)))
         };
-        self.store.if_prompt(choose).await.flatten().unwrap_or(first)
+        self.store.unless_slow(choose).await.flatten().unwrap_or(first)
     }
 
     /// The key of the run with this [`RunId`]. `None` if no stored run has its start time.

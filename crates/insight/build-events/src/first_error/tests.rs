@@ -97,7 +97,7 @@ fn search_for_wrong_lines() {
 
 proptest! {
     #[test]
-    fn any_mix_of_lines_gives_a_place_within_it(
+    fn any_mix_of_lines_gives_line_numbers_within_it(
         lines in prop::collection::vec(prop::sample::select(SAMPLES.lines().collect::<Vec<_>>()), 0..30),
         separator in "\n|\r\n|\n\n|é",
     ) {

@@ -11,13 +11,13 @@ const SIZES: [&str; 5] = ["", "small", "medium", "large", "enormous"];
 /// The filters of a command that runs tests. `--test_timeout_filters` is absent: events lack the timeout of a test
 /// that is not built.
 pub(super) struct TestSelection {
-    tags: Filter,
-    sizes: Filter,
-    languages: Filter,
+    tags: OptionFilter,
+    sizes: OptionFilter,
+    languages: OptionFilter,
 }
 
 /// A list such as `fast,unit,-manual`.
-struct Filter {
+struct OptionFilter {
     any_of: Vec<String>,
     none_of: Vec<String>,
 }
@@ -25,7 +25,7 @@ struct Filter {
 impl TestSelection {
     /// `None` if the command runs no tests.
     pub(super) fn of(build: &Build) -> Option<Self> {
-        let filter = |name| Filter::parse(build.option(name).unwrap_or_default());
+        let filter = |name| OptionFilter::parse(build.option(name).unwrap_or_default());
         matches!(&*build.command, "test" | "coverage").then(|| Self {
             tags: filter("test_tag_filters"),
             sizes: filter("test_size_filters"),
@@ -42,7 +42,7 @@ impl TestSelection {
     }
 }
 
-impl Filter {
+impl OptionFilter {
     fn parse(list: &str) -> Self {
         let words = || list.split(',').filter(|word| !word.is_empty());
         let wanted = words().filter(|word| !word.starts_with('-'));

@@ -46,7 +46,7 @@ pub enum StreamError {
 }
 
 /// One request, not yet redacted.
-pub(super) struct Received {
+pub(super) struct ReceivedEvent {
     pub stream: StreamId,
     pub project_id: String,
     pub sequence: u64,
@@ -54,7 +54,7 @@ pub(super) struct Received {
     pub request: Filtered,
 }
 
-impl Received {
+impl ReceivedEvent {
     fn parse(request: Filtered) -> Result<Self, StreamError> {
         let head = RequestHead::decode(&*request.bytes).unwrap_or_default();
         let ordered = head.ordered.unwrap_or_default();
@@ -77,7 +77,7 @@ impl Received {
     }
 }
 
-pub(super) struct Reader {
+pub(super) struct EventReader {
     pieces: BoxStream<'static, Result<Piece, StreamError>>,
     filter: Filter<'static>,
     memory: Budget,
@@ -88,7 +88,7 @@ pub(super) struct Reader {
     waiting_since: Option<Instant>,
 }
 
-impl Reader {
+impl EventReader {
     pub(super) fn new(
         pieces: BoxStream<'static, Result<Piece, StreamError>>,
         memory: Budget,
@@ -98,7 +98,7 @@ impl Reader {
     }
 
     /// The next event, or `None` at the end. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Option<Received>, StreamError> {
+    pub(super) async fn next(&mut self) -> Result<Option<ReceivedEvent>, StreamError> {
         loop {
             // One buffer from the network can hold thousands of events.
             tokio::task::consume_budget().await;
@@ -118,7 +118,7 @@ impl Reader {
             self.filter.push(&piece.bytes);
             if piece.ends_message {
                 let request = mem::replace(&mut self.filter, Filter::new(&REQUEST)).finish();
-                let event = Received::parse(request)?;
+                let event = ReceivedEvent::parse(request)?;
                 self.returned_bytes += event.memory_bytes();
                 return Ok(Some(event));
             }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::{
-    reader::{Received, StreamError},
+    reader::{ReceivedEvent, StreamError},
     stats::IngestStats,
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     chunk,
     error::Error,
     filter::Filtered,
-    keys::{BuildKey, OPEN, StreamTag},
+    keys::{BuildKey, OPEN_MARKERS, StreamTag},
     proto::{Chunk, Response, StreamId},
     redact::{Redaction, Redactor},
     upkeep::Upkeep,
@@ -59,37 +59,37 @@ impl Acks {
 }
 
 /// What the writers of a node share.
-pub(super) struct Destination {
+pub(super) struct WriterContext {
     upkeep: Upkeep,
     redaction: Arc<Redaction>,
     warnings: Throttle,
     pub stats: Mutex<IngestStats>,
 }
 
-impl Destination {
+impl WriterContext {
     pub(super) fn new(upkeep: Upkeep, redaction: Arc<Redaction>) -> Self {
         Self { upkeep, redaction, warnings: Throttle::default(), stats: Mutex::default() }
     }
 }
 
-pub(super) struct Writer<'a> {
-    destination: &'a Destination,
+pub(super) struct ChunkWriter<'a> {
+    context: &'a WriterContext,
     key: BuildKey,
     stream: StreamId,
     project_id: String,
     redactor: Redactor,
     opened: Instant,
     flushed: Option<Instant>,
-    batch: Option<Batch>,
+    batch: Option<EventBatch>,
     /// An event that does not continue the batch, and starts the next one.
-    out_of_order: Option<Received>,
+    out_of_order: Option<ReceivedEvent>,
     /// Known once the first events have arrived.
     tag: Option<StreamTag>,
     has_marker: bool,
     finished: bool,
 }
 
-struct Batch {
+struct EventBatch {
     sequences: Range<u64>,
     requests: Vec<Filtered>,
     bytes: usize,
@@ -97,8 +97,11 @@ struct Batch {
     ends_stream: bool,
 }
 
-impl<'a> Writer<'a> {
-    pub(super) fn new(destination: &'a Destination, first: Received) -> Result<Self, StreamError> {
+impl<'a> ChunkWriter<'a> {
+    pub(super) fn new(
+        context: &'a WriterContext,
+        first: ReceivedEvent,
+    ) -> Result<Self, StreamError> {
         let stream = first.stream.clone();
         if stream.invocation_id.trim().is_empty() {
             return Err(StreamError::Invalid("stream_id.invocation_id is empty"));
@@ -110,11 +113,11 @@ impl<'a> Writer<'a> {
             ));
         }
         let mut writer = Self {
-            destination,
+            context,
             key: BuildKey::new(&stream.invocation_id),
             stream,
             project_id: first.project_id.clone(),
-            redactor: Redactor::new(&destination.redaction),
+            redactor: Redactor::new(&context.redaction),
             opened: Instant::now(),
             flushed: None,
             batch: None,
@@ -128,8 +131,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds an event. Not to be called while [`Self::must_flush`] holds.
-    pub(super) fn push(&mut self, event: Received) {
-        let batch = self.batch.get_or_insert_with(|| Batch {
+    pub(super) fn push(&mut self, event: ReceivedEvent) {
+        let batch = self.batch.get_or_insert_with(|| EventBatch {
             sequences: event.sequence..event.sequence,
             requests: Vec::new(),
             bytes: 0,
@@ -141,7 +144,7 @@ impl<'a> Writer<'a> {
             return;
         }
         if event.request.malformed || event.request.shortened {
-            let mut stats = lock(&self.destination.stats);
+            let mut stats = lock(&self.context.stats);
             stats.malformed_events += u64::from(event.request.malformed);
             stats.shortened_events += u64::from(event.request.shortened);
         }
@@ -156,7 +159,7 @@ impl<'a> Writer<'a> {
     }
 
     pub(super) fn must_flush(&self) -> bool {
-        let is_full = |batch: &Batch| batch.bytes >= CHUNK_BYTES || batch.ends_stream;
+        let is_full = |batch: &EventBatch| batch.bytes >= CHUNK_BYTES || batch.ends_stream;
         self.out_of_order.is_some() || self.batch.as_ref().is_some_and(is_full)
     }
 
@@ -165,7 +168,7 @@ impl<'a> Writer<'a> {
         match (&self.batch, self.flushed) {
             (_, None) => self.opened + FIRST_LINGER,
             (None, Some(flushed)) => flushed + HEARTBEAT,
-            (Some(Batch { started, .. }), Some(_)) => {
+            (Some(EventBatch { started, .. }), Some(_)) => {
                 *started + ((*started - self.opened) / 10).clamp(LINGER.start, LINGER.end)
             }
         }
@@ -173,9 +176,9 @@ impl<'a> Writer<'a> {
 
     /// Stores the collected events, or else a heartbeat if one is due.
     pub(super) async fn flush(&mut self) -> Option<Acks> {
-        let Destination { upkeep, warnings, stats, .. } = self.destination;
+        let WriterContext { upkeep, warnings, stats, .. } = self.context;
         let store = &upkeep.builds().store;
-        let Some(Batch { sequences, requests, started, ends_stream, .. }) = self.batch.take()
+        let Some(EventBatch { sequences, requests, started, ends_stream, .. }) = self.batch.take()
         else {
             if self.due() <= Instant::now() {
                 // At worst the build shows as abandoned until its next event.
@@ -197,7 +200,7 @@ impl<'a> Writer<'a> {
             self.finished = true;
             upkeep.settle_after(&self.key, Duration::ZERO);
         } else if sequences.start == 1 {
-            upkeep.announce(&self.key);
+            upkeep.record_start(&self.key);
         }
         self.flushed = Some(Instant::now());
         if let Some(event) = self.out_of_order.take() {
@@ -209,7 +212,7 @@ impl<'a> Writer<'a> {
     /// Ends the stream. An unfinished build is abandoned unless the client resumes it.
     pub(super) fn close(self) {
         if !self.finished {
-            self.destination.upkeep.settle_after(&self.key, ABANDONED_AFTER + LINGER.end);
+            self.context.upkeep.settle_after(&self.key, ABANDONED_AFTER + LINGER.end);
         }
     }
 
@@ -231,7 +234,7 @@ impl<'a> Writer<'a> {
         let tag = self.open(&chunk).await.map_err(io::Error::other)?;
         drop(chunk);
         let path = self.key.chunk(&tag, sequences.start, sequences.end - 1);
-        let store = &self.destination.upkeep.builds().store;
+        let store = &self.context.upkeep.builds().store;
         store.put_or_spool(&path, bytes?.into()).await.map_err(io::Error::other)
     }
 
@@ -240,9 +243,9 @@ impl<'a> Writer<'a> {
         if let (Some(tag), true) = (&self.tag, self.has_marker) {
             return Ok(tag.clone());
         }
-        let builds = self.destination.upkeep.builds();
+        let builds = self.context.upkeep.builds();
         // Upkeep finds builds by their markers, so no chunk may precede the marker.
-        let marker = self.key.marker(OPEN);
+        let marker = self.key.marker(OPEN_MARKERS);
         let (marked, tag) = tokio::join!(
             builds.store.put_or_spool(&marker, Bytes::new()),
             builds.stream_of(&self.key, head),

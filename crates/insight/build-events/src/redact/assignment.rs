@@ -54,7 +54,7 @@ fn upper_snake_case(name: &str) -> String {
 
 /// What an assignment sets, judged by the text before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Context {
+pub(super) enum AssignmentContext {
     /// After an option such as `--remote_header`.
     Header,
     /// After an option such as `--test_env`, or in the `exec env -` block of a printed command.
@@ -63,7 +63,7 @@ pub(super) enum Context {
 }
 
 pub(super) struct Assignment<'a> {
-    pub context: Context,
+    pub context: AssignmentContext,
     pub name: &'a str,
     /// All text after the `=`.
     pub rest: &'a str,
@@ -86,12 +86,12 @@ impl<'a> Assignment<'a> {
         let (option, value) = option.split_once(['=', ' '])?;
         let (name, rest) = value.split_once('=')?;
         Some(Self { context: option_context(option), name, rest, quote: None })
-            .filter(|found| found.context != Context::Other)
+            .filter(|found| found.context != AssignmentContext::Other)
     }
 
     /// A variable whose name and value are known apart.
     pub(super) fn of_variable(name: &'a str, value: &'a str) -> Self {
-        Self { context: Context::Other, name, rest: value, quote: None }
+        Self { context: AssignmentContext::Other, name, rest: value, quote: None }
     }
 
     /// Whether this is a comparison or sets a boolean.
@@ -104,7 +104,7 @@ impl<'a> Assignment<'a> {
     /// The length of the value within running text.
     pub(super) fn value_bytes(&self) -> usize {
         // Bazel prints rc options unquoted, so their values reach to the next option.
-        let has_spaces = self.context != Context::Other;
+        let has_spaces = self.context != AssignmentContext::Other;
         let mut open_quote = None;
         let mut escaped = false;
         for (position, next) in self.rest.char_indices() {
@@ -112,7 +112,7 @@ impl<'a> Assignment<'a> {
             match next {
                 _ if escaped => {}
                 _ if open_quote == Some(next) => open_quote = None,
-                '\r' | '\n' if self.context == Context::Other => return position,
+                '\r' | '\n' if self.context == AssignmentContext::Other => return position,
                 _ if open_quote.is_some() => {}
                 _ if self.quote == Some(next) => return position,
                 '\'' | '"' if self.rest.starts_with(next) => open_quote = Some(next),
@@ -127,24 +127,24 @@ impl<'a> Assignment<'a> {
     }
 }
 
-fn context(before: &str, name: &str) -> Context {
+fn context(before: &str, name: &str) -> AssignmentContext {
     if name.starts_with('-') {
-        return Context::Other;
+        return AssignmentContext::Other;
     }
     let option = before.trim_end_matches(QUOTES).strip_suffix(['=', ' ']).unwrap_or("");
     let (_, option) = split_last_name(option);
     let previous_line = before.trim_end_matches(' ').strip_suffix('\n');
     let is_continuation = previous_line.is_some_and(|line| line.trim_end().ends_with('\\'));
-    if is_continuation { Context::Environment } else { option_context(option) }
+    if is_continuation { AssignmentContext::Environment } else { option_context(option) }
 }
 
-fn option_context(option: &str) -> Context {
+fn option_context(option: &str) -> AssignmentContext {
     if option.starts_with("--") && option.ends_with("_header") {
-        Context::Header
+        AssignmentContext::Header
     } else if option.starts_with("--") && option.ends_with("_env") {
-        Context::Environment
+        AssignmentContext::Environment
     } else {
-        Context::Other
+        AssignmentContext::Other
     }
 }
 

@@ -21,12 +21,12 @@ use super::{
 use crate::{Outcome, script};
 
 /// Longer than builds are kept.
-const ERROR: Duration = Duration::from_secs(48 * 3600);
+const CLOCK_SKEW: Duration = Duration::from_secs(48 * 3600);
 
 #[tokio::test(start_paused = true)]
 async fn silence_and_expiry_are_measured_by_the_stores_own_clock() {
-    let behind: fn(SystemTime) -> SystemTime = |time| time - ERROR;
-    for clock in [behind, |time| time + ERROR] {
+    let behind: fn(SystemTime) -> SystemTime = |time| time - CLOCK_SKEW;
+    for clock in [behind, |time| time + CLOCK_SKEW] {
         let (_folder, files) = folder();
         let node = Node::start(&Arc::new(Skewed { files: Arc::clone(&files), clock }), None);
         let requests = encoded(script::build(1));

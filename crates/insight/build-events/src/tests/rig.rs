@@ -8,7 +8,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_rows::Fact;
+use bbb_rows::AnyRow;
 use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
@@ -17,7 +17,7 @@ use object_store::ObjectStore;
 use prost::Message as _;
 
 use crate::{
-    Acks, Build, Builds, Host, Ingest, Piece, Retention, Spool, StreamError, Upkeep,
+    Acks, Build, Builds, Ingest, Piece, Retention, Spool, StreamError, Upkeep, UpkeepHost,
     proto::{Event, Response},
     script,
 };
@@ -28,23 +28,23 @@ pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) struct Node {
     pub builds: Builds,
     pub ingest: Ingest,
-    pub host: Arc<Observed>,
+    pub host: Arc<RecordingHost>,
     pub tasks: TaskGroup,
 }
 
 #[derive(Default)]
-pub(super) struct Observed {
-    pub rows: Mutex<Vec<Fact>>,
+pub(super) struct RecordingHost {
+    pub rows: Mutex<Vec<AnyRow>>,
     pub renewed: Mutex<Vec<Digest>>,
 }
 
 #[async_trait::async_trait]
-impl Host for Observed {
+impl UpkeepHost for RecordingHost {
     fn sweeps(&self) -> bool {
         true
     }
 
-    async fn record(&self, rows: Vec<Fact>) {
+    async fn record(&self, rows: Vec<AnyRow>) {
         self.rows.lock().unwrap().extend(rows);
     }
 
@@ -58,7 +58,7 @@ impl Node {
     pub(super) fn start(store: &Arc<impl ObjectStore>, spool: Option<Spool>) -> Self {
         let tasks = TaskGroup::new("test");
         let builds = Builds::with_spool(Arc::clone(store) as _, spool, 0);
-        let host = Arc::<Observed>::default();
+        let host = Arc::<RecordingHost>::default();
         let retention = Retention { keep: 24 * HOUR, renew_every: Some(HOUR) };
         let upkeep = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
         let ingest = Ingest::new(upkeep, Arc::default(), 0, &tasks);

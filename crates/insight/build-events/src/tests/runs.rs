@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbb_rows::{BuildStatus, Fact, RunId};
+use bbb_rows::{AnyRow, BuildStatus, RunId};
 use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
 use prost::Message as _;
@@ -71,8 +71,8 @@ async fn a_killed_run_gets_its_rows_once_although_another_has_taken_its_id() {
     }
     let rows = node.host.rows.lock().unwrap().clone();
     let rows = rows.iter().filter_map(|row| match row {
-        Fact::Invocation(row) => Some((row.started.0 / 1000, Some(row.status))),
-        Fact::Test(row) => Some((row.build_started.0 / 1000, None)),
+        AnyRow::Invocation(row) => Some((row.started.0 / 1000, Some(row.status))),
+        AnyRow::Test(row) => Some((row.build_started.0 / 1000, None)),
         _ => None,
     });
     let [passed, disconnected] = [BuildStatus::Passed, BuildStatus::Disconnected].map(Some);

@@ -174,8 +174,8 @@ async fn stalled_clients_do_not_hold_up_busy_streams() {
         assert_eq!(acks, [1, 2, 3]);
     }
     assert!(started.elapsed() < Duration::from_secs(5));
-    for mut answer in stalled {
-        assert_eq!(answer.next().await.unwrap().unwrap_err(), StreamError::Interrupted);
+    for mut responses in stalled {
+        assert_eq!(responses.next().await.unwrap().unwrap_err(), StreamError::Interrupted);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The counts of tests, held against the summary that Bazel prints.
 //!
-//! The events for each [`Fate`] are those that Bazel 7, 8 and 9 send, with and without `--keep_going`.
+//! The events for each [`TargetResult`] are those that Bazel 7, 8 and 9 send, with and without `--keep_going`.
 
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ use crate::{
 
 /// What becomes of a top-level target.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
+enum TargetResult {
     Ran(TestStatus),
     FailedToBuild,
     Incompatible,
@@ -33,20 +33,20 @@ enum Fate {
     },
 }
 
-const FATES: [Fate; 13] = [
-    Fate::Ran(TestStatus::Passed),
-    Fate::Ran(TestStatus::Flaky),
-    Fate::Ran(TestStatus::Failed),
-    Fate::Ran(TestStatus::Timeout),
-    Fate::FailedToBuild,
-    Fate::Incompatible,
-    Fate::NeverBuilt,
-    Fate::BuiltButNeverRun,
-    Fate::Excluded { builds: true },
-    Fate::Excluded { builds: false },
-    Fate::ExcludedByTimeout,
-    Fate::Library { builds: true },
-    Fate::Library { builds: false },
+const TARGET_RESULTS: [TargetResult; 13] = [
+    TargetResult::Ran(TestStatus::Passed),
+    TargetResult::Ran(TestStatus::Flaky),
+    TargetResult::Ran(TestStatus::Failed),
+    TargetResult::Ran(TestStatus::Timeout),
+    TargetResult::FailedToBuild,
+    TargetResult::Incompatible,
+    TargetResult::NeverBuilt,
+    TargetResult::BuiltButNeverRun,
+    TargetResult::Excluded { builds: true },
+    TargetResult::Excluded { builds: false },
+    TargetResult::ExcludedByTimeout,
+    TargetResult::Library { builds: true },
+    TargetResult::Library { builds: false },
 ];
 
 fn opening(command: &str) -> [Event; 2] {
@@ -59,15 +59,19 @@ fn opening(command: &str) -> [Event; 2] {
     [event(None, Payload::Started(started)), event(None, Payload::CommandLine(line))]
 }
 
-fn announcement(label: &str, fate: Fate) -> Event {
-    let kind = if matches!(fate, Fate::Library { .. }) { "cc_library" } else { "cc_test" };
-    let tags = matches!(fate, Fate::Excluded { .. }).then(|| "slow".into()).into_iter().collect();
+fn announcement(label: &str, result: TargetResult) -> Event {
+    let kind =
+        if matches!(result, TargetResult::Library { .. }) { "cc_library" } else { "cc_test" };
+    let tags = matches!(result, TargetResult::Excluded { .. })
+        .then(|| "slow".into())
+        .into_iter()
+        .collect();
     let configured = proto::TargetConfigured { kind: format!("{kind} rule"), tags, test_size: 2 };
     let id = TargetId { label: label.into(), ..Default::default() };
     event(Some(Kind::TargetConfigured(id)), Payload::Configured(configured))
 }
 
-fn results(label: &str, fate: Fate) -> Vec<Event> {
+fn results(label: &str, result: TargetResult) -> Vec<Event> {
     let configuration = Some(Id { id: "k8".into() });
     let test = LabelId { label: label.into(), configuration: configuration.clone() };
     let test = Some(Kind::TestSummary(test));
@@ -80,38 +84,50 @@ fn results(label: &str, fate: Fate) -> Vec<Event> {
     let aborted = |id, reason: Reason| {
         event(id, Payload::Aborted(proto::Aborted { reason: reason.into(), ..Default::default() }))
     };
-    match fate {
-        Fate::Ran(status) => {
+    match result {
+        TargetResult::Ran(status) => {
             let summary = Payload::TestSummary(proto::TestSummary { status: status.into() });
             vec![completed(true, 300), event(test, summary)]
         }
-        Fate::FailedToBuild => vec![completed(false, 0)],
-        Fate::Incompatible => vec![aborted(target.clone(), Reason::Skipped)],
-        Fate::NeverBuilt => vec![aborted(target.clone(), Reason::Unknown)],
-        Fate::BuiltButNeverRun => vec![completed(true, 300), aborted(test, Reason::Unknown)],
-        Fate::Excluded { builds } | Fate::Library { builds } => vec![completed(builds, 0)],
-        Fate::ExcludedByTimeout => vec![completed(true, 0)],
+        TargetResult::FailedToBuild => vec![completed(false, 0)],
+        TargetResult::Incompatible => vec![aborted(target.clone(), Reason::Skipped)],
+        TargetResult::NeverBuilt => vec![aborted(target.clone(), Reason::Unknown)],
+        TargetResult::BuiltButNeverRun => {
+            vec![completed(true, 300), aborted(test, Reason::Unknown)]
+        }
+        TargetResult::Excluded { builds } | TargetResult::Library { builds } => {
+            vec![completed(builds, 0)]
+        }
+        TargetResult::ExcludedByTimeout => vec![completed(true, 0)],
     }
 }
 
-fn counted(command: &str, fates: &[Fate]) -> Counts {
-    let targets = || fates.iter().enumerate().map(|(n, fate)| (format!("//:{n}"), *fate));
+fn counted(command: &str, target_results: &[TargetResult]) -> Counts {
+    let targets =
+        || target_results.iter().enumerate().map(|(n, result)| (format!("//:{n}"), *result));
     let events = (opening(command).into_iter())
-        .chain(targets().map(|(label, fate)| announcement(&label, fate)))
-        .chain(targets().rev().flat_map(|(label, fate)| results(&label, fate)));
+        .chain(targets().map(|(label, result)| announcement(&label, result)))
+        .chain(targets().rev().flat_map(|(label, result)| results(&label, result)));
     script::fold(encoded(events).iter().map(Vec::as_slice), usize::MAX).test_counts()
 }
 
-fn printed(fates: &[Fate]) -> Counts {
-    let count = |kinds: &[Fate]| fates.iter().filter(|fate| kinds.contains(fate)).count() as u64;
-    let failed_to_build = count(&[Fate::FailedToBuild]);
+fn printed(target_results: &[TargetResult]) -> Counts {
+    let count = |kinds: &[TargetResult]| {
+        target_results.iter().filter(|result| kinds.contains(result)).count() as u64
+    };
+    let failed_to_build = count(&[TargetResult::FailedToBuild]);
     Counts {
-        total: count(&FATES[..8]),
-        passed: count(&[Fate::Ran(TestStatus::Passed)]),
-        flaky: count(&[Fate::Ran(TestStatus::Flaky)]),
-        failed: failed_to_build + count(&[TestStatus::Failed, TestStatus::Timeout].map(Fate::Ran)),
+        total: count(&TARGET_RESULTS[..8]),
+        passed: count(&[TargetResult::Ran(TestStatus::Passed)]),
+        flaky: count(&[TargetResult::Ran(TestStatus::Flaky)]),
+        failed: failed_to_build
+            + count(&[TestStatus::Failed, TestStatus::Timeout].map(TargetResult::Ran)),
         failed_to_build,
-        skipped: count(&[Fate::Incompatible, Fate::NeverBuilt, Fate::BuiltButNeverRun]),
+        skipped: count(&[
+            TargetResult::Incompatible,
+            TargetResult::NeverBuilt,
+            TargetResult::BuiltButNeverRun,
+        ]),
         pending: 0,
     }
 }
@@ -121,22 +137,28 @@ proptest! {
 
     #[test]
     fn counts_tests_as_bazels_summary_does(
-        fates in prop::collection::vec(prop::sample::select(&FATES[..]), 0..12),
+        target_results in prop::collection::vec(prop::sample::select(&TARGET_RESULTS[..]), 0..12),
     ) {
-        prop_assert_eq!(counted("test", &fates), printed(&fates));
+        prop_assert_eq!(counted("test", &target_results), printed(&target_results));
     }
 }
 
 #[test]
 fn a_command_that_only_builds_has_no_tests() {
-    assert_eq!(counted("build", &[Fate::FailedToBuild, Fate::NeverBuilt]), Counts::default());
+    assert_eq!(
+        counted("build", &[TargetResult::FailedToBuild, TargetResult::NeverBuilt]),
+        Counts::default()
+    );
 }
 
 #[test]
 fn decodes_labels_that_bazel_encodes_twice_and_leaves_its_output() {
     let events = (opening("test").into_iter())
-        .chain([announcement("//:cafÃ©", Fate::FailedToBuild), script::progress("Ã© in a test")])
-        .chain(results("//:cafÃ©", Fate::FailedToBuild));
+        .chain([
+            announcement("//:cafÃ©", TargetResult::FailedToBuild),
+            script::progress("Ã© in a test"),
+        ])
+        .chain(results("//:cafÃ©", TargetResult::FailedToBuild));
     let build = script::fold(encoded(events).iter().map(Vec::as_slice), usize::MAX);
     assert_eq!((&*build.tests[0].label, &*build.log.head), ("//:café", "Ã© in a test"));
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::{BuildStatus, Fact};
+use bbb_rows::{AnyRow, BuildStatus};
 use object_store::local::LocalFileSystem;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -33,7 +33,8 @@ pub(super) async fn set_age(store: &LocalFileSystem, age: Duration) {
 async fn rows(node: &Node) -> (Vec<BuildStatus>, usize) {
     sleep(HOUR / 6).await;
     let rows = std::mem::take(&mut *node.host.rows.lock().unwrap());
-    let status = |row: &Fact| if let Fact::Invocation(row) = row { Some(row.status) } else { None };
+    let status =
+        |row: &AnyRow| if let AnyRow::Invocation(row) = row { Some(row.status) } else { None };
     let statuses: Vec<_> = rows.iter().filter_map(status).collect();
     let others = rows.len() - statuses.len();
     (statuses, others)

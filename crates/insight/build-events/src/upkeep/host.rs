@@ -4,16 +4,16 @@ use std::io;
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
-use bbb_rows::Fact;
+use bbb_rows::AnyRow;
 
 /// The node that upkeep runs on.
 #[async_trait]
-pub trait Host: Send + Sync {
+pub trait UpkeepHost: Send + Sync {
     /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
     fn sweeps(&self) -> bool;
 
     /// Adds rows to the tables, and waits until they are durable.
-    async fn record(&self, rows: Vec<Fact>);
+    async fn record(&self, rows: Vec<AnyRow>);
 
     /// Marks blobs as used. Absent blobs are no failure.
     async fn renew(&self, instance: &InstanceName, digests: &[Digest]) -> io::Result<()>;

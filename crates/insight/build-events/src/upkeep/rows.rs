@@ -1,10 +1,10 @@
 //! The rows that history and trends get from a build.
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::{self as facts, BuildStatus, Fact, InvocationRow, TargetRow, TestRow, Timestamp};
+use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TargetRow, TestRow, Timestamp};
 
 use crate::{
-    builds::Snapshot,
+    builds::BuildSnapshot,
     model::{Build, File, Outcome, Target, TargetStatus, Test, TestAttempt, TestStatus},
 };
 
@@ -32,20 +32,20 @@ const INCIDENTAL_OPTIONS: [&str; 13] = [
 ];
 
 /// The row of a running build.
-pub(super) fn running(snapshot: &Snapshot) -> InvocationRow {
+pub(super) fn running(snapshot: &BuildSnapshot) -> InvocationRow {
     let row = invocation(&snapshot.build, time(snapshot.received_ms));
     InvocationRow { status: BuildStatus::Running, exit_code: None, ..row }
 }
 
 /// The row of an ended build.
-pub(super) fn ended(snapshot: &Snapshot) -> InvocationRow {
+pub(super) fn ended(snapshot: &BuildSnapshot) -> InvocationRow {
     // The latest row of an invocation counts, and its last event can be the same for several rows.
     let rank = if snapshot.build.omitted.missing_events > 0 { 1 } else { 2 };
     invocation(&snapshot.build, Timestamp(time(snapshot.received_ms).0.saturating_add(rank)))
 }
 
 /// The rows of targets and tests.
-pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = Fact> {
+pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = AnyRow> {
     let mut counted = 0;
     let inputs_hash = inputs_hash(build);
     let targets = targets(build).map(move |entry| target(build, entry, ts, &mut counted).into());
@@ -147,9 +147,9 @@ fn target(build: &Build, target: &Target, ts: Timestamp, counted: &mut usize) ->
         kind: target.kind.clone(),
         config: target.configuration.clone(),
         status: match target.status {
-            TargetStatus::Built => facts::TargetStatus::Built,
-            TargetStatus::Failed => facts::TargetStatus::Failed,
-            TargetStatus::Pending | TargetStatus::Skipped => facts::TargetStatus::Skipped,
+            TargetStatus::Built => bbb_rows::TargetStatus::Built,
+            TargetStatus::Failed => bbb_rows::TargetStatus::Failed,
+            TargetStatus::Pending | TargetStatus::Skipped => bbb_rows::TargetStatus::Skipped,
         },
         tags: joined(&target.tags, ","),
         ..TargetRow::default()
@@ -177,13 +177,13 @@ fn attempt(build: &Build, test: &Test, attempt: &TestAttempt) -> TestRow {
         shard: attempt.shard.into(),
         attempt: attempt.attempt.into(),
         status: match attempt.status {
-            TestStatus::Passed => facts::TestStatus::Passed,
-            TestStatus::Flaky => facts::TestStatus::Flaky,
-            TestStatus::Timeout => facts::TestStatus::Timeout,
-            TestStatus::Failed => facts::TestStatus::Failed,
-            TestStatus::Pending | TestStatus::Incomplete => facts::TestStatus::Incomplete,
-            TestStatus::RemoteFailure => facts::TestStatus::RemoteFailure,
-            TestStatus::FailedToBuild => facts::TestStatus::FailedToBuild,
+            TestStatus::Passed => bbb_rows::TestStatus::Passed,
+            TestStatus::Flaky => bbb_rows::TestStatus::Flaky,
+            TestStatus::Timeout => bbb_rows::TestStatus::Timeout,
+            TestStatus::Failed => bbb_rows::TestStatus::Failed,
+            TestStatus::Pending | TestStatus::Incomplete => bbb_rows::TestStatus::Incomplete,
+            TestStatus::RemoteFailure => bbb_rows::TestStatus::RemoteFailure,
+            TestStatus::FailedToBuild => bbb_rows::TestStatus::FailedToBuild,
         },
         started: time(attempt.start_ms),
         duration_us: micros(attempt.duration_ms),

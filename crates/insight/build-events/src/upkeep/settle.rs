@@ -12,14 +12,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Mutex;
 
 use super::{
-    host::Host,
+    host::UpkeepHost,
     rows,
-    summary::{Recorded, Summary},
+    summary::{RecordedRun, UpkeepSummary},
 };
 use crate::{
-    builds::{ABANDONED_AFTER, Builds, Snapshot},
+    builds::{ABANDONED_AFTER, BuildSnapshot, Builds},
     error::Error,
-    keys::{BuildKey, ChunkObject, KEPT, Listing, OPEN, RunKey, StreamTag},
+    keys::{BuildKey, ChunkObject, Listing, OPEN_MARKERS, RETAINED_MARKERS, RunKey, StreamTag},
 };
 
 /// How long a build waits for events from a spool, or from a client that may come back. Rows of
@@ -34,19 +34,19 @@ const ROW_BATCH: usize = 2000;
 
 pub(super) struct Settler {
     pub builds: Builds,
-    pub host: Arc<dyn Host>,
+    pub host: Arc<dyn UpkeepHost>,
     /// Keeps two tasks from settling one build. The key's hash picks the lock.
     locks: [Mutex<()>; 32],
     hasher: RandomState,
 }
 
 impl Settler {
-    pub(super) fn new(builds: Builds, host: Arc<dyn Host>) -> Self {
+    pub(super) fn new(builds: Builds, host: Arc<dyn UpkeepHost>) -> Self {
         Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
     }
 
     /// Records the row of a build that is running.
-    pub(super) async fn announce(&self, key: &BuildKey) -> Result<(), Error> {
+    pub(super) async fn record_start(&self, key: &BuildKey) -> Result<(), Error> {
         let snapshot = self.builds.load(&RunKey::latest(key.clone())).await?;
         if let Some(snapshot) = snapshot.filter(|found| !has_ended(found)) {
             self.host.record(vec![rows::running(&snapshot).into()]).await;
@@ -59,7 +59,7 @@ impl Settler {
         let _lock = self.locks[self.hasher.hash_one(key) as usize % self.locks.len()].lock().await;
         let store = &self.builds.store;
         let runs = tracked_runs(self.builds.list(key).await?);
-        let mut summary = Summary::read(store, key).await?.unwrap_or_default();
+        let mut summary = UpkeepSummary::read(store, key).await?.unwrap_or_default();
         for (position, stream) in runs.iter().enumerate() {
             let is_latest = position + 1 == runs.len();
             if !is_latest && summary.of_run(stream).closed {
@@ -68,17 +68,18 @@ impl Settler {
             // Pages share the model of the latest run.
             let run = RunKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
             let snapshot = self.builds.load(&run).await?;
-            let is_due = |found: &Snapshot| found.listing.stream == *stream && has_ended(found);
+            let is_due =
+                |found: &BuildSnapshot| found.listing.stream == *stream && has_ended(found);
             let Some(snapshot) = snapshot.filter(is_due) else { continue };
             self.record(key, &snapshot, &mut summary, &runs).await?;
             // A merged object is new, and would make an abandoned build look alive.
-            if is_whole(&snapshot) {
+            if has_all_events(&snapshot) {
                 self.merge(key, &snapshot.listing).await?;
             }
         }
         if !runs.is_empty() && runs.iter().all(|stream| summary.of_run(stream).closed) {
-            store.put(&key.marker(KEPT), Bytes::new()).await?;
-            store.delete(vec![key.marker(OPEN)]).await?;
+            store.put(&key.marker(RETAINED_MARKERS), Bytes::new()).await?;
+            store.delete(vec![key.marker(OPEN_MARKERS)]).await?;
         }
         Ok(())
     }
@@ -87,17 +88,17 @@ impl Settler {
     async fn record(
         &self,
         key: &BuildKey,
-        snapshot: &Snapshot,
-        summary: &mut Summary,
+        snapshot: &BuildSnapshot,
+        summary: &mut UpkeepSummary,
         runs: &[StreamTag],
     ) -> Result<(), Error> {
-        let Snapshot { build, listing, silence, .. } = snapshot;
+        let BuildSnapshot { build, listing, silence, .. } = snapshot;
         let before = summary.of_run(&listing.stream);
         let row = rows::ended(snapshot);
         let ts = row.ts;
-        let whole = is_whole(snapshot);
+        let whole = has_all_events(snapshot);
         let closed = before.closed || whole || *silence >= CLOSE_AFTER;
-        let after = Recorded { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
+        let after = RecordedRun { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
         // A client that missed the last acknowledgements sends those events again.
         if after == before || before.whole {
             return Ok(());
@@ -134,11 +135,11 @@ impl Settler {
     }
 }
 
-fn is_whole(snapshot: &Snapshot) -> bool {
+fn has_all_events(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete && snapshot.build.omitted.missing_events == 0
 }
 
-fn has_ended(snapshot: &Snapshot) -> bool {
+fn has_ended(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
 }
 

@@ -9,18 +9,18 @@ use crate::{
     error::Error,
     keys::{BuildKey, StreamTag},
     model::File,
-    store::Store,
+    store::EventStore,
 };
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Summary {
+pub(super) struct UpkeepSummary {
     /// The latest run. Earlier releases know no other.
     #[serde(flatten)]
-    latest: Recorded,
+    latest: RecordedRun,
     /// The other runs with this invocation id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    earlier: Vec<Recorded>,
+    earlier: Vec<RecordedRun>,
     /// The URIs of the blobs to renew.
     pub files: BTreeSet<String>,
 }
@@ -28,7 +28,7 @@ pub(super) struct Summary {
 /// Which rows of one run were recorded.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Recorded {
+pub(super) struct RecordedRun {
     pub stream: String,
     /// The time of the recorded row of the invocation.
     pub row_us: i64,
@@ -38,15 +38,15 @@ pub(super) struct Recorded {
     pub closed: bool,
 }
 
-impl Summary {
-    pub(super) fn of_run(&self, stream: &StreamTag) -> Recorded {
+impl UpkeepSummary {
+    pub(super) fn of_run(&self, stream: &StreamTag) -> RecordedRun {
         let stream = stream.to_string();
         let mut runs = self.earlier.iter().chain([&self.latest]);
         runs.find(|run| run.stream == stream).cloned().unwrap_or_default()
     }
 
     /// Replaces the entry of a run, and drops those of runs that are not among `runs`, which ascend.
-    pub(super) fn set(&mut self, new: Recorded, runs: &[StreamTag]) {
+    pub(super) fn set(&mut self, new: RecordedRun, runs: &[StreamTag]) {
         let entry = |stream: &StreamTag| {
             if stream.to_string() == new.stream { new.clone() } else { self.of_run(stream) }
         };
@@ -56,14 +56,14 @@ impl Summary {
         self.earlier = entries;
     }
 
-    pub(super) async fn read(store: &Store, key: &BuildKey) -> Result<Option<Self>, Error> {
+    pub(super) async fn read(store: &EventStore, key: &BuildKey) -> Result<Option<Self>, Error> {
         match store.get(&key.summary()).await {
             Err(error) if error.is_not_found() => Ok(None),
             bytes => Ok(serde_json::from_slice(&bytes?).ok()),
         }
     }
 
-    pub(super) async fn write(&self, store: &Store, key: &BuildKey) -> Result<(), Error> {
+    pub(super) async fn write(&self, store: &EventStore, key: &BuildKey) -> Result<(), Error> {
         // Strings and numbers always serialize.
         let json = serde_json::to_vec(self).unwrap_or_default();
         // A failed write may still have happened, and a retry would then skip the rows.

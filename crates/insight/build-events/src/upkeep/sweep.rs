@@ -9,12 +9,12 @@ use tokio::time::sleep;
 
 use super::{
     settle::{CLOSE_AFTER, Settler},
-    summary::Summary,
+    summary::UpkeepSummary,
 };
 use crate::{
     builds::ABANDONED_AFTER,
     error::Error,
-    keys::{BuildKey, KEPT, OPEN, written},
+    keys::{BuildKey, OPEN_MARKERS, RETAINED_MARKERS, written},
     store::CONCURRENT_REQUESTS,
 };
 
@@ -65,7 +65,7 @@ impl Sweep {
 
     /// Returns whether every build was visited. One that fails does not hold up the others.
     async fn visit_all(self, settler: &Settler) -> bool {
-        let folder = if matches!(self, Self::Settle) { OPEN } else { KEPT };
+        let folder = if matches!(self, Self::Settle) { OPEN_MARKERS } else { RETAINED_MARKERS };
         let markers = settler.builds.store.scan(folder);
         let visits = markers.map(|marker| async move { self.visit(settler, marker?).await });
         let mut visits = visits.buffer_unordered(CONCURRENT_REQUESTS);
@@ -97,7 +97,7 @@ impl Sweep {
             }
             Self::Expire { .. } => Ok(()),
             Self::Renew => {
-                let summary = Summary::read(&builds.store, &key).await?.unwrap_or_default();
+                let summary = UpkeepSummary::read(&builds.store, &key).await?.unwrap_or_default();
                 for (instance, digests) in summary.into_blobs() {
                     for digests in digests.chunks(RENEWAL_BATCH) {
                         settler.host.renew(&instance, digests).await.map_err(Error::Renewal)?;

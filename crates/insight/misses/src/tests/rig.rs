@@ -8,10 +8,10 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{ToProto as _, proto::reapi};
-use bbb_row_archive::{Journal, Store};
+use bbb_row_archive::{RowArchive, RowWriter};
 use bbb_row_index::{Index, IndexSettings};
 use bbb_rows::{
-    ActionRow, BuildStatus, Fact, InvocationRow, MissReason, Outcome, Recorder, Timestamp,
+    ActionRow, AnyRow, BuildStatus, InvocationRow, MissReason, Outcome, Recorder, Timestamp,
 };
 use bbb_store::{ActionResult, Instances, Source, Stores, TreeCache, Trees};
 use object_store::memory::InMemory;
@@ -22,10 +22,10 @@ use super::project::{Checkout, Spawn, Step, steps};
 use crate::request::hash;
 use crate::{Explainer, Sources, Wording};
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(120);
 
 pub(super) struct Cluster {
-    pub(super) journal: Journal,
+    pub(super) row_writer: RowWriter,
     objects: Arc<InMemory>,
     instances: Arc<Instances>,
     cached: HashSet<Digest>,
@@ -48,8 +48,8 @@ impl Cluster {
         });
         let objects = Arc::<InMemory>::default();
         Self {
-            journal: Journal::new(
-                Store::new(Arc::clone(&objects) as _),
+            row_writer: RowWriter::new(
+                RowArchive::new(Arc::clone(&objects) as _),
                 Recorder::off(),
                 usize::MAX,
             ),
@@ -67,7 +67,7 @@ impl Cluster {
         let folder = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
         let settings = IndexSettings { folder, max_bytes: u64::MAX };
         let index =
-            Index::start(Store::new(Arc::clone(&self.objects) as _), &settings, &self.tasks);
+            Index::start(RowArchive::new(Arc::clone(&self.objects) as _), &settings, &self.tasks);
         index.sync().await.unwrap();
         let sources = Sources {
             index,
@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     pub(super) async fn sentences(&self, id: &str) -> Vec<String> {
-        let misses = self.node().await.of_build(id, PATIENCE).await.unwrap();
+        let misses = self.node().await.of_build(id, MAX_WAIT).await.unwrap();
         misses.findings(Wording::Build).iter().map(ToString::to_string).collect()
     }
 
@@ -103,12 +103,12 @@ impl Cluster {
             let spawn = &spawns[&step.output];
             if checkout.up_to_date.get(&step.output) != Some(spawn) {
                 rows.extend(
-                    self.request(&invocation, &step, spawn).await.into_iter().map(Fact::from),
+                    self.request(&invocation, &step, spawn).await.into_iter().map(AnyRow::from),
                 );
             }
         }
         checkout.up_to_date = spawns;
-        rows.push(Fact::from(InvocationRow {
+        rows.push(AnyRow::from(InvocationRow {
             ts: self.tick(),
             started,
             invocation: invocation.clone(),
@@ -118,8 +118,8 @@ impl Cluster {
             status: BuildStatus::Passed,
             ..InvocationRow::default()
         }));
-        self.journal.append(rows).await;
-        self.journal.flush().await.unwrap();
+        self.row_writer.append(rows).await;
+        self.row_writer.flush().await.unwrap();
         invocation
     }
 

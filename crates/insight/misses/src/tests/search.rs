@@ -13,7 +13,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::project::{Checkout, Edit, SOURCES, Spawn, true_causes};
-use super::rig::{Cluster, PATIENCE};
+use super::rig::{Cluster, MAX_WAIT};
 
 const BUILDS_PER_HISTORY: usize = 30;
 
@@ -99,7 +99,7 @@ async fn names_the_true_root_causes_and_no_others() {
         let truths = history(&mut cluster, &mut random).await;
         let node = cluster.node().await;
         for truth in truths {
-            let misses = node.of_build(&truth.id, PATIENCE).await.unwrap();
+            let misses = node.of_build(&truth.id, MAX_WAIT).await.unwrap();
             misses.rows().iter().for_each(|row| score.add(row, &truth));
         }
     }

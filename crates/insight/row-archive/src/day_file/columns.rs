@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use bbb_rows::{Column, ColumnType, Fact, Table, Value};
+use bbb_rows::{AnyRow, Column, ColumnType, RowTable, Value};
 use bytes::Bytes;
 use parquet::{
     basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical, ZstdLevel},
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::{Error, Result},
-    keys::{Key, text_of},
+    keys::{LookupKey, text_of},
 };
 
 /// The most rows in a row group. A lookup reads whole groups.
@@ -38,7 +38,7 @@ const SEGMENT: Column = Column {
 /// Writes to a buffer, which the caller empties after each row group.
 pub(super) type ParquetWriter = SerializedFileWriter<Vec<u8>>;
 
-pub(super) fn parquet_writer(table: Table) -> Result<ParquetWriter> {
+pub(super) fn parquet_writer(table: RowTable) -> Result<ParquetWriter> {
     let mut properties = WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_offset_index_disabled(true)
@@ -55,8 +55,8 @@ pub(super) fn parquet_writer(table: Table) -> Result<ParquetWriter> {
 /// Writes one row group. `segments` has an entry for each row.
 pub(super) fn write_group(
     writer: &mut ParquetWriter,
-    table: Table,
-    rows: &[Fact],
+    table: RowTable,
+    rows: &[AnyRow],
     segments: &[Arc<str>],
 ) -> Result<()> {
     let mut group = writer.next_row_group()?;
@@ -107,7 +107,7 @@ fn write_column(
 /// Where a row group lies in its file. It is enough to decode the group without the footer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GroupLayout {
-    table: Table,
+    table: RowTable,
     rows: usize,
     /// The bytes of the file to pass to [`GroupLayout::decode`].
     pub range: Range<u64>,
@@ -116,7 +116,7 @@ pub struct GroupLayout {
 }
 
 impl GroupLayout {
-    pub(super) fn of(table: Table, group: &RowGroupMetaData) -> Result<Self> {
+    pub(super) fn of(table: RowTable, group: &RowGroupMetaData) -> Result<Self> {
         let ranges = || group.columns().iter().map(ColumnChunkMetaData::byte_range);
         let start = ranges().map(|(start, _)| start).min().unwrap_or(0);
         let end = ranges().map(|(start, length)| start + length).max().unwrap_or(0);
@@ -132,7 +132,7 @@ impl GroupLayout {
     }
 
     /// The rows of the group, or those that match `key`.
-    pub fn decode(&self, bytes: &Bytes, key: Option<&Key>) -> Result<Vec<Fact>> {
+    pub fn decode(&self, bytes: &Bytes, key: Option<&LookupKey>) -> Result<Vec<AnyRow>> {
         let mut selected: Vec<_> = (0..self.rows).collect();
         if let Some(key) = key {
             let Some(column) = key.column(self.table) else { return Ok(Vec::new()) };
@@ -222,7 +222,7 @@ fn read_column<T: DataType>(
     Ok(())
 }
 
-fn columns(table: Table) -> impl Iterator<Item = &'static Column> {
+fn columns(table: RowTable) -> impl Iterator<Item = &'static Column> {
     table.columns().iter().chain([&SEGMENT])
 }
 

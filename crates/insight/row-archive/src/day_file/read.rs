@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use bbb_rows::{Table, Timestamp};
+use bbb_rows::{RowTable, Timestamp};
 use bytes::Bytes;
 use object_store::{ObjectMeta, path::Path};
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::columns::GroupLayout;
 use crate::{
+    archive::{RowArchive, version_of},
     compression::decompress,
     day::Day,
     error::{Error, Result, blocking},
     keys::PartKeys,
     segment_set::SegmentSet,
-    store::{Store, version_of},
     tombstone::Tombstones,
 };
 
@@ -34,7 +34,7 @@ const TRAILER_BYTES: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DayFile {
     /// The table of its rows.
-    pub table: Table,
+    pub table: RowTable,
     /// The day of its rows.
     pub day: Day,
     /// Changes with the content.
@@ -74,27 +74,27 @@ pub struct Footer {
 pub struct Block {
     /// The keys of each group.
     pub groups: Vec<PartKeys>,
-    /// The encoded [`Summary`](crate::Summary) of their rows.
+    /// The encoded [`RowSummary`](crate::RowSummary) of their rows.
     pub summary: Vec<u8>,
 }
 
 impl DayFile {
     /// Lists the files of all tables that this release knows.
-    pub async fn list(store: &Store) -> Result<Vec<Self>> {
-        store.list(FOLDER, None, Self::parse).await
+    pub async fn list(archive: &RowArchive) -> Result<Vec<Self>> {
+        archive.list(FOLDER, None, Self::parse).await
     }
 
     /// Reads a part of the file. Fails if this version was replaced.
-    pub async fn fetch(&self, store: &Store, range: Range<u64>) -> Result<Bytes> {
+    pub async fn fetch(&self, archive: &RowArchive, range: Range<u64>) -> Result<Bytes> {
         if range.is_empty() || range.end > self.bytes {
             return Err(Error::Damaged(format!("{} is truncated", self.key())));
         }
-        store.get_range(&self.key(), &self.version, range).await
+        archive.get_range(&self.key(), &self.version, range).await
     }
 
     /// Reads the footer.
-    pub async fn footer(self, store: &Store) -> Result<Footer> {
-        let last = |bytes| self.fetch(store, self.bytes.saturating_sub(bytes)..self.bytes);
+    pub async fn footer(self, archive: &RowArchive) -> Result<Footer> {
+        let last = |bytes| self.fetch(archive, self.bytes.saturating_sub(bytes)..self.bytes);
         let mut tail = last(TAIL_BYTES).await?;
         let length = match tail.last_chunk::<TRAILER_BYTES>() {
             Some(&[a, b, c, d, b'P', b'A', b'R', b'1']) => {
@@ -109,22 +109,26 @@ impl DayFile {
         blocking(move || Footer::decode(self, &tail[end.saturating_sub(length)..end])).await
     }
 
-    pub(crate) async fn find(store: &Store, table: Table, day: Day) -> Result<Option<Self>> {
-        Ok(store.head(&Self::key_of(table, day)).await?.as_ref().and_then(Self::parse))
+    pub(crate) async fn find(
+        archive: &RowArchive,
+        table: RowTable,
+        day: Day,
+    ) -> Result<Option<Self>> {
+        Ok(archive.head(&Self::key_of(table, day)).await?.as_ref().and_then(Self::parse))
     }
 
     pub(crate) fn key(&self) -> Path {
         Self::key_of(self.table, self.day)
     }
 
-    pub(super) fn key_of(table: Table, day: Day) -> Path {
+    pub(super) fn key_of(table: RowTable, day: Day) -> Path {
         Path::from(format!("{FOLDER}/{}/dt={day}/day.parquet", table.name()))
     }
 
     fn parse(meta: &ObjectMeta) -> Option<Self> {
         let mut names = meta.location.as_ref().split('/').skip(1);
         let file = Self {
-            table: Table::parse(names.next()?)?,
+            table: RowTable::parse(names.next()?)?,
             day: Day::parse(names.next()?.strip_prefix("dt=")?)?,
             version: version_of(meta),
             bytes: meta.size,

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use bbb_rows::{Fact, Table};
+use bbb_rows::{AnyRow, RowTable};
 use bytes::Bytes;
 use parquet::{
     column::writer::ColumnCloseResult,
@@ -17,13 +17,13 @@ use super::{
     read::{Block, DayFile, Footer, MANIFEST_KEY, Manifest},
 };
 use crate::{
+    archive::{Replacement, RowArchive},
     compression::compress,
     day::Day,
     error::{Error, Result, blocking},
     keys::PartKeys,
     segment::schema_version,
     segment_set::SegmentSet,
-    store::{Replacement, Store},
     tombstone::Tombstones,
 };
 
@@ -34,12 +34,12 @@ const GROUP_BYTES: usize = 8 << 20;
 const BLOCK_BYTES: usize = 24 << 20;
 
 /// Totals of rows. Day files store them, so that an index is built without reading the rows.
-pub trait Summary: Default + Send + 'static {
+pub trait RowSummary: Default + Send + 'static {
     /// Grows whenever the encoding or its meaning changes.
     const VERSION: u32;
 
     /// Counts a row.
-    fn add(&mut self, row: &Fact);
+    fn add(&mut self, row: &AnyRow);
     /// About how much memory the summary takes.
     fn heap_bytes(&self) -> usize;
     /// The stored form.
@@ -55,11 +55,11 @@ pub(crate) struct DayWriter<S> {
     tombstones: Arc<Tombstones>,
 }
 
-impl<S: Summary> DayWriter<S> {
+impl<S: RowSummary> DayWriter<S> {
     /// Starts an empty file that will replace `old`.
     pub(crate) fn new(
-        store: &Store,
-        table: Table,
+        archive: &RowArchive,
+        table: RowTable,
         day: Day,
         old: Option<&DayFile>,
         tombstones: &Arc<Tombstones>,
@@ -82,20 +82,21 @@ impl<S: Summary> DayWriter<S> {
         };
         Ok(Self {
             encoder: Arc::new(Mutex::new(encoder)),
-            upload: store.replace(DayFile::key_of(table, day), old.map(|old| old.version.clone())),
+            upload: archive
+                .replace(DayFile::key_of(table, day), old.map(|old| old.version.clone())),
             tombstones: Arc::clone(tombstones),
         })
     }
 
     /// Adds the rows of the old version, before any others. Unless they must change, they are not decoded.
-    pub(crate) async fn carry_over(&mut self, store: &Store, old: &Footer) -> Result<()> {
+    pub(crate) async fn carry_over(&mut self, archive: &RowArchive, old: &Footer) -> Result<()> {
         if old.manifest.schema > schema_version() || old.manifest.summary_version > S::VERSION {
             return Err(Error::Newer(old.file.key().to_string()));
         }
         let blocks = old.blocks(S::VERSION, &self.tombstones);
         let blocks = blocks.filter(|_| old.manifest.schema == schema_version());
         for (index, layout) in old.groups.iter().cloned().enumerate() {
-            let bytes = old.file.fetch(store, layout.range.clone()).await?;
+            let bytes = old.file.fetch(archive, layout.range.clone()).await?;
             if old.manifest.checksums.get(index) != Some(&crc32fast::hash(&bytes)) {
                 return Err(Error::Damaged(format!("row group {index} of {}", old.file.key())));
             }
@@ -107,14 +108,14 @@ impl<S: Summary> DayWriter<S> {
             }
         }
         for range in blocks.unwrap_or_default() {
-            let bytes = old.file.fetch(store, range.clone()).await?;
+            let bytes = old.file.fetch(archive, range.clone()).await?;
             self.encode(move |encoder| encoder.reopen_block(&bytes)).await?;
         }
         Ok(())
     }
 
     /// Adds rows that came from the segment with this name.
-    pub(crate) async fn add(&mut self, segment: Arc<str>, rows: Vec<Fact>) -> Result<()> {
+    pub(crate) async fn add(&mut self, segment: Arc<str>, rows: Vec<AnyRow>) -> Result<()> {
         self.encode(move |encoder| {
             rows.into_iter().try_for_each(|row| encoder.add(Arc::clone(&segment), row))
         })
@@ -146,12 +147,12 @@ impl<S: Summary> DayWriter<S> {
 }
 
 struct Encoder<S> {
-    table: Table,
+    table: RowTable,
     parquet: ParquetWriter,
     manifest: Manifest,
     tombstones: Arc<Tombstones>,
     // The open row group.
-    rows: Vec<Fact>,
+    rows: Vec<AnyRow>,
     segments: Vec<Arc<str>>,
     row_bytes: usize,
     // The open block.
@@ -159,8 +160,8 @@ struct Encoder<S> {
     summary: S,
 }
 
-impl<S: Summary> Encoder<S> {
-    fn add(&mut self, segment: Arc<str>, mut row: Fact) -> Result<()> {
+impl<S: RowSummary> Encoder<S> {
+    fn add(&mut self, segment: Arc<str>, mut row: AnyRow) -> Result<()> {
         if self.tombstones.hides(&row) {
             return Ok(());
         }

@@ -4,13 +4,13 @@
 
 use std::collections::HashMap;
 
-use bbb_row_archive::{Key, invocation_of};
-use bbb_rows::{Fact, InvocationRow, MAX_RUNS, RunId, Timestamp, Value, spelling};
+use bbb_row_archive::{LookupKey, invocation_of};
+use bbb_rows::{AnyRow, InvocationRow, MAX_RUNS, RunId, Timestamp, Value, spelling};
 use rusqlite::Connection;
 
 use super::{
     Build,
-    known::{has_ended, latest_possible_start},
+    invocation_summary::{has_ended, latest_possible_start},
 };
 use crate::parts::Part;
 
@@ -53,36 +53,36 @@ impl Runs {
     }
 
     /// Names the run of each row, and keeps only the rows of the run that `key` may name.
-    pub(crate) fn assign(&self, rows: &mut Vec<Fact>, key: Option<&Key>) {
+    pub(crate) fn assign(&self, rows: &mut Vec<AnyRow>, key: Option<&LookupKey>) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
             if let Some(runs) = invocation_of(row).and_then(|id| self.0.get(id))
                 && let Some(column) = row.table().column("invocation")
             {
                 let id = match run_of(runs, row) {
                     Some(run) => run.id.clone(),
-                    None => without_page(row),
+                    None => untracked_run_id(row),
                 };
                 row.set(column, Value::Text(&id));
             }
         }
-        if let Some(Key::Invocation(id)) = key {
+        if let Some(LookupKey::Invocation(id)) = key {
             rows.retain(|row| invocation_of(row) == Some(id));
         }
     }
 }
 
 /// The key under which the rows that `key` asks for are stored.
-pub(crate) fn stored_key(key: &Key) -> Key {
+pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     match key {
-        Key::Invocation(id) => Key::Invocation(RunId::parse(id).invocation.to_owned()),
+        LookupKey::Invocation(id) => LookupKey::Invocation(RunId::parse(id).invocation.to_owned()),
         other => other.clone(),
     }
 }
 
 /// Gives the test rows of earlier releases the spellings of their builds.
-pub(crate) fn respell(rows: &mut [Fact]) {
+pub(crate) fn respell(rows: &mut [AnyRow]) {
     for row in rows {
-        let Fact::Test(row) = row else { return };
+        let AnyRow::Test(row) = row else { return };
         spelling::repair_encoding(&mut row.branch);
         row.branch = spelling::branch(&row.branch).to_owned();
         row.repo = spelling::repository(&row.repo).into_owned();
@@ -124,12 +124,12 @@ fn boundary(before: &InvocationRow, next: &InvocationRow) -> Timestamp {
 }
 
 /// `None` for a row from before the runs that are told apart.
-fn run_of<'a>(runs: &'a [Run], row: &Fact) -> Option<&'a Run> {
-    let time = if let Fact::Action(action) = row { action.started() } else { row.ts() };
+fn run_of<'a>(runs: &'a [Run], row: &AnyRow) -> Option<&'a Run> {
+    let time = if let AnyRow::Action(action) = row { action.started() } else { row.ts() };
     let has_begun = |run: &&Run| run.since < time;
     let certain = match row {
         // The build id also separates runs that overlap.
-        Fact::Action(action) => {
+        AnyRow::Action(action) => {
             let related = || runs.iter().filter(|run| run.build_id == action.build_id);
             related().rfind(has_begun).or(related().next().filter(|_| runs[0].since < time))
         }
@@ -138,6 +138,6 @@ fn run_of<'a>(runs: &'a [Run], row: &Fact) -> Option<&'a Run> {
     certain.or_else(|| runs.iter().rfind(has_begun))
 }
 
-fn without_page(row: &Fact) -> String {
+fn untracked_run_id(row: &AnyRow) -> String {
     RunId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }.to_string()
 }

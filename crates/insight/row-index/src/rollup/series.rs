@@ -96,7 +96,7 @@ impl<V: Merge + Serialize + DeserializeOwned> Series<V> {
         for (name, value) in &sums.values {
             shards.entry(self.shard_of(name)).or_default().push((name, value));
         }
-        let mut store = db.prepare_cached("REPLACE INTO rollups VALUES (?1, ?2, ?3, ?4)")?;
+        let mut replace = db.prepare_cached("REPLACE INTO rollups VALUES (?1, ?2, ?3, ?4)")?;
         for (shard, added) in shards {
             let mut merged = BTreeMap::new();
             self.read(db, day, shard, |name, value| drop(merged.insert(name.to_owned(), value)))?;
@@ -107,7 +107,7 @@ impl<V: Merge + Serialize + DeserializeOwned> Series<V> {
                 .iter()
                 .try_fold(Vec::new(), |bytes, entry| postcard::to_extend(&entry, bytes))
                 .map_err(|error| Error::ToSqlConversionFailure(error.into()))?;
-            store.execute((self.name, day, shard, entries))?;
+            replace.execute((self.name, day, shard, entries))?;
         }
         Ok(())
     }

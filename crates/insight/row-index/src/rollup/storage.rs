@@ -17,7 +17,7 @@ mergeable! {
         pub removed: Tally,
         /// The blobs that were never read, and their bytes.
         pub unread: Tally,
-        largest_unread: Largest,
+        largest_unread: LargestBlobs,
     }
 }
 
@@ -43,9 +43,9 @@ impl From<&EvictionRow> for Evictions {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Largest(BTreeSet<(u64, String)>);
+struct LargestBlobs(BTreeSet<(u64, String)>);
 
-impl Merge for Largest {
+impl Merge for LargestBlobs {
     fn merge(&mut self, other: &Self) {
         self.0.extend(other.0.iter().cloned());
         while self.0.len() > MAX_UNREAD_BLOBS {

@@ -117,7 +117,7 @@ pub fn flakes_of(
     while let Some(row) = rows.next()? {
         examined += 1;
         let day: i64 = row.get(3)?;
-        let key: Key = (row.get(4)?, row.get(5)?);
+        let key: InputsKey = (row.get(4)?, row.get(5)?);
         for offset in PASS_DAYS {
             if let Some(passed) = pass.query_row((day + offset, key.0, key.1), run_of).optional()? {
                 let number = |column: usize| row.get(column).map(i64::unsigned_abs);
@@ -155,15 +155,15 @@ pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Res
 }
 
 /// Fingerprints of target and inputs, and of configuration and shard.
-type Key = (i64, i64);
+type InputsKey = (i64, i64);
 /// The digest of an action covers configuration and shard.
 const NO_VARIANT: i64 = 0;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct TestRuns {
-    passes: BTreeMap<Key, Max<TestRun>>,
+    passes: BTreeMap<InputsKey, Max<TestRun>>,
     /// By key, invocation and target.
-    failures: BTreeMap<(Key, String, String), Failures>,
+    failures: BTreeMap<(InputsKey, String, String), Failures>,
 }
 
 /// The failed runs under one key in one invocation.
@@ -227,7 +227,14 @@ impl TestRuns {
         Ok(())
     }
 
-    fn add(&mut self, key: Key, target: &str, run: &Max<TestRun>, passed: bool, time_us: u64) {
+    fn add(
+        &mut self,
+        key: InputsKey,
+        target: &str,
+        run: &Max<TestRun>,
+        passed: bool,
+        time_us: u64,
+    ) {
         if passed {
             self.passes.entry(key).or_default().merge(run);
         } else {

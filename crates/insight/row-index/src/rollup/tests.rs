@@ -1,11 +1,11 @@
-use bbb_rows::{ActionRow, Fact, MissReason, Outcome, TestRow, TestStatus, Timestamp};
+use bbb_rows::{ActionRow, AnyRow, MissReason, Outcome, TestRow, TestStatus, Timestamp};
 use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
 use super::{Histogram, Rollup, SCHEMA, delete_day};
 
-fn fact() -> impl Strategy<Value = Fact> {
+fn row() -> impl Strategy<Value = AnyRow> {
     let time = prop_oneof![60 => 0..20_000_000_u64, 1 => Just(u64::MAX)];
     (0..3_i64, 0..2_u8, 0..2_u8, 0..7_usize, time).prop_map(|(ts, build, target, kind, time)| {
         let ts = Timestamp(100_000_000 + ts);
@@ -26,7 +26,7 @@ fn fact() -> impl Strategy<Value = Fact> {
             }
             .into();
         };
-        Fact::Action(ActionRow {
+        AnyRow::Action(ActionRow {
             ts,
             invocation,
             target,
@@ -44,12 +44,12 @@ fn fact() -> impl Strategy<Value = Fact> {
     })
 }
 
-fn stored(facts: &[Fact], rows_per_rollup: usize) -> Connection {
+fn stored(rows: &[AnyRow], rows_per_rollup: usize) -> Connection {
     let db = Connection::open_in_memory().unwrap();
     db.execute_batch(SCHEMA).unwrap();
-    for chunk in facts.chunks(rows_per_rollup) {
+    for chunk in rows.chunks(rows_per_rollup) {
         let mut rollup = Rollup::default();
-        chunk.iter().for_each(|fact| rollup.add(fact));
+        chunk.iter().for_each(|row| rollup.add(row));
         let bytes = postcard::to_stdvec(&rollup).unwrap();
         postcard::from_bytes::<Rollup>(&bytes).unwrap().apply(&db, 0).unwrap();
     }
@@ -73,10 +73,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn sums_do_not_depend_on_order_or_split(mut facts in prop::collection::vec(fact(), 1..60), split in 1..9_usize) {
-        let whole = contents(&stored(&facts, usize::MAX));
-        facts.reverse();
-        let db = stored(&facts, split);
+    fn sums_do_not_depend_on_order_or_split(mut rows in prop::collection::vec(row(), 1..60), split in 1..9_usize) {
+        let whole = contents(&stored(&rows, usize::MAX));
+        rows.reverse();
+        let db = stored(&rows, split);
         prop_assert!(!whole.is_empty());
         prop_assert_eq!(contents(&db), whole);
         delete_day(&db, 0).unwrap();

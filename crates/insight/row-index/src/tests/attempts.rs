@@ -2,7 +2,7 @@
 
 use bbb_row_archive::Subject;
 use bbb_rows::{
-    ActionRow, BuildStatus, Fact, InvocationRow, MAX_RUNS, RunId, TestRow, TestStatus, Timestamp,
+    ActionRow, AnyRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, TestRow, TestStatus, Timestamp,
 };
 
 use super::rig::*;
@@ -22,9 +22,9 @@ struct Run {
 }
 
 /// `SplitMix64`.
-struct Dice(u64);
+struct SplitMix(u64);
 
-impl Dice {
+impl SplitMix {
     fn below(&mut self, bound: i64) -> i64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -35,27 +35,27 @@ impl Dice {
 
 /// Commands of one CI job around midnight. Some are repeated by Bazel, some by CI with the same invocation id, some
 /// are killed, and some lose a file without being repeated. The machines' clocks can be wrong.
-fn history(dice: &mut Dice, job: i64) -> Vec<Run> {
-    let mut now = START_US + DAY_US - dice.below(600) * SECOND;
+fn history(random: &mut SplitMix, job: i64) -> Vec<Run> {
+    let mut now = START_US + DAY_US - random.below(600) * SECOND;
     let mut runs: Vec<Run> = Vec::new();
-    let shares_build_id = dice.below(2) == 0;
+    let shares_build_id = random.below(2) == 0;
     for command in 0..3 {
-        let by_bazel = dice.below(2) == 0;
-        let attempts = 1 + dice.below(3);
+        let by_bazel = random.below(2) == 0;
+        let attempts = 1 + random.below(3);
         for attempt in 0..attempts {
             let is_last = attempt + 1 == attempts;
-            let (status, exit_code) = match dice.below(4) {
+            let (status, exit_code) = match random.below(4) {
                 _ if by_bazel && !is_last => (BuildStatus::Retried, Some(39)),
                 0 if is_last => (BuildStatus::Failed, Some(39)),
                 1 => (BuildStatus::Disconnected, None),
                 2 => (BuildStatus::Failed, Some(1)),
                 _ => (BuildStatus::Passed, Some(0)),
             };
-            let wall_s = 3 + dice.below(100);
-            let skew = [0, 0, 0, -300, 300][dice.below(5) as usize] * SECOND;
+            let wall_s = 3 + random.below(100);
+            let skew = [0, 0, 0, -300, 300][random.below(5) as usize] * SECOND;
             let first = runs.last().filter(|_| by_bazel && attempt > 0).map(|run| &run.row);
             let row = InvocationRow {
-                ts: Timestamp(now + wall_s * SECOND + dice.below(SECOND / 2)),
+                ts: Timestamp(now + wall_s * SECOND + random.below(SECOND / 2)),
                 started: first.map_or(Timestamp(now + skew), |first| first.started),
                 wall_us: first.map_or(0, |it| it.wall_us) + (wall_s * SECOND).unsigned_abs(),
                 invocation: format!("{job}-{command}-{}", if by_bazel { attempt } else { 0 }),
@@ -70,17 +70,18 @@ fn history(dice: &mut Dice, job: i64) -> Vec<Run> {
                 exit_code,
                 ..InvocationRow::default()
             };
-            let count = dice.below(4);
-            let time = |_| Timestamp(now + SECOND + dice.below((wall_s - 1) * SECOND));
+            let count = random.below(4);
+            let time = |_| Timestamp(now + SECOND + random.below((wall_s - 1) * SECOND));
             let actions = (0..count).map(time).collect();
-            now = (row.ts.0 / 1000 + 1) * 1000 + if by_bazel { 0 } else { dice.below(90) * SECOND };
+            now =
+                (row.ts.0 / 1000 + 1) * 1000 + if by_bazel { 0 } else { random.below(90) * SECOND };
             runs.push(Run { row, status, command: (job * 3 + command).unsigned_abs(), actions });
         }
     }
     runs
 }
 
-fn rows_of(run: &Run) -> Vec<Fact> {
+fn rows_of(run: &Run) -> Vec<AnyRow> {
     let InvocationRow { ts, invocation, build_id, wall_us, .. } = run.row.clone();
     let running = InvocationRow {
         ts: Timestamp(ts.0 - SECOND),
@@ -101,16 +102,16 @@ fn rows_of(run: &Run) -> Vec<Fact> {
 async fn every_run_has_its_own_status_rows_and_attempts() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
     let jobs = bbb_skip::short_or_long(12, 300);
-    let dice = &mut Dice(seed);
-    let runs: Vec<_> = (0..jobs).flat_map(|job| history(dice, job)).collect();
+    let random = &mut SplitMix(seed);
+    let runs: Vec<_> = (0..jobs).flat_map(|job| history(random, job)).collect();
     let mut rows: Vec<_> = runs.iter().flat_map(rows_of).collect();
-    rows.sort_by_cached_key(|_| dice.below(i64::MAX));
+    rows.sort_by_cached_key(|_| random.below(i64::MAX));
     let rig = Rig::new();
     for batch in rows.chunks(rows.len() / 3) {
         rig.write(batch.to_vec()).await;
         rig.synced().await;
     }
-    for place in ["journal", "compacted"] {
+    for location in ["segments", "compacted"] {
         let index = rig.synced().await;
         let mut wrong = Vec::new();
         for run in &runs {
@@ -125,7 +126,7 @@ async fn every_run_has_its_own_status_rows_and_attempts() {
                 && index.tests_of(&own.invocation).await.unwrap().len() == 1;
             wrong.extend((!is_right).then_some(run));
         }
-        println!("seed {seed}, {place}: {} of {} runs are wrong", wrong.len(), runs.len());
+        println!("seed {seed}, {location}: {} of {} runs are wrong", wrong.len(), runs.len());
         assert!(wrong.len() * 100 <= runs.len(), "{wrong:#?}");
         let retried = BuildFilter { status: Some(BuildStatus::Retried), ..BuildFilter::default() };
         let listed = index.builds(&retried, None, 1000).await.unwrap().builds.len();
@@ -135,7 +136,7 @@ async fn every_run_has_its_own_status_rows_and_attempts() {
 }
 
 /// The rows of a run of the invocation `a` in the minute `number`, with one action and one test.
-fn rerun(number: i64, status: TestStatus) -> [Fact; 3] {
+fn rerun(number: i64, status: TestStatus) -> [AnyRow; 3] {
     let started = Timestamp(START_US + number * 60 * SECOND);
     let ts = Timestamp(started.0 + 9 * SECOND);
     let base = invocation("a", &format!("dev{number}"), 0);
@@ -158,7 +159,7 @@ fn run_id(number: i64) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_each_run_and_takes_a_mended_test_for_no_flake() {
+async fn lists_each_run_and_does_not_call_a_fixed_test_flaky() {
     let rig = Rig::new();
     rig.write([rerun(0, TestStatus::Failed), rerun(1, TestStatus::Passed)].concat()).await;
     let all = BuildFilter::default;

@@ -2,14 +2,14 @@
 
 use std::{ops::Range, pin::pin, time::Duration};
 
-use bbb_row_archive::{Day, DayFile, Error, Schedule};
-use bbb_rows::{Fact, InvocationRow, Table, Timestamp};
+use bbb_row_archive::{CompactionSchedule, Day, DayFile, Error};
+use bbb_rows::{AnyRow, InvocationRow, RowTable, Timestamp};
 
-use super::{gate::Gate, rig::*};
+use super::{faults::Faults, rig::*};
 use crate::{BuildFilter, Compactor};
 
 async fn write_two_tables(rig: &Rig, numbers: Range<u64>) {
-    let rows = actions("a", numbers).into_iter().map(Fact::from);
+    let rows = actions("a", numbers).into_iter().map(AnyRow::from);
     rig.write(rows.chain([invocation("a", "ci", 0).into()])).await;
 }
 
@@ -20,11 +20,12 @@ async fn interrupt_at_every_request(resumes: bool) {
         write_two_tables(&rig, 0..3).await;
         rig.pass(MUCH_LATER).await;
         write_two_tables(&rig, 3..6).await;
-        let (gate, store) = Gate { stop_at: Some(step), ..Gate::default() }.before(&rig.objects);
-        let first = Compactor::new(store);
+        let (faults, archive) =
+            Faults { stop_at: Some(step), ..Faults::default() }.wrap(&rig.objects);
+        let first = Compactor::new(archive);
         let mut pass = pin!(first.pass(HOURLY, MUCH_LATER));
         tokio::select! {
-            () = gate.reached.notified() => {}
+            () = faults.reached.notified() => {}
             outcome = &mut pass => return assert!(outcome.is_ok() && step > 10, "{outcome:?} after {step} requests"),
         }
         println!("stopped at request {step}");
@@ -34,13 +35,13 @@ async fn interrupt_at_every_request(resumes: bool) {
         // The new files have not settled, so this pass must keep the segments.
         rig.pass(Timestamp::now()).await;
         if resumes {
-            gate.resume.notify_one();
+            faults.resume.notify_one();
             assert!(matches!(pass.await, Ok(()) | Err(Error::Changed(_))));
         }
         rig.assert_actions(0..9).await;
         rig.compact().await;
         rig.assert_actions(0..9).await;
-        assert_eq!(rig.count(Table::Invocations).await, 3);
+        assert_eq!(rig.count(RowTable::Invocations).await, 3);
     }
 }
 
@@ -73,8 +74,11 @@ async fn does_not_copy_a_row_group_that_arrives_damaged() {
     rig.write(actions("a", 0..3)).await;
     rig.compact().await;
     rig.write(actions("a", 3..6)).await;
-    let (_, store) = Gate { damages_reads: true, ..Gate::default() }.before(&rig.objects);
-    assert!(matches!(Compactor::new(store).pass(HOURLY, MUCH_LATER).await, Err(Error::Damaged(_))));
+    let (_, archive) = Faults { damages_reads: true, ..Faults::default() }.wrap(&rig.objects);
+    assert!(matches!(
+        Compactor::new(archive).pass(HOURLY, MUCH_LATER).await,
+        Err(Error::Damaged(_))
+    ));
     rig.compact().await;
     rig.assert_actions(0..6).await;
 }
@@ -90,31 +94,31 @@ async fn extends_a_file_that_takes_several_upload_parts() {
         flags: str::from_utf8(text).unwrap().into(),
         ..invocation("", "ci", 0)
     };
-    let mut rows: Vec<Fact> = noise.chunks(1 << 20).map(|text| row(text).into()).collect();
-    Compactor::new(rig.store.clone()).import(Day(START_US / DAY_US), rows.clone()).await.unwrap();
+    let mut rows: Vec<AnyRow> = noise.chunks(1 << 20).map(|text| row(text).into()).collect();
+    Compactor::new(rig.archive.clone()).import(Day(START_US / DAY_US), rows.clone()).await.unwrap();
     rows.push(row(b"late").into());
     rig.write([row(b"late")]).await;
     rig.compact().await;
     let footer =
-        DayFile::list(&rig.store).await.unwrap().remove(0).footer(&rig.store).await.unwrap();
+        DayFile::list(&rig.archive).await.unwrap().remove(0).footer(&rig.archive).await.unwrap();
     assert!(footer.file.bytes > 8 << 20);
     let mut read = Vec::new();
     for group in &footer.groups {
-        let bytes = footer.file.fetch(&rig.store, group.range.clone()).await.unwrap();
+        let bytes = footer.file.fetch(&rig.archive, group.range.clone()).await.unwrap();
         read.extend(group.decode(&bytes, None).unwrap());
     }
     assert!(read == rows);
 }
 
 #[tokio::test(start_paused = true)]
-async fn expires_whole_days_from_files_journal_and_index() {
+async fn expires_whole_days_from_files_segments_and_index() {
     let rig = Rig::new();
     rig.write([invocation("a", "ci", 0), invocation("c", "ci", 2)]).await;
     rig.compact().await;
     rig.write([invocation("b", "ci", 1)]).await;
     assert_eq!(rig.ids(BuildFilter::default()).await, "cba");
-    let schedule = Schedule::hourly(Duration::from_micros(DAY_US as u64));
+    let schedule = CompactionSchedule::hourly(Duration::from_micros(DAY_US as u64));
     let now = Timestamp(START_US + 4 * DAY_US - 1);
-    Compactor::new(rig.store.clone()).pass(schedule, now).await.unwrap();
+    Compactor::new(rig.archive.clone()).pass(schedule, now).await.unwrap();
     assert_eq!(rig.ids(BuildFilter::default()).await, "c");
 }

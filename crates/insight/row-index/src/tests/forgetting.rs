@@ -1,7 +1,7 @@
 //! What is forgotten leaves no trace in the store or in any index.
 
-use bbb_row_archive::{Block, DayFile, Subject, Summary as _, Tombstones};
-use bbb_rows::{InvocationRow, Table, TestRow, Timestamp};
+use bbb_row_archive::{Block, DayFile, RowSummary as _, Subject, Tombstones};
+use bbb_rows::{InvocationRow, RowTable, TestRow, Timestamp};
 
 use super::rig::*;
 use crate::{BuildFilter, IndexSummary};
@@ -12,22 +12,22 @@ async fn forget(rig: &Rig, subject: Subject) -> bool {
 }
 
 /// Where `text` occurs, after decompression.
-async fn traces(rig: &Rig, text: &str) -> Vec<&'static str> {
+async fn locations_of(rig: &Rig, text: &str) -> Vec<&'static str> {
     rig.synced().await;
     let mut contents = Vec::new();
     for segment in rig.segments().await {
-        let content = segment.fetch(&rig.store).await.unwrap();
-        contents.push(("journal", zstd::decode_all(&content[..]).unwrap()));
+        let content = segment.fetch(&rig.archive).await.unwrap();
+        contents.push(("segments", zstd::decode_all(&content[..]).unwrap()));
     }
-    for file in DayFile::list(&rig.store).await.unwrap() {
-        let footer = file.clone().footer(&rig.store).await.unwrap();
+    for file in DayFile::list(&rig.archive).await.unwrap() {
+        let footer = file.clone().footer(&rig.archive).await.unwrap();
         for group in &footer.groups {
             let rows =
-                group.decode(&file.fetch(&rig.store, group.range.clone()).await.unwrap(), None);
+                group.decode(&file.fetch(&rig.archive, group.range.clone()).await.unwrap(), None);
             contents.push(("rows", serde_json::to_vec(&rows.unwrap()).unwrap()));
         }
         for range in footer.blocks(IndexSummary::VERSION, &Tombstones::default()).unwrap() {
-            let block = Block::decode(&file.fetch(&rig.store, range.clone()).await.unwrap());
+            let block = Block::decode(&file.fetch(&rig.archive, range.clone()).await.unwrap());
             contents.push(("blocks", postcard::to_stdvec(&block.unwrap()).unwrap()));
         }
     }
@@ -35,13 +35,13 @@ async fn traces(rig: &Rig, text: &str) -> Vec<&'static str> {
         contents.push(("index", std::fs::read(file.unwrap().path()).unwrap()));
     }
     contents.retain(|(_, bytes)| String::from_utf8_lossy(bytes).contains(text));
-    let mut places: Vec<_> = contents.into_iter().map(|(place, _)| place).collect();
-    places.sort_unstable();
-    places.dedup();
-    places
+    let mut locations: Vec<_> = contents.into_iter().map(|(location, _)| location).collect();
+    locations.sort_unstable();
+    locations.dedup();
+    locations
 }
 
-const EVERYWHERE: [&str; 4] = ["blocks", "index", "journal", "rows"];
+const EVERYWHERE: [&str; 4] = ["blocks", "index", "rows", "segments"];
 
 #[tokio::test(start_paused = true)]
 async fn forgets_a_build_and_its_late_rows() {
@@ -51,17 +51,17 @@ async fn forgets_a_build_and_its_late_rows() {
     rig.write([invocation("unwanted", "ci", 1)]).await;
     rig.compact().await;
     rig.write([actions("a", 3..6), actions("unwanted", 3..6)].concat()).await;
-    assert_eq!(traces(&peer, "unwanted").await, EVERYWHERE);
+    assert_eq!(locations_of(&peer, "unwanted").await, EVERYWHERE);
 
     assert!(!forget(&rig, Subject::build("misspelt")).await);
     assert!(forget(&rig, Subject::build(" Unwanted")).await);
-    assert_eq!(traces(&peer, "unwanted").await, [""; 0]);
+    assert_eq!(locations_of(&peer, "unwanted").await, [""; 0]);
     assert!(forget(&rig, Subject::build("unwanted")).await, "a request can be repeated");
 
     rig.write(actions("unwanted", 6..9)).await;
-    assert_eq!(traces(&rig, "unwanted").await, ["journal"]);
+    assert_eq!(locations_of(&rig, "unwanted").await, ["segments"]);
     rig.compact().await;
-    assert_eq!(traces(&rig, "unwanted").await, [""; 0]);
+    assert_eq!(locations_of(&rig, "unwanted").await, [""; 0]);
     peer.assert_actions(0..6).await;
 }
 
@@ -76,11 +76,11 @@ async fn forgets_a_name_and_keeps_the_builds() {
     rig.compact().await;
     let fast_clock = Timestamp(Timestamp::now().0 + DAY_US / 2);
     rig.write([InvocationRow { started: fast_clock, ..invocation("c", "dev1", 2) }]).await;
-    assert_eq!(traces(&peer, "dev1").await, EVERYWHERE);
+    assert_eq!(locations_of(&peer, "dev1").await, EVERYWHERE);
 
     assert!(forget(&rig, Subject::user("DEV1")).await);
-    assert_eq!(traces(&peer, "dev1").await, [""; 0]);
-    assert_eq!(peer.count(Table::Tests).await, 1);
+    assert_eq!(locations_of(&peer, "dev1").await, [""; 0]);
+    assert_eq!(peer.count(RowTable::Tests).await, 1);
 
     let started = Timestamp(Timestamp::now().0 + DAY_US);
     rig.write([InvocationRow { started, ..invocation("d", "dev1", 3) }]).await;
@@ -101,7 +101,7 @@ async fn scrubs_a_file_that_a_slow_compactor_brings_back() {
     let old = rig.get(key).await;
     assert!(forget(&rig, Subject::build("unwanted")).await);
     rig.put(key, old.into()).await;
-    assert_eq!(traces(&rig, "unwanted").await, ["blocks", "rows"]);
+    assert_eq!(locations_of(&rig, "unwanted").await, ["blocks", "rows"]);
     rig.pass(Timestamp::now()).await;
-    assert_eq!(traces(&rig, "unwanted").await, [""; 0]);
+    assert_eq!(locations_of(&rig, "unwanted").await, [""; 0]);
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 use bbb_row_archive::{
     Day, Error, Segment, SegmentSet, Subject, Tombstone, decode_rows, encode_rows, schema_version,
 };
-use bbb_rows::{ActionRow, Table, Timestamp};
+use bbb_rows::{ActionRow, RowTable, Timestamp};
 use proptest::prelude::*;
 
 use super::rig::*;
@@ -15,7 +15,7 @@ const FILE: &str = "tables/actions/dt=2024-10-04/day.parquet";
 
 fn segment(writer: u64, number: u32) -> Segment {
     let written = Timestamp(START_US);
-    let tables = 1 << Table::Actions as u32;
+    let tables = 1 << RowTable::Actions as u32;
     Segment { written, writer, number, day: Day::of(written), tables, schema: schema_version() }
 }
 
@@ -47,9 +47,9 @@ proptest! {
     fn damaged_segment_never_yields_other_rows(target: String, at: prop::sample::Index, flip: u8) {
         let rows = [ActionRow { target, ..action("a", 1) }.into()];
         let mut content = encode_rows(&rows).unwrap().to_vec();
-        prop_assert!(decode_rows(&content[..at.index(content.len())], Table::Actions, None).is_err());
+        prop_assert!(decode_rows(&content[..at.index(content.len())], RowTable::Actions, None).is_err());
         *at.get_mut(&mut content) ^= flip;
-        prop_assert!(decode_rows(&content, Table::Actions, None).map_or(flip != 0, |read| read == rows));
+        prop_assert!(decode_rows(&content, RowTable::Actions, None).map_or(flip != 0, |read| read == rows));
     }
 }
 
@@ -76,14 +76,16 @@ async fn with_foreign_file(schema: u32) -> Rig {
     rig.write(actions("a", 0..3)).await;
     rig.compact().await;
     let mut file = rig.get(FILE).await.to_vec();
-    let version = <crate::IndexSummary as bbb_row_archive::Summary>::VERSION;
+    let version = <crate::IndexSummary as bbb_row_archive::RowSummary>::VERSION;
     let ours = format!("\"schema\":{},\"summary_version\":{version}", schema_version());
     let theirs = format!("\"schema\":{schema},\"summary_version\":{}", version - 1);
     for (old, new) in [(&*ours, &*theirs), ("stderr_bytes", "later_column")] {
-        let places: Vec<_> =
+        let locations: Vec<_> =
             (0..file.len()).filter(|&at| file[at..].starts_with(old.as_bytes())).collect();
-        assert!(!places.is_empty());
-        places.into_iter().for_each(|at| file[at..][..old.len()].copy_from_slice(new.as_bytes()));
+        assert!(!locations.is_empty());
+        locations
+            .into_iter()
+            .for_each(|at| file[at..][..old.len()].copy_from_slice(new.as_bytes()));
     }
     rig.put(FILE, file).await;
     rig.write(actions("a", 3..6)).await;
@@ -101,7 +103,7 @@ async fn upgrades_a_file_of_an_older_release() {
 #[tokio::test(start_paused = true)]
 async fn does_not_rewrite_a_file_of_a_newer_release() {
     let rig = with_foreign_file(schema_version() + 1).await;
-    let pass = Compactor::new(rig.store.clone()).pass(HOURLY, MUCH_LATER).await;
+    let pass = Compactor::new(rig.archive.clone()).pass(HOURLY, MUCH_LATER).await;
     assert!(matches!(pass, Err(Error::Newer(_))));
     rig.assert_actions(0..6).await;
 }
@@ -121,7 +123,7 @@ async fn reports_a_damaged_day_and_serves_the_others() {
 fn manual_lists_every_column() {
     const HEADING: &str = "\n## Columns\n";
     let mut columns = String::new();
-    for table in Table::ALL {
+    for table in RowTable::ALL {
         writeln!(columns, "\n### {}\n\n{}\n", table.name(), table.doc()).unwrap();
         columns += "| column | type | meaning |\n|---|---|---|\n";
         for column in table.columns() {

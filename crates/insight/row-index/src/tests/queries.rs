@@ -6,16 +6,16 @@ use bbb_lifecycle::TaskGroup;
 use bbb_row_archive::{Day, Subject};
 use bbb_rows::{BuildStatus, EvictionRow, InvocationRow, TargetRow, Timestamp};
 
-use super::{gate::Gate, rig::*};
+use super::{faults::Faults, rig::*};
 use crate::{BuildFilter, Compactor, Error, Index, IndexSettings};
 
 #[tokio::test(start_paused = true)]
-async fn finds_rows_across_row_groups_and_the_journal() {
+async fn finds_rows_across_row_groups_and_segments() {
     let rig = Rig::new();
     let id = |number: u64| if number % 500 < 2 { "a" } else { "b" };
     let rows: Vec<_> = (0..8600).map(|number| action(id(number), number)).collect();
     let old = rows[..8400].iter().cloned().map(Into::into);
-    Compactor::new(rig.store.clone()).import(Day::of(rows[0].ts), old).await.unwrap();
+    Compactor::new(rig.archive.clone()).import(Day::of(rows[0].ts), old).await.unwrap();
     rig.write(rows[8400..].to_vec()).await;
     let evicted = EvictionRow {
         ts: rows[0].ts,
@@ -24,7 +24,7 @@ async fn finds_rows_across_row_groups_and_the_journal() {
         ..Default::default()
     };
     rig.write([evicted.clone()]).await;
-    for _ in ["journal", "compacted"] {
+    for _ in ["segments", "compacted"] {
         let index = rig.synced().await;
         let of_a: Vec<_> = rows.iter().filter(|row| row.invocation == "a").cloned().collect();
         assert_eq!(index.actions_of("a").await.unwrap(), of_a);
@@ -75,7 +75,7 @@ async fn lists_builds_by_each_filter() {
     let all = BuildFilter::default;
     let text = |text: &str| Some(text.to_owned());
     let day = |day| Some(Timestamp(START_US + day * DAY_US));
-    for _ in ["journal", "compacted"] {
+    for _ in ["segments", "compacted"] {
         for (filter, ids) in [
             (BuildFilter { user: text(" "), ..all() }, "edcba"),
             (BuildFilter { user: text(" CI "), ..all() }, "edb"),
@@ -151,11 +151,11 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
             fs::write(settings.folder.join("index.sqlite"), [7; 9000]).unwrap();
         }
         let tasks = TaskGroup::new("run");
-        let (gate, store) = Gate::default().before(&rig.objects);
-        let index = Index::start(store, &settings, &tasks);
+        let (faults, archive) = Faults::default().wrap(&rig.objects);
+        let index = Index::start(archive, &settings, &tasks);
         index.sync().await.unwrap();
         assert_eq!(index.actions_of("a").await.unwrap(), actions("a", 0..3));
-        assert_eq!(gate.requests.load(std::sync::atomic::Ordering::SeqCst), reads);
+        assert_eq!(faults.requests.load(std::sync::atomic::Ordering::SeqCst), reads);
         tasks.shut_down(Duration::from_secs(600)).await;
     }
 }

@@ -3,8 +3,10 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{Journal, Schedule, Segment, Store};
-use bbb_rows::{ActionRow, BuildStatus, Fact, InvocationRow, Outcome, Recorder, Table, Timestamp};
+use bbb_row_archive::{CompactionSchedule, RowArchive, RowWriter, Segment};
+use bbb_rows::{
+    ActionRow, AnyRow, BuildStatus, InvocationRow, Outcome, Recorder, RowTable, Timestamp,
+};
 use bytes::Bytes;
 use object_store::{ObjectStoreExt as _, memory::InMemory};
 use tempfile::TempDir;
@@ -19,15 +21,15 @@ pub(super) const START_US: i64 = 20_000 * DAY_US;
 /// At this time, everything in the store is due and settled.
 pub(super) const MUCH_LATER: Timestamp = Timestamp(100_000 * DAY_US);
 
-pub(super) const HOURLY: Schedule = Schedule::hourly(Duration::MAX);
+pub(super) const HOURLY: CompactionSchedule = CompactionSchedule::hourly(Duration::MAX);
 
 pub(super) struct Rig {
     pub(super) objects: Arc<InMemory>,
-    pub(super) store: Store,
+    pub(super) archive: RowArchive,
     pub(super) index: Index,
     pub(super) folder: TempDir,
     pub(super) tasks: TaskGroup,
-    journal: Journal,
+    row_writer: RowWriter,
 }
 
 impl Rig {
@@ -41,22 +43,22 @@ impl Rig {
     }
 
     pub(super) fn on(objects: Arc<InMemory>, max_bytes: u64) -> Self {
-        let store = Store::new(Arc::clone(&objects) as _);
+        let archive = RowArchive::new(Arc::clone(&objects) as _);
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
         let settings = IndexSettings { folder: folder.path().into(), max_bytes };
-        let index = Index::start(store.clone(), &settings, &tasks);
-        let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
-        Self { objects, store, index, folder, tasks, journal }
+        let index = Index::start(archive.clone(), &settings, &tasks);
+        let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
+        Self { objects, archive, index, folder, tasks, row_writer }
     }
 
-    pub(super) async fn write(&self, rows: impl IntoIterator<Item = impl Into<Fact>>) {
-        self.journal.append(rows.into_iter().map(Into::into).collect()).await;
-        self.journal.flush().await.unwrap();
+    pub(super) async fn write(&self, rows: impl IntoIterator<Item = impl Into<AnyRow>>) {
+        self.row_writer.append(rows.into_iter().map(Into::into).collect()).await;
+        self.row_writer.flush().await.unwrap();
     }
 
     pub(super) async fn pass(&self, now: Timestamp) {
-        Compactor::new(self.store.clone()).pass(HOURLY, now).await.unwrap();
+        Compactor::new(self.archive.clone()).pass(HOURLY, now).await.unwrap();
     }
 
     /// Moves all rows out of the journal.
@@ -67,7 +69,7 @@ impl Rig {
     }
 
     pub(super) async fn segments(&self) -> Vec<Segment> {
-        Segment::list(&self.store, None).await.unwrap()
+        Segment::list(&self.archive, None).await.unwrap()
     }
 
     pub(super) async fn get(&self, key: &str) -> Bytes {
@@ -83,14 +85,14 @@ impl Rig {
         &self.index
     }
 
-    pub(super) async fn count(&self, table: Table) -> u64 {
+    pub(super) async fn count(&self, table: RowTable) -> u64 {
         self.synced().await.counts().await.unwrap()[table as usize].rows
     }
 
     /// Checks that rows, totals and count all show exactly these actions of the build `a`.
     pub(super) async fn assert_actions(&self, numbers: Range<u64>) {
         let expected = actions("a", numbers);
-        assert_eq!(self.count(Table::Actions).await, expected.len() as u64);
+        assert_eq!(self.count(RowTable::Actions).await, expected.len() as u64);
         assert_eq!(self.index.actions_of("a").await.unwrap(), expected);
         let totals = self.index.build("a").await.unwrap().unwrap().totals;
         assert_eq!(totals.executed, expected.len() as u64);

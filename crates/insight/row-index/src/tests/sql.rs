@@ -9,12 +9,12 @@ use crate::{Error, SqlAnswer};
 
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
-async fn ask(rig: &Rig, text: &str) -> Result<SqlAnswer, Error> {
+async fn query(rig: &Rig, text: &str) -> Result<SqlAnswer, Error> {
     rig.synced().await.sql_within(text, Duration::from_secs(600)).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_from_builds_files_and_journal() {
+async fn answers_from_builds_files_and_segments() {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;
     rig.compact().await;
@@ -24,9 +24,9 @@ async fn answers_from_builds_files_and_journal() {
         "SELECT a_executed FROM builds",
         "SELECT count(*) FROM builds JOIN actions USING (invocation)",
     ] {
-        assert_eq!(ask(&rig, text).await.unwrap().rows, [[json!(5)]], "{text}");
+        assert_eq!(query(&rig, text).await.unwrap().rows, [[json!(5)]], "{text}");
     }
-    let endless = ask(&rig, &format!("{ENDLESS} SELECT i FROM n")).await.unwrap();
+    let endless = query(&rig, &format!("{ENDLESS} SELECT i FROM n")).await.unwrap();
     assert_eq!((endless.rows.len(), endless.truncated), (1000, true));
 }
 
@@ -44,10 +44,10 @@ async fn refuses_writes_and_large_questions() {
         ("SELECT misspelt FROM builds", "no such column: misspelt"),
         ("SELECT randomblob(1e9)", "larger than"),
     ] {
-        let answer = ask(&rig, text).await;
+        let result = query(&rig, text).await;
         assert!(
-            matches!(&answer, Err(Error::Query(why)) if why.contains(reason)),
-            "{text}: {answer:?}"
+            matches!(&result, Err(Error::Query(why)) if why.contains(reason)),
+            "{text}: {result:?}"
         );
     }
     assert!(!other.exists());
@@ -57,6 +57,6 @@ async fn refuses_writes_and_large_questions() {
     let large = format!(
         "{ENDLESS} SELECT * FROM (SELECT i, zeroblob(1e5) || i FROM n LIMIT 4000) ORDER BY -i"
     );
-    assert!(ask(&rig, &large).await.unwrap_err().to_string().contains("MiB of memory"));
-    assert!(ask(&rig, "SELECT 1").await.is_ok());
+    assert!(query(&rig, &large).await.unwrap_err().to_string().contains("MiB of memory"));
+    assert!(query(&rig, "SELECT 1").await.is_ok());
 }

@@ -15,7 +15,7 @@ const MAX_MESSAGE_BYTES: usize = 1 << 10;
 
 /// The outcome of one export request.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum ExportResponse {
     /// The request must not be repeated, even if spans were rejected.
     Accepted(PartialSuccess),
     /// The request may be repeated, at the earliest `after` this time.
@@ -32,7 +32,7 @@ pub(crate) struct PartialSuccess {
     pub(crate) message: String,
 }
 
-impl Answer {
+impl ExportResponse {
     /// Reads the answer. A request without one may be repeated.
     pub(crate) async fn read(response: reqwest::Result<Response>) -> Self {
         let response = match response {
@@ -59,8 +59,8 @@ impl Answer {
 impl PartialSuccess {
     /// Protobuf's JSON has 64-bit numbers as text or numbers, and field names in either spelling.
     fn parse(body: &[u8]) -> Self {
-        let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-        let partial = answer.get("partialSuccess").unwrap_or(&answer["partial_success"]);
+        let json: Value = serde_json::from_slice(body).unwrap_or_default();
+        let partial = json.get("partialSuccess").unwrap_or(&json["partial_success"]);
         let rejected = partial.get("rejectedSpans").unwrap_or(&partial["rejected_spans"]);
         let rejected = rejected.as_u64().or_else(|| rejected.as_str()?.parse().ok());
         let message = partial.get("errorMessage").unwrap_or(&partial["error_message"]);

@@ -7,7 +7,7 @@ use super::{ActionTotals, Build};
 
 /// The runs of one invocation id. Nearly every id has one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct InvocationSummary {
     /// The latest run: the last row from its build events, or one made from its action rows.
     pub(crate) row: InvocationRow,
     synthesised: bool,
@@ -18,7 +18,7 @@ pub(crate) struct Known {
     earlier: Vec<InvocationRow>,
 }
 
-impl Known {
+impl InvocationSummary {
     pub(crate) fn of_row(row: &InvocationRow) -> Self {
         Self { row: row.clone(), ..Self::default() }
     }
@@ -94,7 +94,7 @@ impl Known {
         let mut runs = std::mem::take(&mut self.earlier);
         runs.push(std::mem::take(&mut self.row));
         match runs.iter_mut().rfind(|run| !are_different_runs(run, &new)) {
-            Some(run) if authority(&new) >= authority(run) => *run = new,
+            Some(run) if precedence(&new) >= precedence(run) => *run = new,
             Some(_) => {}
             None => runs.push(new),
         }
@@ -127,7 +127,7 @@ fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
 }
 
 /// An end that the client reported beats any other row, whatever the clocks say.
-fn authority(row: &InvocationRow) -> impl Ord + use<> {
+fn precedence(row: &InvocationRow) -> impl Ord + use<> {
     (has_ended(row), row.ts, row.status)
 }
 

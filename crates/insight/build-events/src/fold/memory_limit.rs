@@ -8,12 +8,12 @@ const ENTRY_BYTES: usize = 256;
 const ELEMENT_BYTES: usize = 128;
 
 /// The memory that a model may still take.
-pub(super) struct Space {
+pub(super) struct MemoryLimit {
     limit_bytes: usize,
     used_bytes: usize,
 }
 
-impl Space {
+impl MemoryLimit {
     pub(super) fn new(limit_bytes: usize) -> Self {
         Self { limit_bytes, used_bytes: 0 }
     }

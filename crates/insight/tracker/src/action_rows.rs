@@ -17,7 +17,7 @@ use quick_cache::sync::Cache;
 use tokio::{sync::Notify, time};
 
 use crate::comparison::{PartHashes, compare_stored};
-use crate::history::{Cause, History};
+use crate::history::{ActionHistory, MissCause};
 use crate::request::{ActionRequest, digest_text};
 use crate::result;
 use crate::shape::shape;
@@ -29,7 +29,7 @@ const CONCURRENT_COMPARISONS: usize = 16;
 const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 /// The most actions whose cached result is yet to be read. Further ones are not compared with it.
 const MAX_UNSEEN: usize = 1024;
-const MAX_OPAQUE_SHAPES: usize = 1024;
+const MAX_UNREADABLE_SHAPES: usize = 1024;
 /// The most invocations with new runs that are noted until someone takes them.
 const MAX_ACTIVE: usize = 1024;
 
@@ -37,13 +37,13 @@ pub(crate) struct ActionRows {
     pub(crate) recorder: Recorder,
     telemetry: Arc<Telemetry>,
     /// `None` if rows are not recorded.
-    history: Option<Mutex<History>>,
+    history: Option<Mutex<ActionHistory>>,
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
     unseen: Mutex<Vec<ActionKey>>,
     has_unseen: Notify,
     /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
-    opaque: Cache<u64, ()>,
+    unreadable_shapes: Cache<u64, ()>,
     /// The invocations with new runs.
     pub(crate) active: Mutex<HashSet<String>>,
 }
@@ -56,7 +56,7 @@ pub struct PendingUpload {
     row: ActionRow,
     client: Client,
     outputs: Vec<TreeEntry>,
-    cause: Cause,
+    cause: MissCause,
 }
 
 impl PendingUpload {
@@ -70,18 +70,18 @@ impl PendingUpload {
 impl ActionRows {
     pub(crate) fn new(recorder: Recorder, telemetry: Arc<Telemetry>, memory_bytes: usize) -> Self {
         Self {
-            history: recorder.is_on().then(|| Mutex::new(History::new(memory_bytes))),
+            history: recorder.is_on().then(|| Mutex::new(ActionHistory::new(memory_bytes))),
             recorder,
             telemetry,
             unexplained: Mutex::default(),
             unseen: Mutex::default(),
             has_unseen: Notify::new(),
-            opaque: Cache::new(MAX_OPAQUE_SHAPES),
+            unreadable_shapes: Cache::new(MAX_UNREADABLE_SHAPES),
             active: Mutex::default(),
         }
     }
 
-    pub(crate) fn history(&self) -> Option<MutexGuard<'_, History>> {
+    pub(crate) fn history(&self) -> Option<MutexGuard<'_, ActionHistory>> {
         self.history.as_ref().map(lock)
     }
 
@@ -113,14 +113,14 @@ impl ActionRows {
         PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
     }
 
-    /// Why an action that is about to run was not cached; see [`History::cause`].
+    /// Why an action that is about to run was not cached; see [`ActionHistory::cause`].
     pub(crate) fn cause(
         &self,
         key: &ActionKey,
         row: &ActionRow,
         parts: Option<PartHashes>,
         was_looked_up: bool,
-    ) -> Cause {
+    ) -> MissCause {
         match self.history() {
             Some(mut history) => history.cause(key, row, parts, was_looked_up),
             None => MissReason::Unknown.into(),
@@ -177,7 +177,7 @@ impl ActionRows {
         key: ActionKey,
         mut row: ActionRow,
         client: &Client,
-        cause: Cause,
+        cause: MissCause,
     ) {
         self.telemetry.report(&row, client);
         self.note_active(&row.invocation);
@@ -224,13 +224,13 @@ impl ActionRows {
         previous: Digest,
         row: &mut ActionRow,
     ) {
-        if self.opaque.get(&row.shape).is_some() {
+        if self.unreadable_shapes.get(&row.shape).is_some() {
             return;
         }
         match compare_stored(&*instances.get(&key.instance).cas, previous, key.action).await {
             Ok(reason) => row.miss_reason = reason,
             Err(Error::Missing(digest)) if digest == key.action => {
-                self.opaque.insert(row.shape, ());
+                self.unreadable_shapes.insert(row.shape, ());
             }
             // The row keeps the reason "not known".
             Err(_) => {}

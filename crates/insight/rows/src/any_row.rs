@@ -12,17 +12,17 @@ macro_rules! tables {
     ($($table:ident = $name:literal: $variant:ident($row:ident),)+) => {
         /// One of the tables.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        pub enum Table {
+        pub enum RowTable {
             $(#[doc = concat!("See [`", stringify!($row), "`].")] #[serde(rename = $name)] $table,)+
         }
 
         /// A row of any table. In JSON it is `{"TABLE": {COLUMNS}}`, without the empty columns.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-        pub enum Fact {
+        pub enum AnyRow {
             $(#[doc = concat!("A row of `", $name, "`.")] #[serde(rename = $name)] $variant($row),)+
         }
 
-        impl Table {
+        impl RowTable {
             /// All tables.
             pub const ALL: &'static [Self] = &[$(Self::$table),+];
 
@@ -52,15 +52,15 @@ macro_rules! tables {
             }
 
             /// A row whose columns are all empty.
-            pub fn empty_row(self) -> Fact {
-                match self { $(Self::$table => Fact::$variant($row::default()),)+ }
+            pub fn empty_row(self) -> AnyRow {
+                match self { $(Self::$table => AnyRow::$variant($row::default()),)+ }
             }
         }
 
-        impl Fact {
+        impl AnyRow {
             /// The table of the row.
-            pub fn table(&self) -> Table {
-                match self { $(Self::$variant(_) => Table::$table,)+ }
+            pub fn table(&self) -> RowTable {
+                match self { $(Self::$variant(_) => RowTable::$table,)+ }
             }
 
             /// The column `ts`.
@@ -88,7 +88,7 @@ macro_rules! tables {
             }
         }
 
-        $(impl From<$row> for Fact {
+        $(impl From<$row> for AnyRow {
             fn from(row: $row) -> Self {
                 Self::$variant(row)
             }

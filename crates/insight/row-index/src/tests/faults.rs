@@ -9,7 +9,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_row_archive::Store;
+use bbb_row_archive::RowArchive;
 use futures::{StreamExt as _, stream::BoxStream};
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
@@ -19,7 +19,7 @@ use object_store::{
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct Faults {
     /// Counts all requests but listings.
     pub(super) requests: AtomicUsize,
     /// The request with this number notifies `reached` and waits for `resume`.
@@ -29,19 +29,19 @@ pub(super) struct Gate {
     /// No request is ever answered.
     pub(super) hangs: bool,
     /// Writes are carried out and then reported as failed.
-    pub(super) loses_answers: AtomicBool,
+    pub(super) loses_responses: AtomicBool,
     /// The first row group of each file arrives damaged.
     pub(super) damages_reads: bool,
 }
 
-impl Gate {
-    pub(super) fn before(self, objects: &Arc<InMemory>) -> (Arc<Self>, Store) {
-        let gate = Arc::new(self);
-        let gated = Gated { gate: Arc::clone(&gate), objects: Arc::clone(objects) };
-        (gate, Store::new(Arc::new(gated)))
+impl Faults {
+    pub(super) fn wrap(self, objects: &Arc<InMemory>) -> (Arc<Self>, RowArchive) {
+        let faults = Arc::new(self);
+        let faulty = FaultyStore { faults: Arc::clone(&faults), objects: Arc::clone(objects) };
+        (faults, RowArchive::new(Arc::new(faulty)))
     }
 
-    async fn pass<T>(self: Arc<Self>, request: T) -> T {
+    async fn intercept<T>(self: Arc<Self>, request: T) -> T {
         if Some(self.requests.fetch_add(1, SeqCst)) == self.stop_at || self.hangs {
             self.reached.notify_one();
             self.resume.notified().await;
@@ -51,24 +51,25 @@ impl Gate {
 }
 
 #[derive(Debug)]
-struct Gated {
-    gate: Arc<Gate>,
+struct FaultyStore {
+    faults: Arc<Faults>,
     objects: Arc<InMemory>,
 }
 
 #[async_trait]
-impl ObjectStore for Gated {
+impl ObjectStore for FaultyStore {
     async fn put_opts(
         &self,
         key: &Path,
         bytes: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        let answer = self.objects.put_opts(self.gate.clone().pass(key).await, bytes, options).await;
-        if self.gate.loses_answers.load(SeqCst) {
+        let result =
+            self.objects.put_opts(self.faults.clone().intercept(key).await, bytes, options).await;
+        if self.faults.loses_responses.load(SeqCst) {
             return Err(Error::Generic { store: "gate", source: "the answer was lost".into() });
         }
-        answer
+        result
     }
 
     async fn put_multipart_opts(
@@ -76,25 +77,25 @@ impl ObjectStore for Gated {
         key: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.objects.put_multipart_opts(self.gate.clone().pass(key).await, options).await
+        self.objects.put_multipart_opts(self.faults.clone().intercept(key).await, options).await
     }
 
     async fn get_opts(&self, key: &Path, mut options: GetOptions) -> Result<GetResult> {
         if let Some(object_store::GetRange::Bounded(range)) = &mut options.range
-            && self.gate.damages_reads
+            && self.faults.damages_reads
             && range.start == "PAR1".len() as u64
         {
             *range = range.start + 1..range.end + 1;
         }
-        self.objects.get_opts(self.gate.clone().pass(key).await, options).await
+        self.objects.get_opts(self.faults.clone().intercept(key).await, options).await
     }
 
     fn delete_stream(
         &self,
         keys: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        let gate = Arc::clone(&self.gate);
-        self.objects.delete_stream(keys.then(move |key| gate.clone().pass(key)).boxed())
+        let faults = Arc::clone(&self.faults);
+        self.objects.delete_stream(keys.then(move |key| faults.clone().intercept(key)).boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -110,7 +111,7 @@ impl ObjectStore for Gated {
     }
 }
 
-impl fmt::Display for Gated {
+impl fmt::Display for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.objects.fmt(f)
     }

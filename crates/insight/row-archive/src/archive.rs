@@ -23,9 +23,9 @@ const PART_BYTES: usize = 8 << 20;
 
 /// The objects below `insight/v1`.
 #[derive(Clone, Debug)]
-pub struct Store(Arc<dyn ObjectStore>);
+pub struct RowArchive(Arc<dyn ObjectStore>);
 
-impl Store {
+impl RowArchive {
     /// Wraps a client that is rooted at `insight/v1`.
     pub fn new(objects: Arc<dyn ObjectStore>) -> Self {
         Self(objects)
@@ -45,7 +45,7 @@ impl Store {
                 None => self.0.list(Some(&folder)),
             };
             let mut found = Vec::new();
-            while let Some(meta) = once(listing.try_next()).await? {
+            while let Some(meta) = with_timeout(listing.try_next()).await? {
                 found.extend(parse(&meta));
             }
             Ok(found)
@@ -54,11 +54,11 @@ impl Store {
     }
 
     pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
-        if_present(retried(|| once(self.0.head(key))).await)
+        if_present(retried(|| with_timeout(self.0.head(key))).await)
     }
 
     pub(crate) async fn get(&self, key: &Path) -> Result<Bytes> {
-        retried(|| once(async { self.0.get(key).await?.bytes().await })).await
+        retried(|| with_timeout(async { self.0.get(key).await?.bytes().await })).await
     }
 
     /// Reads a part of one version of an object.
@@ -70,11 +70,11 @@ impl Store {
     ) -> Result<Bytes> {
         retried(|| async {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
-            let answer = once(self.0.get_opts(key, options)).await?;
-            if version_of(&answer.meta) != version {
+            let response = with_timeout(self.0.get_opts(key, options)).await?;
+            if version_of(&response.meta) != version {
                 return Err(Error::Changed(key.to_string()));
             }
-            let bytes = once(answer.bytes()).await?;
+            let bytes = with_timeout(response.bytes()).await?;
             if bytes.len() as u64 != range.end - range.start {
                 return Err(Error::Unavailable(format!("{key} arrived truncated")));
             }
@@ -84,16 +84,16 @@ impl Store {
     }
 
     pub(crate) async fn put(&self, key: &Path, bytes: Bytes) -> Result<()> {
-        retried(|| once(self.0.put(key, bytes.clone().into()))).await.map(drop)
+        retried(|| with_timeout(self.0.put(key, bytes.clone().into()))).await.map(drop)
     }
 
     pub(crate) async fn delete(&self, key: &Path) -> Result<()> {
-        if_present(retried(|| once(self.0.delete(key))).await).map(drop)
+        if_present(retried(|| with_timeout(self.0.delete(key))).await).map(drop)
     }
 
     /// Starts to write the successor of the version `old`, or a new object.
     pub(crate) fn replace(&self, key: Path, old: Option<String>) -> Replacement {
-        Replacement { store: self.clone(), key, old, buffer: Vec::new(), parts: None }
+        Replacement { archive: self.clone(), key, old, buffer: Vec::new(), parts: None }
     }
 
     async fn expect_version(&self, key: &Path, version: Option<&str>) -> Result<()> {
@@ -107,7 +107,7 @@ impl Store {
 
 /// An object that is being written. Readers see the old version until the commit.
 pub(crate) struct Replacement {
-    store: Store,
+    archive: RowArchive,
     key: Path,
     old: Option<String>,
     buffer: Vec<u8>,
@@ -116,15 +116,15 @@ pub(crate) struct Replacement {
 
 impl Replacement {
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        let Self { store, key, buffer, parts, .. } = self;
+        let Self { archive, key, buffer, parts, .. } = self;
         buffer.extend_from_slice(bytes);
         while buffer.len() > PART_BYTES {
             let upload = match parts {
                 Some(upload) => upload,
-                None => parts.insert(retried(|| once(store.0.put_multipart(key))).await?),
+                None => parts.insert(retried(|| with_timeout(archive.0.put_multipart(key))).await?),
             };
             let rest = buffer.split_off(PART_BYTES);
-            once(upload.put_part(std::mem::replace(buffer, rest).into())).await?;
+            with_timeout(upload.put_part(std::mem::replace(buffer, rest).into())).await?;
         }
         Ok(())
     }
@@ -132,23 +132,23 @@ impl Replacement {
     /// Publishes the object unless another writer has replaced the old version. The check and the write are two
     /// requests, so of two writers that commit at the same moment either may win.
     pub(crate) async fn commit(&mut self) -> Result<()> {
-        let Self { store, key, old, buffer, parts } = self;
+        let Self { archive, key, old, buffer, parts } = self;
         let rest = Bytes::from(std::mem::take(buffer));
         if let Some(upload) = parts {
-            once(upload.put_part(rest.into())).await?;
-            store.expect_version(key, old.as_deref()).await?;
-            return once(upload.complete()).await.map(drop);
+            with_timeout(upload.put_part(rest.into())).await?;
+            archive.expect_version(key, old.as_deref()).await?;
+            return with_timeout(upload.complete()).await.map(drop);
         }
         retried(|| async {
-            store.expect_version(key, old.as_deref()).await?;
-            once(store.0.put(key, rest.clone().into())).await.map(drop)
+            archive.expect_version(key, old.as_deref()).await?;
+            with_timeout(archive.0.put(key, rest.clone().into())).await.map(drop)
         })
         .await
     }
 
     pub(crate) async fn abort(&mut self) {
         if let Some(mut upload) = self.parts.take()
-            && let Err(error) = once(upload.abort()).await
+            && let Err(error) = with_timeout(upload.abort()).await
         {
             tracing::debug!(key = %self.key, %error, "Failed to abort an upload");
         }
@@ -160,23 +160,23 @@ pub(crate) fn version_of(meta: &ObjectMeta) -> String {
     format!("{}/{}", meta.e_tag.as_deref().unwrap_or_default().trim_matches('"'), meta.size)
 }
 
-fn if_present<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
+fn if_present<T>(response: Result<T>) -> Result<Option<T>> {
+    match response {
         Err(Error::Changed(_)) => Ok(None),
         other => other.map(Some),
     }
 }
 
-async fn once<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T> {
-    let answer = timeout(REQUEST_TIMEOUT, request).await;
-    Ok(answer.map_err(|_| Error::Unavailable(format!("no answer in {REQUEST_TIMEOUT:?}")))??)
+async fn with_timeout<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T> {
+    let response = timeout(REQUEST_TIMEOUT, request).await;
+    Ok(response.map_err(|_| Error::Unavailable(format!("no answer in {REQUEST_TIMEOUT:?}")))??)
 }
 
 async fn retried<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
     for retries in 0..RETRIES {
         match attempt().await {
             Err(Error::Unavailable(_)) => {}
-            answer => return answer,
+            response => return response,
         }
         sleep(BACKOFF.jittered(retries)).await;
     }
