@@ -1,4 +1,4 @@
-//! An action as it may be shown.
+//! An action and its command with secrets masked, as pages and `replay` show it.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub struct ActionView {
     pub input_root: Digest,
     /// The program and its arguments.
     pub arguments: Vec<String>,
-    /// The environment.
+    /// The command's environment variables.
     pub environment: Vec<Variable>,
     /// The platform properties that apply.
     pub platform: Vec<Variable>,
@@ -39,7 +39,7 @@ pub struct ActionView {
 /// An environment variable or platform property.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Variable {
-    /// The name.
+    /// The name, which is never masked.
     pub name: String,
     /// The value, or [`MASK`](crate::MASK).
     pub value: String,

@@ -1,4 +1,4 @@
-//! Compares two actions.
+//! Lists everything that differs between two actions, with values and lines, for the page of an action and for `why`.
 
 use std::collections::BTreeMap;
 
@@ -33,20 +33,20 @@ pub struct ActionDiff {
     pub arguments: Vec<DiffLine>,
     /// The declared outputs, likewise.
     pub outputs: Vec<DiffLine>,
-    /// Environment variables.
+    /// The environment variables that differ; at most 100.
     pub environment: Vec<ValueChange>,
-    /// Platform properties.
+    /// The platform properties that differ; at most 100.
     pub platform: Vec<ValueChange>,
     /// Working directory, timeout and `do_not_cache`.
     pub settings: Vec<ValueChange>,
-    /// Input files.
+    /// The input files that differ.
     pub inputs: TreeDiff,
 }
 
 /// A named value that differs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ValueChange {
-    /// The name.
+    /// The name of the variable, property or setting.
     pub name: String,
     /// `None` if it was added.
     pub before: Option<String>,
@@ -98,6 +98,7 @@ pub async fn diff_actions(
     })
 }
 
+/// One of the two compared actions, with its command.
 pub(crate) struct ActionSide {
     pub(crate) action: Action,
     pub(crate) command: Command,

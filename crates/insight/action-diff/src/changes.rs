@@ -1,4 +1,6 @@
 //! Names what differs between two actions, without the values and lines that a [diff](crate::diff_actions) shows.
+//!
+//! `bbb-misses` runs this for each action of a build, and stores the names as causes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

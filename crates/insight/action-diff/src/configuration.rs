@@ -1,4 +1,6 @@
 //! The segment of an output path that names its configuration: the second for Bazel, a hash for Buck2.
+//!
+//! Without it, the paths of one action are equal in all configurations.
 
 /// The parts of a path before and after its configuration.
 pub fn around_configuration(path: &str) -> Option<(&str, &str)> {

@@ -1,4 +1,5 @@
-//! The answer to "why was it not cached?".
+//! The answer to "why was this action not cached?": one sentence that sums up a diff, and the diff. Pages and `why`
+//! show it.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::configuration::configuration;
 use crate::load::Error;
 use crate::text_diff::LineKind;
 
-/// Why an action was not cached, and the proof. `Display` gives the form for a terminal.
+/// Why an action was not cached, and the diff that shows it. `Display` gives the form for a terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Explanation {
     /// The main cause. `Unknown` for a cache hit, and if nothing could be compared.
@@ -50,7 +51,7 @@ impl EarlierBuild {
 }
 
 impl Explanation {
-    /// An answer without a proof.
+    /// An explanation without a diff.
     pub fn plain(reason: MissReason, sentence: impl Into<String>) -> Self {
         Self { reason, sentence: sentence.into(), ..Self::default() }
     }

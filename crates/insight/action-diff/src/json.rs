@@ -1,4 +1,4 @@
-//! The JSON form of digests.
+//! The JSON form of digests, for `serialize_with` on the public types of this crate.
 
 use bbb_digest::Digest;
 use serde::Serializer;

@@ -1,4 +1,5 @@
-//! Lists and compares the outputs of results.
+//! Lists the outputs of an `ActionResult`, and compares those of a *conflict*: two successful runs of one action with
+//! different outputs.
 
 use bbb_digest::Function;
 use bbb_reapi::proto::reapi;

@@ -1,3 +1,5 @@
+//! Tests of tree, text and action diffs and of the masking of secrets, on a real disk store.
+
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};

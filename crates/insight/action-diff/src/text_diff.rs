@@ -1,4 +1,4 @@
-//! Line diffs of bounded size.
+//! Line diffs of bounded size, for the changed files, arguments and declared outputs of two actions.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! The entries of input trees and results, in one form.
+//! One type for the entries of input directories and the outputs of results, so that pages and diffs treat both
+//! alike.
 
 use bbb_digest::Digest;
 use bbb_reapi::Directory;
@@ -13,7 +14,7 @@ use crate::load::{Error, read_directory};
 pub struct TreeEntry {
     /// The name in its directory, or the path of an output.
     pub name: String,
-    /// What it is.
+    /// The file, directory or link under that name.
     #[serde(flatten)]
     pub node: TreeNode,
 }
@@ -22,7 +23,7 @@ pub struct TreeEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum TreeNode {
-    /// A file.
+    /// A regular file in the CAS.
     File {
         /// The digest of its content.
         #[serde(serialize_with = "json::digest")]
@@ -30,7 +31,7 @@ pub enum TreeNode {
         /// Whether it can be executed.
         executable: bool,
     },
-    /// A directory.
+    /// A directory whose subdirectories are separate blobs.
     Directory {
         /// The digest of a `Directory` message.
         #[serde(serialize_with = "json::digest")]
@@ -42,7 +43,7 @@ pub enum TreeNode {
         #[serde(serialize_with = "json::digest")]
         digest: Digest,
     },
-    /// A symbolic link.
+    /// A symbolic link, which is not followed.
     Symlink {
         /// Where it points.
         target: String,

@@ -1,4 +1,4 @@
-//! Compares two Merkle trees, descending only where digests differ.
+//! Compares two Merkle trees of inputs or outputs, descending only where digests differ.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

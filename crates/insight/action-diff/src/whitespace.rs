@@ -1,4 +1,4 @@
-//! Puts differences into words that a reader cannot see in the text.
+//! Describes differences that a reader cannot see in a diff: line endings, trailing whitespace and byte order marks.
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 

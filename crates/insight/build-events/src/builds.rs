@@ -1,4 +1,9 @@
-//! Reads builds from the store, and caches their models.
+//! [`Builds`] reads stored build events for the pages and for upkeep, and caches each build's *model*: the [`Build`]
+//! that its events fold into.
+//!
+//! A *chunk* is a stored object of consecutive events. A *heartbeat* is an empty object that a silent stream
+//! rewrites. A *marker* is an empty object that lists a build as open or as retained. The *spool* is a local folder
+//! that takes events while the bucket is unreachable.
 
 mod runs;
 
@@ -36,13 +41,13 @@ use crate::{
 
 /// A build without a result is abandoned after this time without a chunk or heartbeat.
 pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(90);
-/// How long a model is served without a look at the store.
+/// How long a model is served without listing the store again.
 const FRESH_FOR: Duration = Duration::from_millis(500);
 /// The least memory for models.
 const MIN_MEMORY_BYTES: u64 = 16 << 20;
 /// What a cached model counts for at least.
 const ENTRY_BYTES: u64 = 16 << 10;
-/// A load of more stored bytes than this is large. Large loads take turns, because the cache
+/// A load of more stored bytes than this is large. Large loads run one at a time, because the cache
 /// cannot evict a model that is being loaded.
 const LARGE_LOAD_BYTES: u64 = 256 << 10;
 /// How often a load starts again because its chunks were merged meanwhile.

@@ -1,5 +1,7 @@
 //! The stored form of events. An object is a series of zstd frames with one `Chunk` in each, so
 //! objects are merged by concatenation.
+//!
+//! A `Chunk` holds consecutive events of one build. Ingestion redacts and encodes them here, and readers decode them.
 
 use std::io::{self, Read as _};
 

@@ -3,6 +3,9 @@
 //! Bazel sends single events of 100 MB, and fails the build if one is refused. The filter takes a
 //! message of any size in bounded memory. Whatever the input, its output decodes, and the decoded
 //! form is bounded too.
+//!
+//! It therefore reads the wire format itself: prost decodes only a message that is in memory as a whole. Redaction
+//! also uses the filter, to visit every string of an event without naming the fields.
 
 mod schema;
 
@@ -152,7 +155,7 @@ impl<'a> Filter<'a> {
         }
     }
 
-    /// `value` is the field's number or its length.
+    /// `value` is the value of a varint field, or the length of a delimited one.
     fn start_field(&mut self, key: u64, value: u64) {
         let length = if key & 7 == DELIMITED { value } else { 0 };
         self.expect_bytes(length, 0);

@@ -1,4 +1,5 @@
-//! Finds the line that explains a failure in the output of a compiler, linker or test.
+//! Finds the line that explains a failure in the output of a compiler, linker or test, so that pages can show an
+//! excerpt.
 //!
 //! Output also has errors that did no harm, such as an exception that a passing case logs. So the
 //! kinds of evidence are ranked, and a later line of a better kind wins over an earlier one.
@@ -76,7 +77,7 @@ const EVIDENCE_KINDS: [EvidenceKind; 5] = [
             (r"^(Syntax|Indentation|Tab)Error: |^\w*Error( \[\w+\])?: .*\n +at ", HERE),
         ],
     },
-    // Any tool gives up.
+    // Any tool reports a fatal error.
     EvidenceKind {
         is_last: false,
         rules: &[

@@ -1,4 +1,5 @@
-//! Folds stored events into a [`Build`].
+//! Folds stored events into a [`Build`], the *model* that pages show. `Builds` keeps one [`Fold`] for each cached
+//! build. A *chunk* is a stored object of consecutive events.
 //!
 //! The fold is pure. Its result depends on the events and their numbers, not on how they were
 //! divided into chunks or how often they were sent.

@@ -1,4 +1,4 @@
-//! The page of a commit on the site that hosts its repository.
+//! Links a commit to its page on the *forge*, the site that hosts its repository, for build pages.
 
 use serde::Serialize;
 

@@ -1,4 +1,5 @@
-//! Receives event streams.
+//! Receives the event streams of the Build Event Service, whose gRPC side calls [`Ingest::receive`]. A *chunk* is a
+//! stored object of consecutive events.
 //!
 //! Bazel sends again what was not acknowledged, to whichever node it reaches. So an event is
 //! acknowledged once it is durable, and a node needs to know nothing of a stream's past.
@@ -60,7 +61,7 @@ impl Ingest {
     }
 
     /// Serves one `PublishBuildToolEventStream` call. Every event is acknowledged, in order, unless
-    /// the answer ends with an error.
+    /// the response stream ends with an error.
     pub fn receive(
         &self,
         requests: BoxStream<'static, Result<Piece, StreamError>>,

@@ -1,4 +1,5 @@
-//! The names of stored objects.
+//! The object keys of stored build events, and what a listing of them says about a build. A *chunk* is a stored
+//! object of consecutive events. A *run* is one start of a build tool; several can share an invocation id.
 //!
 //! | key | content |
 //! |---|---|
@@ -14,7 +15,9 @@ use std::{collections::BTreeMap, fmt, time::SystemTime};
 use bbb_digest::{Digest, Function};
 use object_store::{ObjectMeta, path::Path};
 
+/// The folder that lists the builds whose rows are still to be recorded.
 pub(crate) const OPEN_MARKERS: &str = "inv-open";
+/// The folder that lists the builds whose rows are recorded, until they expire.
 pub(crate) const RETAINED_MARKERS: &str = "inv-kept";
 
 /// An invocation id in a form that is safe in keys and file names.

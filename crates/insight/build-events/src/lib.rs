@@ -1,4 +1,6 @@
-//! Build events: parsing, redaction, storage, and the model of a build.
+//! Bazel's Build Event Protocol: receives the event stream of a build, stores it redacted in the bucket, and folds it
+//! into the model that build pages show. When the build ends, it makes the rows of `invocations`, `targets` and
+//! `tests`.
 //!
 //! 1. [`Ingest`] takes a stream of the Build Event Service. It keeps the fields of
 //!    `proto/events.proto`, redacts them, stores them in chunks, and only then acknowledges them.

@@ -58,7 +58,7 @@ pub struct Build {
     pub version: String,
     /// The command, such as `test`.
     pub command: String,
-    /// The target patterns.
+    /// The target patterns of the command, such as `//...`.
     pub patterns: Vec<String>,
     /// The workspace directory on the client.
     pub workspace: String,
@@ -187,9 +187,9 @@ pub struct Origin {
     pub host: String,
     /// The repository, usually as `https://HOST/PATH`.
     pub repo: String,
-    /// The branch.
+    /// The branch, without a prefix such as `refs/heads/`.
     pub branch: String,
-    /// The commit.
+    /// The commit hash, as the client gave it.
     pub commit: String,
     /// `CI` for continuous integration.
     pub role: String,
@@ -202,7 +202,7 @@ pub struct Origin {
 pub struct BuildOption {
     /// The name, without dashes.
     pub name: String,
-    /// The value.
+    /// The value after redaction; empty for an option without one.
     pub value: String,
     /// Where the option was set, such as an rc file. Bazel 4 does not say.
     pub source: String,
@@ -215,7 +215,7 @@ pub struct BuildOption {
 pub struct Configuration {
     /// The name of its output directory, such as `k8-fastbuild`.
     pub mnemonic: String,
-    /// The target CPU.
+    /// The target CPU, such as `k8`.
     pub cpu: String,
     /// Whether it builds tools.
     pub is_tool: bool,

@@ -15,7 +15,7 @@ use self::trace::TraceEvent;
 
 /// How much JSON is read, after decompression.
 const MAX_JSON_BYTES: u64 = 2 << 30;
-/// The most spans held. At this count the shortest quarter is dropped.
+/// The most spans in memory. At this count the shortest quarter is dropped.
 const MAX_SPANS: usize = 160_000;
 /// The most threads, categories, phases and steps of the critical path, each.
 const MAX_LISTED: usize = 10_000;
@@ -56,9 +56,9 @@ pub struct Span {
     pub target: String,
     /// The kind of action, such as `CppCompile`, if the profile includes it.
     pub mnemonic: Arc<str>,
-    /// The start.
+    /// Microseconds from the start of the profile; negative for the launch of the client.
     pub start_us: i64,
-    /// The length.
+    /// The length in microseconds.
     pub duration_us: u64,
 }
 

@@ -68,7 +68,7 @@ pub fn file_set(id: &str, files: usize) -> Event {
     event(Some(Kind::FileSet(Id { id: id.into() })), Payload::FileSet(set))
 }
 
-/// Any event.
+/// An event with this id and payload that is not the last one.
 pub fn event(kind: Option<Kind>, payload: Payload) -> Event {
     Event { id: Some(proto::EventId { kind }), last_message: false, payload: Some(payload) }
 }

@@ -1,4 +1,5 @@
-//! The shared object store, with deadlines, and with a local spool for the time when it is away.
+//! The object store that holds build events for all nodes, with deadlines and retries. The *spool* is a local folder
+//! that takes events while the bucket is unreachable. Ingestion, readers and upkeep all go through [`EventStore`].
 
 mod clock;
 
@@ -39,9 +40,9 @@ const FILE_BYTES: u64 = 4096;
 /// A local store that takes events while the bucket does not.
 #[derive(Clone, Debug)]
 pub struct Spool {
-    /// The store. Its writes must be durable.
+    /// The local object store. Its writes must be durable.
     pub objects: Arc<dyn ObjectStore>,
-    /// The most that it holds.
+    /// The size limit. Events that do not fit are dropped and counted.
     pub max_bytes: u64,
 }
 
@@ -143,7 +144,7 @@ impl EventStore {
         retried(|| read(&*self.shared, path)).await
     }
 
-    /// Lists both stores. While the shared store is away, spooled events alone will do. A spooled heartbeat
+    /// Lists both stores. While the shared store is unreachable, spooled events alone will do. A spooled heartbeat
     /// will not: the build would seem to have no events.
     pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let mut objects = Vec::new();

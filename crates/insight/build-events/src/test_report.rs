@@ -39,9 +39,9 @@ pub struct TestReport {
 pub struct TestCase {
     /// The class, or else the name of the suite.
     pub suite: String,
-    /// The name.
+    /// The attribute `name`, or `(suite)` for an error outside of any case.
     pub name: String,
-    /// The result.
+    /// The result, from the case's child elements or its attributes.
     pub status: CaseStatus,
     /// How long it ran.
     pub duration_ms: u64,
@@ -55,7 +55,7 @@ pub struct TestCase {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CaseStatus {
-    /// Passed.
+    /// The report notes no failure, error or skip.
     #[default]
     Passed,
     /// An assertion failed or an error occurred.

@@ -3,6 +3,8 @@
 //! The node that saw a stream end settles its build: it records the rows and merges the chunks.
 //! One node of the cluster also sweeps: it settles what a dead node left, deletes old builds and
 //! renews the blobs of the others. Every step can be repeated.
+//!
+//! A *chunk* is a stored object of consecutive events.
 
 mod host;
 mod rows;
@@ -83,12 +85,12 @@ impl Upkeep {
         &self.0.settler.builds
     }
 
-    /// Has a build that just started listed as running.
+    /// Schedules the row that lists a build which has just started as running.
     pub(crate) fn record_start(&self, key: &BuildKey) {
         self.0.schedule(UpkeepJob::RecordStart, key.clone(), RECORD_START_AFTER);
     }
 
-    /// Has a build settled after `delay`, if it has ended by then.
+    /// Schedules a job that settles a build after `delay`, if the build has ended by then.
     pub(crate) fn settle_after(&self, key: &BuildKey, delay: Duration) {
         self.0.schedule(UpkeepJob::Settle, key.clone(), delay);
     }

@@ -1,4 +1,9 @@
-//! Gives each run of a build its reason and its root causes.
+//! Gives each run of a build its miss reason and its root causes, for the `Explainer` and the recording of `misses`
+//! rows.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
+//! target and outputs, and other inputs or another command. A *root cause* is the changed source, option or variable
+//! that a miss goes back to.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -46,7 +51,7 @@ async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let mut rows = explain(sources, &earlier, &all, &runs).await?;
     let is_new = |reason| reason == MissReason::New;
     if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
-        // The recording node lacked history, so its `new` says nothing about the other runs either.
+        // The recording node lacked history, so its reason `new` is unreliable for the other runs too.
         let doubtful = all.runs().skip(MAX_COMPARED).filter(|run| is_new(run.miss_reason));
         rows.extend(doubtful.map(|run| run.miss_row(MissReason::Unknown)));
     }
@@ -123,7 +128,7 @@ async fn explain(
 /// The reason, if it is not a difference from an earlier version. `same` is the last result of the same action.
 fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
-    // `Execute` can look an action up without leaving a row, but Bazel always asks first.
+    // `Execute` can look an action up without leaving a row, but Bazel always calls `GetActionResult` first.
     let always_looks_up = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
     let was_skipped = !run.was_looked_up && (always_looks_up || run.miss_reason == Skipped);
     match (run.miss_reason, same) {

@@ -1,4 +1,8 @@
-//! Compares actions, by their inputs in the cache or else by the execution logs of their builds.
+//! Compares actions for the analysis of a build, by their inputs in the CAS or else by the execution logs that Bazel
+//! uploaded.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
+//! target and outputs, and other inputs or another command.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The answer for one request, with the differences down to the lines.
+//! Explains one action row with the differences down to the lines, for the page of an action and for `why`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 const MAX_SIMULTANEOUS: usize = 4;
 
 impl Explainer {
-    /// Why the action of `row` was not cached, and the proof.
+    /// Why the action of `row` was not cached, and the diff that shows it.
     ///
     /// # Errors
     /// If a source is unavailable.

@@ -1,4 +1,8 @@
 //! Finds the earlier requests that a run can be compared with: the same action, or other versions of it.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
+//! target and outputs, and other inputs or another command. A *group* is a hash under which a search of the row index
+//! collects rows. A `Baseline` says how closely two builds are related by user and branch.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -56,7 +60,7 @@ impl EarlierRequests {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
             earlier.find_versions(&search, runs, Some(builds), ConfigurationMatch::Exact).await?;
         }
-        // Another configuration of one's own sources says more than the same configuration of another user's.
+        // Another configuration of one's own sources is a better baseline than the same configuration of another user's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
             let lacking =
                 runs.iter().copied().filter(|run| earlier.of_other_builds(run).is_empty());
@@ -144,7 +148,7 @@ impl EarlierRequests {
         wanted.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Remembers the runs whose action or job occurs more than once in the build.
+    /// Remembers the runs whose action or identity occurs more than once in the build.
     fn note_repeats(&mut self, runs: &[&Request]) {
         let groups =
             |run: &Request| [action_group(run)].into_iter().chain(run.identity.map(|it| it.exact));

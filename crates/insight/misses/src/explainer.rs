@@ -1,4 +1,5 @@
-//! Works out the misses of builds for pages, in the background, so that a page decides how long it waits.
+//! [`Explainer`] analyses the cache misses of builds for pages. It works in the background and caches the results, so
+//! that a page decides how long it waits. A *run* is a request whose action was executed, merged or uploaded.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -18,15 +19,15 @@ use crate::request::hash;
 use crate::{Result, Sources};
 
 const CONCURRENT_ANALYSES: usize = 2;
-/// The most analyses that wait for their turn. Further pages go without.
+/// The most analyses that wait in the queue. Further pages show none.
 const MAX_QUEUED: usize = 16;
-/// The most answers that are kept, and the most rows in all but the latest.
+/// The most analyses that are cached, and the most rows in all but the latest.
 const MAX_CACHED: usize = 64;
 const MAX_CACHED_ROWS: usize = 30_000;
-/// An answer for a running build is reused for this multiple of the time that it took.
+/// An analysis of a running build is reused for this multiple of the time that it took.
 const REUSE_FACTOR: u32 = 10;
 
-/// Answers why actions ran. Clones share their answers.
+/// Answers why actions ran. Clones share one cache.
 #[derive(Clone)]
 pub struct Explainer {
     sources: Sources,
@@ -44,7 +45,7 @@ struct AnalysisRequest {
 
 struct QueuedAnalysis {
     request: AnalysisRequest,
-    /// Dropped without an answer after a fault.
+    /// Dropped without a value after a fault.
     analysis: watch::Sender<Option<Analysis>>,
 }
 
@@ -62,7 +63,7 @@ struct CachedAnalysis {
 }
 
 impl Explainer {
-    /// Starts the background task. It reads nothing before the first question.
+    /// Starts the background task. It reads nothing before the first request.
     pub fn start(sources: Sources, tasks: &TaskGroup) -> Self {
         let (queue, mut jobs) = mpsc::channel::<QueuedAnalysis>(MAX_QUEUED);
         let explainer = Self { sources: sources.clone(), cache: Arc::default(), queue };
@@ -75,7 +76,7 @@ impl Explainer {
         explainer
     }
 
-    /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable, or the answer takes
+    /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable, or the analysis takes
     /// longer than `max_wait`; it is then ready for a later call.
     pub async fn of_build(&self, id: &str, max_wait: Duration) -> Option<Arc<Misses>> {
         let misses = async {
@@ -123,7 +124,7 @@ impl Explainer {
         Some(analysis.misses)
     }
 
-    /// The kept or running analysis, or else a new one. `None` if too many wait.
+    /// The cached or running analysis, or else a new one. `None` if too many wait.
     fn entry(&self, request: &AnalysisRequest, version: u64) -> Option<CachedAnalysis> {
         let key = request.key();
         let mut cache = lock(&self.cache);
@@ -157,7 +158,7 @@ impl AnalysisRequest {
         hash((&self.build.row.invocation, self.against.as_ref().map(|it| &it.row.invocation)))
     }
 
-    /// Changes when the answer may: with the builds' rows, and once the rows of other builds have surely arrived.
+    /// Changes when the result may: with the builds' rows, and once the rows of other builds have surely arrived.
     fn version(&self, days_to_load: usize) -> u64 {
         let state = |build: &Build| {
             let age = Duration::from_micros(Timestamp::now().micros_since(build.row.ts));

@@ -1,4 +1,5 @@
-//! Puts the largest groups of misses into sentences.
+//! Puts the largest groups of a build's cache misses into the sentences that its page shows. A *group* is the actions
+//! that ran for the same causes.
 
 use std::fmt::{self, Display};
 
@@ -17,14 +18,14 @@ const MAX_NAMED: usize = 3;
 pub struct Finding<'a> {
     /// The group; `None` for the last sentence, which counts the groups that have none of their own.
     pub group: Option<&'a Group>,
-    /// The text.
+    /// The sentence, split so that a page can style names differently.
     pub pieces: Vec<Piece>,
 }
 
 /// A part of a sentence.
 #[derive(Clone, Debug)]
 pub enum Piece {
-    /// Our words.
+    /// Fixed text of the sentence.
     Words(String),
     /// A path or name that came from a user.
     Name(String),
@@ -33,7 +34,7 @@ pub enum Piece {
 /// What the runs were compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wording {
-    /// With their nearest earlier versions.
+    /// With their closest earlier versions.
     Build,
     /// With their counterparts in a build that the reader chose.
     Comparison,

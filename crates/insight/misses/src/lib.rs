@@ -1,6 +1,8 @@
-//! Finds out why the actions of a build ran, down to the changed source, option or variable.
+//! Finds out why the actions of a whole build missed the cache. It picks the earlier version of each action from the
+//! row index, compares the two with `bbb-action-diff`, and follows generated inputs back to the changed source,
+//! option or variable.
 //!
-//! An answer depends only on what all nodes share: recorded rows, build events and the cache. It is worked out in the
+//! A result depends only on what all nodes share: recorded rows, build events and the cache. It is worked out in the
 //! background, and stored as rows of `misses` once the build has ended. No action waits for it.
 
 mod analysis;
@@ -23,7 +25,7 @@ pub use explainer::Explainer;
 pub use finding::{Finding, Piece, Wording};
 pub use misses::{Group, Misses};
 
-/// What answers are made from.
+/// What an analysis reads.
 #[derive(Clone)]
 pub struct Sources {
     /// The recorded rows.

@@ -1,4 +1,7 @@
 //! The explained runs of one build, and their sums by root cause.
+//!
+//! Pages show this result of an analysis. A *run* is a request whose action was executed, merged or uploaded. A *root
+//! cause* is the changed source, option or variable that a miss goes back to.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +30,7 @@ pub struct Group {
     pub actions: u64,
     /// How many of them have further causes.
     pub with_other_causes: u64,
-    /// Their run time.
+    /// The sum of their run times, in microseconds.
     pub exec_us: u64,
     /// Whether actions whose causes are not all known may belong here too.
     pub is_lower_bound: bool,

@@ -1,6 +1,8 @@
 //! Stores the rows of `misses` once a build has ended.
 //!
 //! Each node stores the rows for the runs that it recorded, so a cluster needs no coordination to store them once.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -73,7 +75,7 @@ impl MissRecorder {
                 );
                 false
             });
-            // The longer a build has been quiet, the less often it is asked about.
+            // The longer a build has been quiet, the less often it is checked.
             build.due = Instant::now() + SETTLED_AFTER.max(build.last_run.elapsed() / 4);
             if is_done || build.last_run.elapsed() > GIVE_UP_AFTER {
                 let id = id.clone();

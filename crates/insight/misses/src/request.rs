@@ -1,4 +1,7 @@
 //! The action rows of a build, in a form small enough to keep hundreds of thousands in memory.
+//!
+//! The analysis of cache misses works on these. A *run* is a request whose action was executed, merged or uploaded.
+//! The *versions* of an action have the same target and outputs, and other inputs or another command.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -26,7 +29,7 @@ pub(crate) struct Request {
     pub(crate) exec_us: u64,
     pub(crate) output_bytes: u64,
     pub(crate) shape: u64,
-    /// `None` if nothing identifies the action's job.
+    /// `None` if nothing identifies the action across its versions.
     pub(crate) identity: Option<ActionIdentity>,
     pub(crate) instance: Arc<str>,
     pub(crate) node: Arc<str>,

@@ -2,6 +2,9 @@
 //!
 //! A step is taken only with proof: one version of the generating action wrote the earlier content of the input, and
 //! another wrote the later content. Without that proof the generated file itself is the cause.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
+//! target and outputs, and other inputs or another command.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -56,7 +59,7 @@ pub(crate) struct Outputs {
     pub(crate) after: Vec<TreeEntry>,
 }
 
-/// Knows which action of a build wrote which file. It must see the runs in the order of their start.
+/// Tracks which action of a build wrote which file. It must see the runs in the order of their start.
 pub(crate) struct CauseTracer<'a> {
     comparer: &'a Comparer<'a>,
     earlier: &'a EarlierRequests,
@@ -176,7 +179,7 @@ impl<'a> CauseTracer<'a> {
         input: &FileChange,
         depth: usize,
     ) -> Result<Option<RootCauses>> {
-        // A source may have a copy among the outputs. Where outputs have a folder of their own, the path tells.
+        // A source may have a copy among the outputs. Where outputs have a folder of their own, the path shows which it is.
         if is_generated(&after.output) && !is_generated(&input.path) {
             return Ok(None);
         }

@@ -1,3 +1,5 @@
+//! Tests of the reasons, root causes and sentences that simulated builds of a small C project get.
+
 mod project;
 mod rig;
 mod search;

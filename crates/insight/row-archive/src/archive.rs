@@ -1,4 +1,5 @@
-//! Requests to the object store, with timeouts and retries.
+//! [`RowArchive`], the folder of the object store that holds the rows. All requests of this crate go through it, and
+//! get timeouts and retries here.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ const RETRIES: u32 = 3;
 /// The size of each part of a large upload. Some servers require equal parts.
 const PART_BYTES: usize = 8 << 20;
 
-/// The objects below `insight/v1`.
+/// The objects below `insight/v1` in the bucket, or in a local folder without one. Clones share one client.
 #[derive(Clone, Debug)]
 pub struct RowArchive(Arc<dyn ObjectStore>);
 

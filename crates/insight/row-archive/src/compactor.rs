@@ -1,4 +1,9 @@
-//! Moves rows from the journal into day files, expires old days and rewrites files to forget.
+//! Moves rows from segments into day files, deletes old days, and rewrites files to remove what a user asked to
+//! forget. Every node that records rows runs it in periodic *passes*.
+//!
+//! A *segment* is an object with one node's new rows. A *day file* holds one table's rows of one day, as Parquet. A
+//! *tombstone* is a stored request to forget a build or a user's name. To *scrub* an object is to apply the
+//! tombstones to it.
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
@@ -83,7 +88,7 @@ impl<S: RowSummary> Compactor<S> {
         Self { archive, summary: PhantomData }
     }
 
-    /// Runs passes until `tasks` stops, taking turns with other nodes.
+    /// Runs passes until `tasks` stops, skipping those that another node has just begun.
     pub fn spawn(self, schedule: CompactionSchedule, tasks: &TaskGroup) {
         let passes = async move {
             loop {
@@ -105,7 +110,7 @@ impl<S: RowSummary> Compactor<S> {
         });
     }
 
-    /// Does all that is due at `now`, a time of the store's clock. A day that fails does not hold up the others.
+    /// Does all that is due at `now`, a time of the object store's clock. A day that fails does not hold up the others.
     pub async fn pass(&self, schedule: CompactionSchedule, now: Timestamp) -> Result<()> {
         let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
         let segments = Segment::list(&self.archive, None).await?;
@@ -128,7 +133,7 @@ impl<S: RowSummary> Compactor<S> {
             .and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
     }
 
-    /// Stores a tombstone and removes its subject from the journal and the day files. It can be repeated after an error.
+    /// Stores a tombstone and removes its subject from the segments and the day files. It can be repeated after an error.
     pub async fn forget(&self, tombstone: &Tombstone) -> Result<()> {
         self.archive.put(&tombstone.key(), Bytes::new()).await?;
         let tombstones = Arc::new(Tombstones::list(&self.archive).await?);

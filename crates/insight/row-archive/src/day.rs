@@ -1,4 +1,4 @@
-//! The unit in which rows are stored, indexed and expired.
+//! The UTC day: the unit in which the row archive stores and expires rows, and in which the row index loads them.
 
 use std::fmt;
 

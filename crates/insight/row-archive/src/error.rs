@@ -1,14 +1,14 @@
-//! The errors of this crate.
+//! The errors of the row archive, and [`blocking`], which turns the panic of a decoder into one of them.
 
 use std::fmt::Display;
 
-/// The result of an operation on the journal or the tables.
+/// The result of an operation on the row archive.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why an operation on the journal or the tables failed.
+/// Why an operation on the row archive failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The store failed or did not answer. Try again later.
+    /// The object store failed or did not answer. Try again later.
     #[error("the store of recorded rows (build history) is unavailable: {0}")]
     Unavailable(String),
     /// An object was replaced or deleted after it was listed. List again.

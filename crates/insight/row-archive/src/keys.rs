@@ -2,6 +2,8 @@
 //!
 //! A *part* is the unit of reading: a row group of a day file, or one table's rows in a segment.
 //! A *segment* is an object of new rows; a *day file* is a table's compacted rows of one day.
+//!
+//! The compactor and `bbb-row-index` build the filters, and the index tests them.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -1,8 +1,9 @@
-//! Recorded rows in the bucket: the journal and its compaction into Parquet tables.
+//! Stores the rows of all nodes durably in the bucket: first as small JSON *segments*, then compacted into one
+//! Parquet *day file* for each table and day. It answers no queries; `bbb-row-index` does.
 //!
 //! ```text
-//! journal/<segment>.jsonl.zst                  new rows, written by every node
-//! tables/<table>/dt=<date>/day.parquet         compacted rows, replaced as a whole
+//! journal/<segment>.jsonl.zst                  segments: new rows, written by every node
+//! tables/<table>/dt=<date>/day.parquet         day files: compacted rows, replaced as a whole
 //! forgotten/<tombstone>                        builds and users to leave out
 //! compactor                                    rewritten at the start of each compaction
 //! ```

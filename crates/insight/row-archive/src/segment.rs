@@ -1,4 +1,5 @@
-//! Segments of the journal: rows of one day as JSON lines, compressed with zstd.
+//! Names, lists, encodes and decodes segments. A *segment* is one object with a node's new rows of one day, as JSON
+//! lines compressed with zstd. The writer makes them; the compactor and `bbb-row-index` read them.
 
 use std::fmt;
 
@@ -41,7 +42,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Lists the journal, or the part of it written after a time, oldest first.
+    /// Lists all segments, or those written after a time, oldest first.
     pub async fn list(archive: &RowArchive, after: Option<Timestamp>) -> Result<Vec<Self>> {
         let after = after.map(|time| Path::from(format!("{FOLDER}/{:016}", time.0)));
         let mut segments = archive

@@ -1,4 +1,7 @@
 //! A set of segments whose size follows the number of writers, not the number of segments.
+//!
+//! A *segment* is an object with one node's new rows. Compacted files and the row index note in such a set which
+//! segments they contain.
 
 use std::collections::BTreeMap;
 

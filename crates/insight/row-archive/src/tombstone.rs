@@ -1,4 +1,5 @@
-//! Records of what was forgotten. Every reader applies them, so rows that arrive late are forgotten too.
+//! Tombstones: stored requests to forget a build or a user's name (`buildbuildbuild forget`). The compactor and every
+//! row index apply them, so rows that arrive late are forgotten too.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -40,7 +41,7 @@ impl Subject {
 /// One request to forget. It is stored as the name of an empty object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tombstone {
-    /// What to forget.
+    /// The build or user name to forget.
     pub subject: Subject,
     /// When the request was made.
     pub written: Timestamp,
@@ -86,7 +87,7 @@ impl fmt::Display for Tombstone {
     }
 }
 
-/// All tombstones of a store.
+/// All tombstones of a row archive.
 #[derive(Debug, Default)]
 pub struct Tombstones {
     pub(crate) all: Vec<Tombstone>,
@@ -94,7 +95,7 @@ pub struct Tombstones {
 }
 
 impl Tombstones {
-    /// Reads them with one listing.
+    /// Reads all tombstones with one listing.
     pub async fn list(archive: &RowArchive) -> Result<Self> {
         let mut all =
             archive.list(FOLDER, None, |meta| Tombstone::parse(meta.location.filename()?)).await?;

@@ -1,7 +1,7 @@
-//! Writes a node's recorded rows to the journal.
+//! Writes a node's recorded rows to the row archive. A *segment* is an object with one node's new rows.
 //!
 //! A node cannot know that a build has ended on another node, so it closes a segment when an invocation goes quiet.
-//! Closed segments wait in a bounded queue while the store is unavailable; rows that do not fit are counted as dropped.
+//! Closed segments wait in a bounded queue while the object store is unavailable; rows that do not fit are counted as dropped.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -48,7 +48,7 @@ const REPORT_BACKLOG_AFTER: Duration = Duration::from_secs(5);
 /// How long the last segments may delay the exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The writing end of the journal. Clones share one queue.
+/// Appends rows to the row archive, as segments. Clones share one queue.
 #[derive(Clone, Debug)]
 pub struct RowWriter(Arc<WriterState>);
 
@@ -81,7 +81,7 @@ struct QueuedSegment {
 }
 
 impl RowWriter {
-    /// A journal that queues at most `max_queued_bytes` of compressed rows, and counts drops in `recorder`.
+    /// A writer that queues at most `max_queued_bytes` of compressed rows, and counts drops in `recorder`.
     pub fn new(archive: RowArchive, recorder: Recorder, max_queued_bytes: usize) -> Self {
         Self(Arc::new(WriterState {
             archive,
@@ -134,12 +134,12 @@ impl RowWriter {
         }
     }
 
-    /// The rows that wait for the store.
+    /// The rows that wait for the object store.
     pub fn queued_rows(&self) -> usize {
         self.queue().segments.iter().map(|segment| segment.rows).sum()
     }
 
-    /// A sentence for users while the store does not take this node's rows.
+    /// A sentence for users while the object store does not take this node's rows.
     pub fn is_behind(&self) -> Option<String> {
         let waited = self.queue().segments.front()?.since.elapsed();
         let seconds = waited.as_secs();

@@ -1,4 +1,8 @@
 //! Finds the latest earlier rows for many actions in one pass, so that no part is read twice.
+//!
+//! `bbb-misses` uses it to find what the actions of a build can be compared with. A *part* is the unit in which rows
+//! are read: a Parquet row group, or one table's rows in one object of new rows. A part's *filter* is a Bloom filter
+//! of its keys.
 
 use std::{
     cmp::Reverse,
@@ -25,7 +29,7 @@ const MAX_FILTER_TESTS: usize = 1_000_000;
 
 type GroupOf = dyn Fn(&ActionRow) -> Option<u64> + Send + Sync;
 
-/// Asks for the latest action rows of each of many groups. The caller numbers the groups.
+/// A search for the latest action rows of each of many groups. The caller numbers the groups.
 #[derive(Clone)]
 pub struct ActionSearch {
     /// For each group, a key that all its rows have.
@@ -40,7 +44,7 @@ pub struct ActionSearch {
     pub per_group: usize,
 }
 
-/// The answer to an [`ActionSearch`].
+/// The result of an [`ActionSearch`].
 #[derive(Debug, Default)]
 pub struct FoundActions {
     /// The groups that have rows, each with its latest row first.

@@ -1,4 +1,6 @@
 //! Finds the other attempts of a build: runs with the same invocation id, and Bazel's own repetitions.
+//!
+//! Build pages link to them. A *run* is one start of a build tool; several can share an invocation id.
 
 use bbb_row_archive::LookupKey;
 use bbb_rows::{AnyRow, MAX_RUNS, RowTable, RunId};

@@ -1,4 +1,7 @@
-//! Builds: what the rows of an invocation add up to, with or without build events.
+//! Maintains the SQLite tables of builds: what the rows of an invocation add up to, with or without build events.
+//!
+//! `build_days` has a summary for each invocation id and day. `builds` is derived from those, and has a row for each
+//! run. A *run* is one start of a build tool; several can share an invocation id.
 
 mod invocation_summary;
 pub(crate) mod retries;
@@ -178,7 +181,7 @@ pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
     ids.iter().try_for_each(|id| update_listing(db, id))
 }
 
-/// What all days know about an invocation id.
+/// The summaries of all days for an invocation id, merged.
 pub(crate) fn read_summary(
     db: &Connection,
     invocation: &str,

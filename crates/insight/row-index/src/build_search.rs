@@ -1,4 +1,5 @@
-//! Queries for builds.
+//! Finds one build, or a page of the builds that match a filter, for the pages and `bbb-misses`. A *part* is the unit
+//! in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,13 +25,13 @@ const MAX_PARTS_READ: usize = 64;
 /// Which builds to list. Values are trimmed, empty ones are ignored, and only `target` is case-sensitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BuildFilter {
-    /// The user.
+    /// The whole user name.
     pub user: Option<String>,
-    /// The branch.
+    /// The branch, with or without a prefix such as `refs/heads/`.
     pub branch: Option<String>,
     /// The start of the commit hash.
     pub commit: Option<String>,
-    /// The repository.
+    /// The repository, as any of its HTTPS, SSH or Git addresses.
     pub repo: Option<String>,
     /// The label of a top-level target, or of the target of any action.
     pub target: Option<String>,
@@ -48,7 +49,7 @@ pub struct BuildFilter {
     pub id_prefix: Option<String>,
     /// A part of the user, host, repository, branch, commit, command, pattern or tool.
     pub text: Option<String>,
-    /// The outcome.
+    /// Whether the build is running, or how it ended.
     pub status: Option<BuildStatus>,
     /// Builds that started at or after this time.
     pub since: Option<Timestamp>,
@@ -164,7 +165,7 @@ fn page(
     Ok(BuildPage { builds: builds.collect::<Result<_, _>>()?, next })
 }
 
-/// The place of a build in the listing.
+/// The position of a build in the listing.
 struct ListPosition {
     started: i64,
     id: String,

@@ -1,4 +1,5 @@
-//! The SQLite file: its schema, its connections, and rows of the recorded tables in it.
+//! The SQLite file of the index: its schema, and how it is opened and replaced. The updater has the only writing
+//! connection; each query opens a reading one.
 
 use std::{
     fs, io,

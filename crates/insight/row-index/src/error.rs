@@ -1,4 +1,4 @@
-//! The errors of this crate. Their messages are meant for users.
+//! Why a query of the row index fails. Pages and subcommands show these messages to users.
 
 use rusqlite::ErrorCode;
 
@@ -8,13 +8,13 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The question is wrong or too large. Asking again does not help.
+    /// The query is invalid or too large. A retry does not help.
     #[error("{0}")]
     Query(String),
     /// The index cannot answer now. Try again later.
     #[error("{0}")]
     Unavailable(String),
-    /// Rows could not be read from the store or written to it.
+    /// Rows could not be read from the row archive or written to it.
     #[error(transparent)]
     RowArchive(#[from] bbb_row_archive::Error),
     /// The local file failed.

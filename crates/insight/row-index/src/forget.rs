@@ -1,4 +1,5 @@
-//! Forgetting a build or a user's name. The index knows which days must be rewritten.
+//! Removes a build or a user's name from the row archive, for `buildbuildbuild forget`. The index knows which days
+//! must be rewritten. A *tombstone* is a stored request to forget a build or a user's name.
 
 use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
 use bbb_rows::{RunId, Timestamp};
@@ -42,7 +43,7 @@ impl Index {
         Ok(ids)
     }
 
-    /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
+    /// Removes `subject` from the row archive and this index; other indexes follow. `builds` is the result
     /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
     pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
         let now = Timestamp::now().0;

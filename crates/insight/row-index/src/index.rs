@@ -1,4 +1,8 @@
-//! The handle of the index, and the snapshots on which queries run.
+//! [`Index`], the handle through which pages query rows, and the snapshots (read transactions) on which queries run.
+//!
+//! A background task, the *updater*, loads the row archive into SQLite in *rounds*. A query requests a round and
+//! waits for it briefly. A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one
+//! object of new rows.
 
 use std::{
     path::{Path, PathBuf},
@@ -27,7 +31,7 @@ use crate::{
     updater::{IndexStatus, UpdateProgress, Updater, UpdaterControl},
 };
 
-/// A query sees all that the store held this long before it.
+/// A query sees all that the row archive held this long before it.
 const MAX_STALENESS: Duration = Duration::from_millis(500);
 
 /// How long a round of the updater may hold up queries. They are then answered from what the index has.
@@ -35,7 +39,7 @@ const MAX_UPDATE_WAIT: Duration = Duration::from_secs(5);
 
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
-/// How long a query waits for its turn, and then for the store.
+/// How long a query waits for a permit, and then for the row archive.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where an index lies and how large it may grow.
@@ -47,7 +51,7 @@ pub struct IndexSettings {
     pub max_bytes: u64,
 }
 
-/// Answers questions about the rows in a store. Clones share one index.
+/// Answers questions about the rows in a row archive. Clones share one index.
 #[derive(Clone, Debug)]
 pub struct Index {
     pub(crate) archive: RowArchive,
@@ -61,15 +65,15 @@ pub struct Index {
 /// The size of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TableCount {
-    /// The table.
+    /// The table that was counted.
     pub table: RowTable,
-    /// Its rows, in the day files and the journal.
+    /// Its rows, in the day files and the segments.
     pub rows: u64,
     /// The size of its day files.
     pub bytes: u64,
 }
 
-/// One state of the index.
+/// One state of the index: a read transaction, and the permit of its query.
 pub(crate) struct Snapshot {
     pub(crate) session: Session,
     archive: RowArchive,
@@ -77,7 +81,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Index {
-    /// Starts the index. It touches neither disk nor store before the first query, unless an earlier run left a file.
+    /// Starts the index. It touches neither disk nor bucket before the first query, unless an earlier run left a file.
     pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);
         let control = Arc::default();
@@ -103,7 +107,7 @@ impl Index {
         }
     }
 
-    /// An index of `rows` in a store in memory, for tests and examples.
+    /// An index of `rows` in a row archive in memory, for tests and examples.
     pub async fn with_rows(folder: &Path, rows: Vec<AnyRow>, tasks: &TaskGroup) -> Result<Self> {
         let archive = RowArchive::new(Arc::new(InMemory::new()));
         let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
@@ -118,7 +122,7 @@ impl Index {
         Ok(index)
     }
 
-    /// Waits until the index has all that the store holds now.
+    /// Waits until the index has all that the row archive holds now.
     pub async fn sync(&self) -> Result<()> {
         self.relist().await?;
         let is_over =
@@ -173,7 +177,7 @@ impl Index {
         .await
     }
 
-    /// Runs a query that reads from the store, and once more if that fails: a day file may have been replaced.
+    /// Runs a query that reads from the row archive, and once more if that fails: a day file may have been replaced.
     pub(crate) async fn with_snapshot<T, F: Future<Output = Result<T>>>(
         &self,
         query: impl Fn(Snapshot) -> F,
@@ -220,7 +224,7 @@ impl Index {
         .await
     }
 
-    /// Waits for a recent round, unless days are still to be loaded or the store is slow.
+    /// Waits for a recent round, unless days are still to be loaded or the row archive is slow.
     async fn wait_until_fresh(&self) {
         let requested_at = Instant::now();
         let is_fresh = |now: &UpdateProgress| {

@@ -1,7 +1,8 @@
-//! The local, rebuildable index that answers questions about recorded rows.
+//! Answers queries about rows, for pages and subcommands, from a node's disposable SQLite index of the row archive
+//! (`bbb-row-archive`). It holds nothing that the archive lacks.
 //!
-//! One SQLite file holds the builds, the [`rollup`]s, and which part of the tables may hold which key. Other rows are
-//! read from the store when asked for. The file is a cache: the first query creates it, and so does the next one
+//! One SQLite file holds the builds, the [`rollup`]s, and which objects may hold which key. Other rows are
+//! read from the archive on demand. The file is a cache: the first query creates it, and so does the next one
 //! after it was deleted.
 
 mod action_search;

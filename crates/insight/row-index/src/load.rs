@@ -1,5 +1,9 @@
 //! Loads one day into the index. The rows and the record of their sources change in one transaction, so each row is
 //! counted once.
+//!
+//! The updater is the only user. A *segment* is an object with one node's new rows. A *day file* holds one table's
+//! rows of one day, as Parquet. A *block* holds the lookup keys and the totals of some of its row groups. A *part* is
+//! the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
 
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
@@ -25,7 +29,7 @@ const CONCURRENT_SEGMENTS: usize = 16;
 /// The summary of rows is applied when it reaches this size, and at the end.
 const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
-/// What the store holds of a day.
+/// What the row archive holds of a day.
 #[derive(Debug, Default)]
 pub(crate) struct ListedDay {
     pub(crate) files: Vec<DayFile>,
@@ -51,7 +55,7 @@ impl LoadedDay {
         self.can_extend_to(listed) && listed.segments.iter().all(|&one| self.lacks(one).is_empty())
     }
 
-    /// Whether the store differs at most by new segments.
+    /// Whether the row archive differs at most by new segments.
     fn can_extend_to(&self, listed: &ListedDay) -> bool {
         let is_loaded = |file: &DayFile| {
             self.files.get(&file.table).is_some_and(|(old, _)| old.version == file.version)

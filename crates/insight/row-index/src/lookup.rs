@@ -1,4 +1,9 @@
-//! Queries for rows. Those with a `limit` return the latest rows from before the time `before`, latest first.
+//! The queries by which pages read rows. Those with a `limit` return the latest rows from before the time `before`,
+//! latest first.
+//!
+//! A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows.
+//! The *final* miss reason is the one that `bbb-misses` found after the build; it replaces that of the recording
+//! node.
 
 use std::{
     cmp::Reverse,

@@ -1,4 +1,9 @@
-//! The catalog of parts: which row groups and segments may hold a key, and where they are.
+//! The catalog of parts in SQLite: which parts may hold a key, and where their rows are. Loading fills it, and every
+//! query for rows reads it.
+//!
+//! A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one object of new rows. A
+//! *segment* is an object with one node's new rows. A part's *filter* is a Bloom filter of its keys, split into
+//! pages.
 
 use bbb_row_archive::{
     Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, PartKeys, RowArchive, blocking,
@@ -22,7 +27,7 @@ pub(crate) struct Part {
 
 /// Where the rows of a part are.
 pub(crate) enum PartSource {
-    /// In the store.
+    /// In the row archive.
     RowGroup(DayFile, GroupLayout),
     /// In the index, in the form of a segment: a build can span thousands of small ones.
     Segment(Bytes),

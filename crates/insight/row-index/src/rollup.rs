@@ -1,4 +1,5 @@
-//! Sums of one day's rows, from which the analytics pages are computed.
+//! Rollups: sums of one day's rows, from which `bbb-trends` computes the analytics pages. A [`Series`] is one kind of
+//! sum, stored by day and name.
 //!
 //! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
 //! They hold no user names: what belongs to a user is keyed by invocation.

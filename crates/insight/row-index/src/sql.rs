@@ -1,4 +1,4 @@
-//! The query box: one `SELECT` from a user, bounded in time and memory.
+//! Runs one `SELECT` that a user typed into the query box of the data page, bounded in time and memory.
 //!
 //! `builds` is complete. Of each recorded table that the statement reads, the latest rows are
 //! first copied into a temporary table.
@@ -42,7 +42,7 @@ const MAX_PATTERN_BYTES: i32 = 200;
 const MAX_ANSWER_ROWS: usize = 1000;
 const MAX_ANSWER_BYTES: usize = 4 << 20;
 
-/// How many steps of SQLite's virtual machine lie between looks at the clock.
+/// How many steps of SQLite's virtual machine lie between checks of the time limit.
 const STEPS_PER_CHECK: i32 = 50;
 
 /// The result of a statement.
@@ -50,7 +50,7 @@ const STEPS_PER_CHECK: i32 = 50;
 pub struct SqlAnswer {
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// The rows.
+    /// At most 1,000 rows, each with a value for each column.
     pub rows: Vec<Vec<Value>>,
     /// Whether there are more rows.
     pub truncated: bool,

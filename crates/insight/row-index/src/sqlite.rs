@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::error::{Error, Result};
 
-/// A connection for async code. A transaction on it can span requests to the store.
+/// A connection for async code. A transaction on it can span requests to the row archive.
 pub(crate) struct Session(Arc<Mutex<Connection>>);
 
 impl Session {

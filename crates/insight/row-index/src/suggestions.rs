@@ -1,4 +1,5 @@
-//! Names that a reader may mean: the values of recent builds, and labels that match a part of one.
+//! Suggestions for the search and filter fields of pages: the values of recent builds, and the labels that contain
+//! some text.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -33,7 +34,7 @@ impl FilterValues {
 pub struct LabelMatches {
     /// Those that end in it from a `:` or `/` on, as `//tests:cart_test` ends in `cart_test`.
     pub named: BTreeSet<String>,
-    /// The others.
+    /// Those that contain the text anywhere else.
     pub partial: BTreeSet<String>,
 }
 

@@ -1,4 +1,5 @@
-//! What the index keeps of rows, apart from their keys.
+//! What the index keeps of rows apart from their lookup keys: daily sums (the rollup) and builds. The compactor of
+//! the row archive stores this summary in each Parquet file, so that an index loads a day without reading its rows.
 
 use std::collections::BTreeMap;
 

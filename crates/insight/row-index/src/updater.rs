@@ -1,4 +1,8 @@
-//! The task that keeps the index equal to the store. It works in rounds, which queries ask for and wait for.
+//! The task that keeps the index equal to the row archive. It works in *rounds*, which queries request and wait for:
+//! it lists the archive, then loads the days that have changed.
+//!
+//! A *segment* is an object with one node's new rows. A *day file* holds one table's rows of one day, as Parquet. A
+//! *tombstone* is a stored request to forget a build or a user's name.
 
 use std::{
     collections::BTreeMap,
@@ -41,7 +45,7 @@ const TAIL_OVERLAP_US: i64 = 30_000_000;
 /// How often days that did not fit are tried again. Compaction makes the index smaller.
 const RETRY_OLD_DAYS_EVERY: Duration = Duration::from_secs(3600);
 
-/// What pages should tell their readers about the index.
+/// Whether the index is complete. Pages show a banner if it is not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct IndexStatus {
     /// Days that are still to be loaded. The latest are loaded first.
@@ -205,7 +209,7 @@ impl Updater {
 
     async fn list_all(&mut self) -> Result<()> {
         let now = Timestamp::now();
-        // The journal comes first: a segment that it no longer has is in the files that are listed afterwards.
+        // Segments are listed first: one that is already deleted is in the files that are listed afterwards.
         let (segments, tombstones) =
             tokio::try_join!(Segment::list(&self.archive, None), Tombstones::list(&self.archive))?;
         let files = DayFile::list(&self.archive).await?;

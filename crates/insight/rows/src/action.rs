@@ -1,4 +1,6 @@
-//! Rows about actions. Fingerprints have 53 bits, so that JSON readers keep them exact; 0 means not known.
+//! The tables `actions` and `conflicts`, which `bbb-tracker` fills. The doc comments are also the manual's text.
+//!
+//! A fingerprint is a hash of 53 bits, so that JSON readers keep it exact; 0 means not known.
 
 use crate::column::Timestamp;
 use crate::declare::{table, text_enum};

@@ -1,4 +1,5 @@
-//! Rows that come from the build events of a client.
+//! The tables `invocations`, `targets` and `tests`, which `bbb-build-events` fills from a client's build events. The
+//! doc comments are also the manual's text.
 
 use crate::column::Timestamp;
 use crate::declare::{table, text_enum};

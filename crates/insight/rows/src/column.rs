@@ -1,4 +1,5 @@
-//! Access to rows by column, for code that treats all tables alike.
+//! Access to rows by column, for code that treats all tables alike: Parquet, SQL and the manual. A *word* is the
+//! stored text of one variant of an enumeration, such as `hit`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -31,7 +32,7 @@ pub struct Column {
     pub kind: ColumnType,
     /// Whether values can be null. Other columns use `""`, 0 or false for "not known".
     pub nullable: bool,
-    /// What it holds.
+    /// The column's description in the manual.
     pub doc: &'static str,
     /// Each possible word and its meaning; empty unless the column is an enumeration.
     pub words: &'static [(&'static str, &'static str)],
@@ -54,9 +55,9 @@ pub enum ColumnType {
 /// The value of one column in one row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value<'a> {
-    /// No value.
+    /// SQL's `NULL`; only nullable columns have it.
     Null,
-    /// True or false.
+    /// A flag; SQLite stores it as 0 or 1.
     Bool(bool),
     /// A number or a timestamp.
     Int(i64),

@@ -1,4 +1,5 @@
-//! The macros that declare a table and an enumeration column.
+//! The macros with which the other files of this crate declare a table and an enumeration column. A *word* is the
+//! stored text of one variant.
 
 /// Declares a row struct with the columns that all tables share, and implements `Row` for it.
 macro_rules! table {

@@ -1,4 +1,5 @@
-//! Rows that explain cache misses, and the root causes that they list.
+//! The table `misses`, which `bbb-misses` fills. A *root cause* is the changed source, option or variable that a
+//! cache miss goes back to. The doc comments of the table are also the manual's text.
 
 use std::fmt;
 
@@ -121,11 +122,11 @@ impl Change {
 /// A difference between two actions that no other action of the build caused. `Display` gives its stored line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct Cause {
-    /// What `name` is.
+    /// Whether `name` is a file, a variable, an option or something else.
     pub kind: CauseKind,
     /// A path, label or name, on one line.
     pub name: String,
-    /// What happened.
+    /// Whether the named thing was changed, added or removed.
     pub change: Change,
 }
 

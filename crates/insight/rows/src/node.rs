@@ -1,4 +1,5 @@
-//! Rows about the traffic, storage and load of nodes.
+//! The tables `transfers`, `evictions`, `nodes` and `pools`: the traffic, storage and load that each node records.
+//! The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 

@@ -1,4 +1,5 @@
-//! A bounded buffer of rows. Recording never waits for the receiver, and wakes it once per batch, not once per row.
+//! A bounded buffer between the code that makes rows and the writer of the row archive. Recording never waits for the
+//! receiver, and wakes it once per batch, not once per row.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

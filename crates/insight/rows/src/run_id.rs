@@ -1,4 +1,7 @@
 //! Names the runs that share an invocation id, as when CI repeats a step with the same `--invocation_id`.
+//!
+//! A *run* is one start of a build tool; several can share an invocation id. The row index, the stored build events
+//! and the URLs of pages use these names.
 
 use std::fmt;
 

@@ -1,3 +1,5 @@
+//! Tests that every column survives JSON and access by index, and that a full recorder counts the rows that it drops.
+
 use std::time::Duration;
 
 use crate::{ActionRow, AnyRow, ColumnType, Recorder, RowTable, Timestamp, Value};

@@ -1,4 +1,6 @@
 //! What the connection and the headers of a request say about its sender.
+//!
+//! The gRPC port fills in a [`Client`]; logs, metrics, traces and `bbb-tracker` read it.
 
 use std::{fmt, net::IpAddr, sync::Arc};
 

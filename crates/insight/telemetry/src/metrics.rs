@@ -1,4 +1,5 @@
-//! Counts actions by outcome, pool and client, and learns how long they run.
+//! Prometheus metrics of actions by outcome, pool and client, and each pool's mean run time. The node's `/metrics`
+//! and status read them.
 
 use std::{
     collections::HashMap,

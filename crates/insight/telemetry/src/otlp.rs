@@ -49,7 +49,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct TraceSettings {
     /// The URL to post to, usually ending in `/v1/traces`.
     pub url: Url,
-    /// Headers of each request.
+    /// The headers of each request (`--otlp_header`).
     pub headers: HeaderMap,
 }
 
@@ -189,7 +189,7 @@ mod tests {
 
     const OK: &str = "200 OK\r\n\r\n{}";
 
-    /// Answers requests in this order, and hangs up for an empty answer. Collects their bodies.
+    /// Sends `responses` in this order, and closes the connection for an empty one. Collects their bodies.
     async fn collect(listener: TcpListener, responses: &[&str], bodies: &mut Vec<Vec<u8>>) {
         for response in responses.iter().chain([OK].iter().cycle()) {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();

@@ -1,4 +1,5 @@
-//! Interprets a collector's answer to an export request, as the OTLP/HTTP specification says.
+//! Interprets a collector's response to an export request, as the OTLP/HTTP specification says. The trace exporter
+//! retries or drops its batch accordingly.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +10,7 @@ use serde_json::Value;
 /// The statuses that must be retried. No other may be.
 const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
 
-/// How much of an answer is read, and how much of its message is logged.
+/// How much of a response is read, and how much of its message is logged.
 const MAX_BODY_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = 1 << 10;
 
@@ -24,7 +25,7 @@ pub(crate) enum ExportResponse {
     Refused { error: String },
 }
 
-/// The `partial_success` of an answer. The default is a full success.
+/// The `partial_success` of a response. The default is a full success.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PartialSuccess {
     pub(crate) rejected_spans: u64,
@@ -33,7 +34,7 @@ pub(crate) struct PartialSuccess {
 }
 
 impl ExportResponse {
-    /// Reads the answer. A request without one may be repeated.
+    /// Reads the response. A request without one may be repeated.
     pub(crate) async fn read(response: reqwest::Result<Response>) -> Self {
         let response = match response {
             Ok(response) => response,

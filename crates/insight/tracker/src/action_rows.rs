@@ -1,4 +1,9 @@
-//! Completes action rows from the history, and hands them to the recorder and to the telemetry.
+//! Completes action rows with a miss reason, and hands them to the recorder and to the telemetry. The `Tracker` calls
+//! it for lookups and uploads, and `execution.rs` for executions.
+//!
+//! The *history* is this node's memory of recent actions. The *shape* of an action is a hash of its target, mnemonic
+//! and output paths, which stays the same when its sources change. If the history has only the digest of the previous
+//! action of a shape, the row waits until a background task has read and compared both actions.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,7 +35,7 @@ const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 /// The most actions whose cached result is yet to be read. Further ones are not compared with it.
 const MAX_UNSEEN: usize = 1024;
 const MAX_UNREADABLE_SHAPES: usize = 1024;
-/// The most invocations with new runs that are noted until someone takes them.
+/// The most invocations with new runs that are noted until `Tracker::take_active_invocations` takes them.
 const MAX_ACTIVE: usize = 1024;
 
 pub(crate) struct ActionRows {
@@ -141,7 +146,7 @@ impl ActionRows {
         }
     }
 
-    /// Has the cached result of an action read in the background, so that the run that is about to replace it can be
+    /// Queues a background read of an action's cached result, so that the run that is about to replace it can be
     /// compared with it. Another node, or an earlier process, may have stored it.
     pub(crate) fn will_replace(&self, key: &ActionKey) {
         if self.history().is_some_and(|history| !history.knows(key)) {

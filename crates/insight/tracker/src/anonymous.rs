@@ -1,6 +1,6 @@
 //! Makes up invocation ids for clients that send none, such as moon and Please, so that their builds get pages.
 //!
-//! The requests of one address and tool belong together until they pause. Please says nothing when it reads the cache,
+//! The requests of one address and tool belong together until they pause. Please sends no metadata when it reads the cache,
 //! and names its build only when it executes. Its requests belong together while one of their connections is open.
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn builds_of_please_that_overlap_part_when_they_execute() {
+    fn builds_of_please_that_overlap_are_separated_when_they_execute() {
         let all = &AnonymousInvocations::default();
         let [one, two] = [(); 2].map(|()| OpenConnection::default());
         let first = please(all, &one, "one").invocation;

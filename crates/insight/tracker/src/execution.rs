@@ -2,6 +2,10 @@
 //!
 //! The response stream reports the states. If the client leaves, the operation is polled instead, because a watch
 //! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
+//!
+//! A *detached* execution is one whose client has left. The *history* is this node's memory of recent actions. The
+//! *shape* of an action is a hash of its target, mnemonic and output paths, which stays the same when its sources
+//! change.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -37,9 +41,9 @@ const MAX_UNKNOWN: Duration = Duration::from_secs(30);
 /// What `Execute` has learned about an action that it is about to submit.
 #[derive(Clone, Copy, Debug)]
 pub struct Admitted<'a> {
-    /// The action.
+    /// The parsed `Action` message.
     pub action: &'a Action,
-    /// Its command.
+    /// The parsed `Command` message that the action names.
     pub command: &'a Command,
     /// The result of [`describe`](crate::describe).
     pub description: &'a Description,

@@ -1,6 +1,10 @@
 //! What this node has seen of recent actions: enough to give a miss its reason and to notice differing outputs.
 //!
 //! It is a bounded cache, and empty after a restart. Cache hits fill it as well as runs.
+//!
+//! The *shape* of an action is a hash of its target, mnemonic and output paths, which stays the same when its sources
+//! change. A *conflict* is two successful runs of one action with different outputs. `action_rows.rs` is the main
+//! user.
 
 use std::collections::BTreeMap;
 

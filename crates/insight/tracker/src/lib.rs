@@ -1,4 +1,6 @@
-//! Turns cache lookups, executions and transfers into rows.
+//! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums of transferred
+//! blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It also lists the queued and running
+//! actions for pages.
 //!
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.

@@ -1,4 +1,5 @@
-//! The queued and running actions of the cluster, for pages.
+//! Lists the queued and running ("live") actions of the cluster for pages, by asking the scheduler. Also derives the
+//! description and the log names of an action, which `Execute` uses too.
 
 use bbb_digest::InstanceName;
 use bbb_reapi::{Action, Channel, Command, LogHost, LogId, LogResource, RequestMetadata};
@@ -21,7 +22,7 @@ const MAX_PAGES: usize = 20;
 pub struct LiveAction {
     /// The id of the operation.
     pub operation: String,
-    /// The instance name.
+    /// The REAPI instance name; empty for the default instance.
     pub instance: String,
     /// The digest function in lower case.
     pub digest_function: String,
@@ -41,14 +42,14 @@ pub struct LiveAction {
     pub source: String,
     /// When it was queued.
     pub queued: Timestamp,
-    /// How far it is.
+    /// Whether it is queued, fetching, running or uploading.
     pub stage: LiveStage,
     /// While it is queued, what it waits for.
     pub waiting: String,
     /// Whether it is queued and no worker matches it.
     #[serde(skip)]
     pub has_no_worker: bool,
-    /// The worker that has it.
+    /// The name of the worker that has it; empty while it is queued.
     pub worker: String,
     /// The number of the attempt, from 1; 0 while it is queued.
     pub attempt: u32,

@@ -1,4 +1,5 @@
-//! Infers what an action waited for from the states of its operation.
+//! Infers what an action waited for, for the column `queue_cause`. `execution.rs` shows each state of an operation to
+//! a [`QueueObserver`].
 
 use bbb_rows::{QueueCause, Timestamp};
 use bbb_scheduler::Stage;
@@ -6,7 +7,7 @@ use bbb_scheduler::Stage;
 /// A shorter wait gets no cause.
 const NOTICEABLE_US: u64 = 100_000;
 
-/// A number of actions at this node.
+/// How many executions at this node belong to one invocation, and how many there are in all.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ActionCounts {
     /// Those of one invocation.

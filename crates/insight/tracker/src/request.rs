@@ -1,4 +1,4 @@
-//! The columns that a request determines.
+//! A client's request about one action, and the columns of its `ActionRow` that are known before there is a result.
 
 use bbb_digest::Digest;
 use bbb_reapi::RequestMetadata;

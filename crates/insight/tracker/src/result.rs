@@ -1,4 +1,5 @@
-//! The columns that a result determines.
+//! Fills the columns of an `ActionRow` that come from an `ActionResult`: exit code, outputs, times and resource
+//! usage. Hits, uploads and executions all use it.
 
 use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;

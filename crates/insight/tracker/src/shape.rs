@@ -1,4 +1,5 @@
-//! The shape of an action: what stays the same when its sources change.
+//! Computes the column `shape`. The *shape* of an action is a hash of its target, mnemonic and output paths, which
+//! stays the same when its sources change. It finds the previous version of an action that missed the cache.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 

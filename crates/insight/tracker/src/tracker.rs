@@ -1,4 +1,4 @@
-//! The entry point for the gRPC services and the pages.
+//! [`Tracker`], the entry point for the gRPC services and the pages, and its background tasks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Tracker {
         Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
 
-    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the journal.
+    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the row writer.
     pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
             let rows = Arc::clone(&recording.rows);

@@ -1,4 +1,5 @@
-//! Sums up the blobs that each invocation reads, writes and asks about.
+//! Sums up the blobs that each invocation reads, writes and checks for existence, as rows of `transfers`. The CAS and
+//! ByteStream services count through a [`Meter`], and the tracker's task records the sums at a *tick* each second.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -20,9 +21,9 @@ pub enum Transfer {
     Read,
     /// It uploaded them.
     Write,
-    /// It asked for their existence, and they were stored.
+    /// It checked their existence, and they were stored.
     Present,
-    /// It asked for their existence, and they were missing.
+    /// It checked their existence, and they were missing.
     Missing,
 }
 

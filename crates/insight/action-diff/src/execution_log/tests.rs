@@ -1,3 +1,5 @@
+//! Tests of Bazel's compact execution log: differing inputs, damage and limits.
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,4 +1,7 @@
 //! Keeps apart the runs that share an invocation id. Each has a stream of its own among the id's objects.
+//!
+//! A *run* is one start of a build tool; several can share an invocation id. A *chunk* is a stored object of
+//! consecutive events.
 
 use bbb_rows::{MAX_RUNS, RunId};
 
@@ -13,7 +16,7 @@ use crate::{
 
 impl Builds {
     /// The stream to which the first chunk of a connection belongs: the one that it resumes or repeats, or a new one.
-    /// If the store does not answer soon, the invocation id is taken for unused.
+    /// If the store does not answer soon, the invocation id is assumed to be unused.
     pub(crate) async fn stream_of(&self, key: &BuildKey, head: &Chunk) -> StreamTag {
         let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
         let first = StreamTag::first(build_id);

@@ -1,4 +1,4 @@
-//! Holds the finder against the output of real tools, alone and amid misleading lines.
+//! Tests `FirstError` on the output of real tools, alone and amid misleading lines.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;

@@ -1,4 +1,4 @@
-//! Converts single messages to their counterparts in the model.
+//! Converts single protobuf messages of build events to their counterparts in a `Build`, the model that pages show.
 
 use crate::{
     model::{

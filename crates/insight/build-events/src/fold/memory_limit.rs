@@ -1,4 +1,5 @@
-//! Bounds the memory of one model, by leaving out the least useful events first.
+//! Bounds the memory of one `Build`, the model that events are folded into, by leaving out the least useful events
+//! first.
 
 use crate::proto::{TestStatus, event::Payload};
 
@@ -45,7 +46,7 @@ fn admitted_until_percent(payload: &Payload) -> Option<usize> {
         | Payload::Metrics(_)
         | Payload::ToolLogs(_) => None,
         Payload::Action(action) if action.success => None,
-        // Bazel announces all targets first. Their results need space too.
+        // Bazel announces all targets first. Their results need memory too.
         Payload::Configured(_) => Some(35),
         Payload::FileSet(_) => Some(50),
         Payload::Aborted(aborted) if aborted.description.is_empty() => Some(85),

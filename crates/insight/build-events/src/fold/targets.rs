@@ -1,4 +1,5 @@
-//! Folds the events of targets and tests, which arrive in several steps each.
+//! Adds the events of targets and tests to a `Build`. Each arrives in several steps: Bazel *announces* a target when
+//! it is configured, and later completes or aborts it.
 
 use std::collections::HashMap;
 
@@ -65,7 +66,7 @@ impl TargetIndex {
         }
     }
 
-    /// Takes only the result from an event that has no space, so that no entry stays pending.
+    /// Takes only the result from an event that exceeds the memory limit, so that no entry stays pending.
     pub(super) fn apply_status(&mut self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
         let (id, status) = match (payload, id) {
             (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {

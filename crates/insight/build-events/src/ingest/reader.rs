@@ -1,4 +1,7 @@
 //! Turns the bytes of a stream into filtered events, within a memory budget.
+//!
+//! *Filtered* means reduced to the fields of `proto/events.proto`. A stream is *busy* while it buffers more than its
+//! free allowance, and must then reserve memory that all streams share.
 
 use std::{mem, time::Duration};
 

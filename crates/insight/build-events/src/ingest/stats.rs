@@ -1,4 +1,5 @@
-//! The counters of the Build Event Service.
+//! The counters of the Build Event Service, which the node exports as metrics. A *chunk* is a stored object of
+//! consecutive events.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
-//! Collects the events of one stream into chunks, and stores them.
+//! Collects the events of one stream into chunks, and stores them. A *chunk* is a stored object of consecutive
+//! events.
+//!
+//! A *marker* is an empty object that lists a build as open or as retained. To *settle* a build is to record its rows
+//! and merge its chunks once no more events will come. The *spool* is a local folder that takes events while the
+//! bucket is unreachable.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! Files that build events name.
+//! The files that build events name, and the CAS blobs that their URIs refer to. Part of the `Build` that pages show.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use serde::Serialize;

@@ -23,7 +23,7 @@ pub struct Metrics {
     pub packages_loaded: u64,
     /// CPU time of Bazel itself.
     pub cpu_ms: u64,
-    /// Elapsed time.
+    /// Elapsed time of the command.
     pub wall_ms: u64,
     /// Length of the analysis phase, which can overlap execution.
     pub analysis_ms: u64,

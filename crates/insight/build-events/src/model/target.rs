@@ -1,4 +1,4 @@
-//! Targets, tests and failed actions.
+//! The targets, tests and failed actions of the `Build` that pages show.
 
 use serde::Serialize;
 
@@ -7,7 +7,7 @@ use super::file::File;
 /// A top-level target in one configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Target {
-    /// The label.
+    /// The Bazel label, such as `//lib:cart`.
     pub label: String,
     /// The aspect, if this entry describes one applied to the target.
     pub aspect: String,
@@ -32,7 +32,7 @@ pub enum TargetStatus {
     /// Analyzed, without a result so far.
     #[default]
     Pending,
-    /// Built.
+    /// All requested outputs were built.
     Built,
     /// The target or a dependency failed.
     Failed,
@@ -61,7 +61,7 @@ pub struct FailedAction {
     pub mnemonic: String,
     /// The path of the first output.
     pub primary_output: String,
-    /// The exit code.
+    /// The exit code of the action's command.
     pub exit_code: i32,
     /// Bazel's description of the failure.
     pub failure: String,
@@ -76,7 +76,7 @@ pub struct FailedAction {
 /// A test target in one configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Test {
-    /// The label.
+    /// The Bazel label, such as `//lib:cart`.
     pub label: String,
     /// The id of its configuration.
     pub configuration: String,
@@ -103,7 +103,7 @@ pub struct TestAttempt {
     pub shard: u32,
     /// The attempt, from 1.
     pub attempt: u32,
-    /// The result.
+    /// How this attempt ended.
     pub status: TestStatus,
     /// Bazel's remarks on the result.
     pub details: String,
@@ -117,7 +117,7 @@ pub struct TestAttempt {
     pub cached_remotely: bool,
     /// How it ran, such as `remote`.
     pub strategy: String,
-    /// Where it ran.
+    /// The host name of the machine that ran it.
     pub host: String,
     /// `test.log`, `test.xml` and undeclared outputs.
     pub files: Vec<File>,
@@ -142,13 +142,13 @@ pub enum TestStatus {
     /// No verdict so far.
     #[default]
     Pending,
-    /// Passed.
+    /// Passed at the first attempt.
     Passed,
     /// Failed, then passed.
     Flaky,
     /// Exceeded its time limit.
     Timeout,
-    /// Failed.
+    /// Ran and failed.
     Failed,
     /// Skipped, or the build ended first.
     Incomplete,

@@ -1,4 +1,5 @@
-//! Finds `NAME=value` in options and console output.
+//! Finds `NAME=value` in options and console output, and tells whether a name is that of a secret. The `Redactor`
+//! decides what to remove.
 
 /// Text that marks a name as that of a secret, wherever it stands.
 const SECRET_PARTS: [&str; 11] = [

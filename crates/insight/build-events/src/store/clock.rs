@@ -1,4 +1,6 @@
 //! The clock of the shared store, which stamps its objects and may differ from the node's by any amount.
+//!
+//! The ages of stored builds are measured by it.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

@@ -1,4 +1,4 @@
-//! A store whose clock is wrong.
+//! Tests that the ages of builds are right on an object store whose clock is wrong.
 
 use std::{
     fmt,

@@ -1,4 +1,4 @@
-//! A node's parts for build events, and a client.
+//! The fixture of these tests: a node's components for build events, and a client that sends streams to them.
 
 use std::{
     io,

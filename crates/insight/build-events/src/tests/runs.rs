@@ -1,4 +1,4 @@
-//! Runs that share an invocation id.
+//! Tests that several runs of Bazel with one invocation id each keep their own events and rows.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Acknowledgements, resumption, limits and the spool.
+//! Tests of acknowledgements, resumed streams, limits and the spool. The *spool* is a local folder that takes events
+//! while the bucket is unreachable. A *chunk* is a stored object of consecutive events.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The counts of tests, held against the summary that Bazel prints.
+//! Tests that the counts of tests equal those in the summary that Bazel prints.
 //!
 //! The events for each [`TargetResult`] are those that Bazel 7, 8 and 9 send, with and without `--keep_going`.
 

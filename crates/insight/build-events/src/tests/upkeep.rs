@@ -1,4 +1,5 @@
-//! Rows, abandoned builds, expiry and renewal. The store is a folder, whose files can be aged.
+//! Tests of the background work on stored builds: rows, abandoned builds, expiry and the renewal of blobs. The object
+//! store is a folder, whose files can be aged.
 
 use std::{
     fs::File,

@@ -1,4 +1,4 @@
-//! What upkeep needs from the rest of the node.
+//! What upkeep, the background work on stored builds, needs from the rest of the node. The binary implements it.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! The rows that history and trends get from a build.
+//! Makes the rows of `invocations`, `targets` and `tests` from a build's events. `settle.rs` decides when they are
+//! recorded.
 
 use bbb_digest::{Digest, Function};
 use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TargetRow, TestRow, Timestamp};

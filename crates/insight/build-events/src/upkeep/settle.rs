@@ -1,4 +1,10 @@
-//! Records the rows of a build, and tidies its objects once no more events will come.
+//! Settles builds, for the upkeep's jobs and its sweep. To *settle* a build is to record its rows and merge its
+//! chunks once no more events will come.
+//!
+//! A *chunk* is a stored object of consecutive events. A *run* is one start of a build tool; several can share an
+//! invocation id. A run is *closed* once its rows of targets and tests are recorded. A *marker* is an empty object
+//! that lists a build as open or as retained. The *spool* is a local folder that takes events while the bucket is
+//! unreachable.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -23,7 +29,7 @@ use crate::{
 };
 
 /// How long a build waits for events from a spool, or from a client that may come back. Rows of
-/// targets and tests cannot be replaced, so they are held back for this long.
+/// targets and tests cannot be replaced, so they are delayed for this long.
 pub(super) const CLOSE_AFTER: Duration = Duration::from_secs(3600);
 /// The size up to which chunks are merged into one object.
 const MERGED_BYTES: u64 = 1 << 20;

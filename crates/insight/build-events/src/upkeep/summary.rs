@@ -1,4 +1,5 @@
-//! What upkeep remembers about a build, in `summary.json`.
+//! A build's `summary.json`: which of its rows are recorded, so that none is recorded twice, and which blobs must be
+//! renewed while the build is retained. A *run* is one start of a build tool; several can share an invocation id.
 
 use std::collections::{BTreeSet, HashMap};
 

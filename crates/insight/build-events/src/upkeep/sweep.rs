@@ -1,4 +1,8 @@
-//! The periodic work of one node for the whole cluster.
+//! The sweeps that one node makes over the stored builds of the whole cluster: it settles builds that a dead node
+//! left, deletes expired ones, and renews the blobs of the others.
+//!
+//! To *settle* a build is to record its rows and merge its chunks once no more events will come. A *marker* is an
+//! empty object that lists a build as open or as retained.
 
 use std::time::Duration;
 
@@ -57,7 +61,7 @@ impl Sweep {
         loop {
             let pause = if succeeded { interval } else { interval.min(SHORT_INTERVAL) };
             sleep(pause).await;
-            // With a backlog the bucket was just away, and running builds can look silent.
+            // With a backlog the bucket was just unreachable, and running builds can look silent.
             let is_due = settler.host.sweeps() && settler.builds.backlog().spooled_bytes == 0;
             succeeded = is_due && self.visit_all(settler).await;
         }

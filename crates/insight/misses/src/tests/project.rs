@@ -50,7 +50,7 @@ pub(super) struct Checkout {
     pub(super) branch: String,
     files: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
-    /// The client does not ask for these again. By output.
+    /// The client does not request these again. By output.
     pub(super) up_to_date: HashMap<String, Spawn>,
 }
 

@@ -1,4 +1,5 @@
-//! A real cache, journal and index, filled by builds whose nodes remember no earlier action.
+//! The fixture of these tests: a real cache, row archive and row index, filled by builds whose nodes remember no
+//! earlier action.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Converts between rows and the column chunks of a Parquet row group.
+//! Converts between rows and the column chunks of a Parquet row group, for the reader and the writer of day files. A
+//! *day file* holds one table's rows of one day, as Parquet. A *segment* is an object with one node's new rows.
 
 use std::{ops::Range, sync::Arc};
 
@@ -26,12 +27,12 @@ use crate::{
 /// The most rows in a row group. A lookup reads whole groups.
 pub(super) const GROUP_ROWS: usize = 8192;
 
-/// The last column of every file. With it, other engines can add the journal without counting a row twice.
+/// The last column of every file. With it, other engines can add the segments without counting a row twice.
 const SEGMENT: Column = Column {
     name: "segment",
     kind: ColumnType::Text,
     nullable: false,
-    doc: "The journal segment that the row came from.",
+    doc: "The segment that the row came from.",
     words: &[],
 };
 

@@ -1,4 +1,8 @@
-//! Lists day files and reads their footers and blocks.
+//! Lists day files and reads their footers and blocks, for the compactor and `bbb-row-index`.
+//!
+//! A *day file* holds one table's rows of one day, as Parquet. A *block* holds the lookup keys and the totals of some
+//! of its row groups. A *segment* is an object with one node's new rows. A *tombstone* is a stored request to forget
+//! a build or a user's name.
 
 use std::ops::Range;
 
@@ -33,15 +37,15 @@ const TRAILER_BYTES: usize = 8;
 /// One version of a day file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DayFile {
-    /// The table of its rows.
+    /// The table that all its rows belong to.
     pub table: RowTable,
-    /// The day of its rows.
+    /// The UTC day of the `ts` of all its rows.
     pub day: Day,
-    /// Changes with the content.
+    /// The object's ETag and size, which change with its content.
     pub version: String,
-    /// The size of the file.
+    /// The size of the whole object.
     pub bytes: u64,
-    /// When it was written, by the store's clock.
+    /// When it was written, by the object store's clock.
     pub modified: Timestamp,
 }
 

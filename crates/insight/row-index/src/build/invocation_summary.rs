@@ -1,4 +1,8 @@
 //! What some rows say about one invocation id, in a form that can be merged in any order.
+//!
+//! Day files of the row archive and the table `build_days` store it as JSON. A *run* is one start of a build tool;
+//! several can share an invocation id. A *synthesised* row is made from action rows, for a client that sends no build
+//! events.
 
 use bbb_rows::{ActionRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, Timestamp, spelling};
 use serde::{Deserialize, Serialize};
@@ -126,7 +130,7 @@ fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
     knows_start(one) && knows_start(other) && one.started != other.started
 }
 
-/// An end that the client reported beats any other row, whatever the clocks say.
+/// Orders the rows of one run. An end that the client reported overrides any other row, whatever the clocks say.
 fn precedence(row: &InvocationRow) -> impl Ord + use<> {
     (has_ended(row), row.ts, row.status)
 }

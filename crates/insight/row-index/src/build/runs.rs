@@ -1,6 +1,9 @@
 //! Divides the rows of an invocation id that was used again among its runs.
 //!
 //! Every row that the index returns names its run by a [`RunId`], so no reader has to know that ids can be reused.
+//!
+//! A *run* is one start of a build tool; several can share an invocation id. A *part* is the unit in which rows are
+//! read: a Parquet row group, or one table's rows in one object of new rows.
 
 use std::collections::HashMap;
 
@@ -71,7 +74,7 @@ impl Runs {
     }
 }
 
-/// The key under which the rows that `key` asks for are stored.
+/// The key under which the rows that `key` selects are stored.
 pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     match key {
         LookupKey::Invocation(id) => LookupKey::Invocation(RunId::parse(id).invocation.to_owned()),
@@ -138,6 +141,7 @@ fn run_of<'a>(runs: &'a [Run], row: &AnyRow) -> Option<&'a Run> {
     certain.or_else(|| runs.iter().rfind(has_begun))
 }
 
+/// The id for a row from before the runs that are told apart. No page has this id.
 fn untracked_run_id(row: &AnyRow) -> String {
     RunId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }.to_string()
 }

@@ -1,4 +1,5 @@
-//! When each execution arrived and how long it held a slot, so that it can be replayed on other slots.
+//! When each execution arrived and how long it held a worker slot. `bbb-trends` replays these to estimate the queue
+//! times with another number of slots.
 
 use bbb_rows::ActionRow;
 use serde::{Deserialize, Serialize};

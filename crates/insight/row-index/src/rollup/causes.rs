@@ -1,4 +1,5 @@
-//! What each root cause of cache misses cost.
+//! The daily sum of what each root cause of cache misses cost, for `bbb-trends`. A *root cause* is the changed
+//! source, option or variable that a miss goes back to.
 
 use bbb_rows::MissRow;
 

@@ -1,4 +1,4 @@
-//! Percentiles that can be merged.
+//! A histogram that can be merged, so that `bbb-trends` gets percentiles over weeks from daily sums.
 
 use super::merge::{Merge, Tallies, Tally, mergeable};
 

@@ -1,4 +1,5 @@
-//! Values that can be added up in any order.
+//! Values that can be added up in any order. All daily sums of the index are built from them, because rows arrive in
+//! any order.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +38,7 @@ mergeable! {
     Tally {
         /// The number of values.
         pub count: u64,
-        /// Their sum.
+        /// The sum of the values, which saturates at `u64::MAX`.
         pub sum: u64,
     }
 }

@@ -1,4 +1,5 @@
-//! The demand for a pool's slots, their supply, and the waits that resulted.
+//! Hourly sums of the demand for a pool's worker slots, their supply, and the queue times that resulted, for the
+//! capacity reports of `bbb-trends`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -2,6 +2,8 @@
 //!
 //! Names are hashed to shards, and one SQLite row holds one shard of one day. A scan therefore reads
 //! few rows, and it needs memory for the names of only one shard at a time.
+//!
+//! A *rollup* holds the sums of some rows in memory and adds them to these series; `bbb-trends` reads them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::marker::PhantomData;

@@ -1,4 +1,5 @@
-//! What the cache removed, and which results disagreed.
+//! Daily sums of evictions and of conflicts, for `bbb-trends`. A *conflict* is two successful runs of one action with
+//! different outputs.
 
 use std::collections::BTreeSet;
 
@@ -57,9 +58,9 @@ impl Merge for LargestBlobs {
 mergeable! {
     /// The runs of one target that gave other outputs for equal inputs.
     Conflicts {
-        /// How many there were.
+        /// The number of conflicts.
         pub count: u64,
-        /// The latest.
+        /// The conflict with the greatest `ts`.
         pub latest: Max<Conflict>,
     }
 }
@@ -69,13 +70,13 @@ mergeable! {
 pub struct Conflict {
     /// Microseconds since 1970.
     pub ts: i64,
-    /// The instance name.
+    /// The REAPI instance name; empty for the default instance.
     pub instance: String,
-    /// The digest function.
+    /// The digest function in lower case, such as `sha256`.
     pub digest_function: String,
     /// The action, as `hash/size`.
     pub action: String,
-    /// The kind of action.
+    /// The kind of action, such as `CppCompile`.
     pub mnemonic: String,
     /// The number of outputs that differ.
     pub differing: u64,

@@ -1,4 +1,5 @@
-//! Test results by target, and by inputs to find the flaky ones.
+//! Daily sums of test results by target, and test runs by their inputs, in which `bbb-trends` finds *flakes*: a
+//! failure and a pass on the same inputs.
 //!
 //! Two runs have the same inputs if they belong to one invocation, if the client's fingerprints
 //! are equal, or if the cluster executed the same action. A run is stored under each key that it has.
@@ -69,11 +70,11 @@ pub struct Flake {
     pub target: String,
     /// The failed runs and their time in microseconds.
     pub failures: Tally,
-    /// How many of them the client answered with another attempt. Only build events say so.
+    /// How many of them the client followed with another attempt. Only build events say so.
     pub retries: u64,
     /// The last of them.
     pub failed: TestRun,
-    /// The pass.
+    /// A run that passed on the same inputs.
     pub passed: TestRun,
     /// Why the inputs are known to be equal.
     pub same: Same,
@@ -84,7 +85,7 @@ pub struct Flake {
 pub enum Same {
     /// The digest of the action.
     Action,
-    /// The invocation.
+    /// The invocation id, configuration and shard.
     Invocation,
     /// The column `inputs_hash`.
     InputsHash,

@@ -1,3 +1,5 @@
+//! Property tests of the daily sums (rollups) and of the histogram.
+
 use bbb_rows::{ActionRow, AnyRow, MissReason, Outcome, TestRow, TestStatus, Timestamp};
 use proptest::prelude::*;
 use rusqlite::Connection;

@@ -1,4 +1,5 @@
-//! What actions used and saved.
+//! Daily sums of the time and bytes that actions used and that the cache saved, by target, mnemonic or invocation,
+//! for `bbb-trends`.
 
 use std::cmp::Reverse;
 
@@ -124,9 +125,9 @@ fn code(reason: MissReason) -> u16 {
 mergeable! {
     /// What one invocation did in the cluster.
     BuildUsage {
-        /// Its actions.
+        /// The sums of the invocation's action rows.
         pub usage: Usage,
-        /// What the client downloaded.
+        /// The uncompressed size of the blobs that the client read.
         pub downloaded_bytes: u64,
         /// The run time in microseconds and the target of its longest action.
         pub longest: Max<(u64, String)>,

@@ -1,4 +1,4 @@
-//! How long workers take for the same kinds of actions.
+//! Daily sums of how long each worker takes for each kind of action, in which `bbb-trends` finds slow workers.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Runs that share an invocation id, builds that Bazel repeats, and spellings.
+//! Tests of runs that share an invocation id, of builds that Bazel repeats, and of the spellings of users, branches
+//! and labels.
 
 use bbb_row_archive::Subject;
 use bbb_rows::{

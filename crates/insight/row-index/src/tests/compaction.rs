@@ -1,4 +1,5 @@
-//! Every row is counted once, whatever happens to compactors.
+//! Tests that every row is counted once, whatever happens to the compactors that move rows from segments (objects of
+//! new rows) into Parquet day files.
 
 use std::{ops::Range, pin::pin, time::Duration};
 

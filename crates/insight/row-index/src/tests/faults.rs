@@ -1,4 +1,4 @@
-//! One client's access to a shared store, which a test can stop at any request.
+//! An object store for tests that wraps a shared one, and can pause, fail or damage the requests of one client.
 
 use std::{
     fmt,
@@ -26,7 +26,7 @@ pub(super) struct Faults {
     pub(super) stop_at: Option<usize>,
     pub(super) reached: Notify,
     pub(super) resume: Notify,
-    /// No request is ever answered.
+    /// No request is ever completed.
     pub(super) hangs: bool,
     /// Writes are carried out and then reported as failed.
     pub(super) loses_responses: AtomicBool,

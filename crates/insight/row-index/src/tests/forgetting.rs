@@ -1,4 +1,4 @@
-//! What is forgotten leaves no trace in the store or in any index.
+//! Tests that a forgotten build or user name is gone from the row archive and from every index.
 
 use bbb_row_archive::{Block, DayFile, RowSummary as _, Subject, Tombstones};
 use bbb_rows::{InvocationRow, RowTable, TestRow, Timestamp};

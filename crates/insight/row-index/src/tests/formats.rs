@@ -1,4 +1,5 @@
-//! Names, damaged objects, objects of other releases, and the manual.
+//! Tests of the row archive's object names, of damaged objects and those of other releases, and of the manual's list
+//! of columns.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 

@@ -1,4 +1,4 @@
-//! Answers are the same wherever the rows are, and whatever happens to the local file.
+//! Tests that queries return the same rows before and after compaction, and whatever happens to the SQLite file.
 
 use std::{fs, sync::Arc, time::Duration};
 

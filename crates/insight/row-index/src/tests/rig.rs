@@ -1,4 +1,4 @@
-//! A store with a journal and an index, and rows to fill them with.
+//! The fixture of these tests: a row archive in memory with a writer and an index, and rows to fill them with.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -61,7 +61,7 @@ impl Rig {
         Compactor::new(self.archive.clone()).pass(HOURLY, now).await.unwrap();
     }
 
-    /// Moves all rows out of the journal.
+    /// Moves all rows from segments into day files.
     pub(super) async fn compact(&self) {
         self.pass(MUCH_LATER).await;
         self.pass(MUCH_LATER).await;

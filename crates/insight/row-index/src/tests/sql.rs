@@ -1,4 +1,4 @@
-//! The query box.
+//! Tests of the SQL statements that users type into the query box: results, refusals and limits.
 
 use std::time::Duration;
 

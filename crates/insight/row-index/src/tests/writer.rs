@@ -1,4 +1,4 @@
-//! When rows reach the store, on a paused clock.
+//! Tests of when recorded rows reach the row archive, on a paused clock.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
