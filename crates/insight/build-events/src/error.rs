@@ -1,4 +1,4 @@
-//! Why stored builds cannot be read or changed.
+//! Why the stored events of a build cannot be read or changed.
 
 /// A failure of the object store or of this node. Trying again later can help with each.
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,5 @@
 //! Finds out who built which sources, from the names that CI systems and other build event
-//! services use.
+//! services use. Pages and rows show the result, and redaction leaves these variables visible.
 
 use bbb_rows::spelling;
 

@@ -1,4 +1,4 @@
-//! Reads Bazel's trace profile as a stream, into a bounded number of spans.
+//! Reads Bazel's trace profile as a stream, into a bounded number of spans for a build's timeline.
 
 mod trace;
 

@@ -1,4 +1,4 @@
-//! Reads `test.xml`, the JUnit-style report of one test attempt.
+//! Reads `test.xml`, the JUnit-style report of one test attempt, for the pages of tests.
 //!
 //! The format has no specification. This reader takes every `testcase` element at any depth, and
 //! expands only character references and the five predefined entities.

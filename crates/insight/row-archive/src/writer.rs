@@ -1,7 +1,8 @@
 //! Writes a node's recorded rows to the row archive. A *segment* is an object with one node's new rows.
 //!
 //! A node cannot know that a build has ended on another node, so it closes a segment when an invocation goes quiet.
-//! Closed segments wait in a bounded queue while the object store is unavailable; rows that do not fit are counted as dropped.
+//! Closed segments wait in a bounded queue while the object store is unavailable; rows that do not fit are counted as
+//! dropped.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},

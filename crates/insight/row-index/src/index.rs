@@ -186,7 +186,7 @@ impl Index {
             Err(error @ (Error::RowArchive(_) | Error::Database(_))) => {
                 self.note_corruption(&error)
             }
-            answer => return answer,
+            result => return result,
         }
         let _ = timeout(QUERY_TIMEOUT, self.sync()).await;
         query(self.snapshot().await?).await

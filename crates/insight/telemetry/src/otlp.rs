@@ -1,4 +1,4 @@
-//! Sends spans to a collector by OTLP/HTTP.
+//! Sends the spans of the actions that `Telemetry` reports to an OpenTelemetry collector, by OTLP/HTTP.
 //!
 //! Traces are best effort. A batch is repeated a few times if the collector is busy or unreachable. If that fails, the
 //! collector rejects spans or the queue is full, the actions are counted as dropped.

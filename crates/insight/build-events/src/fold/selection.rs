@@ -1,4 +1,4 @@
-//! Tells which targets a command runs as tests.
+//! Decides which targets a command runs as tests, while its events are folded into a `Build`.
 //!
 //! Bazel announces a test's result only once the test is built. Its summary also counts the tests that failed to build
 //! or were never reached, so these are recognised as Bazel selects them: by their rule and by the filter options.

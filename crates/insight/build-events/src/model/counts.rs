@@ -1,4 +1,5 @@
-//! Targets and tests by result, as Bazel's summary counts them.
+//! Targets and tests by result, as Bazel's summary counts them. Pages and the row of an
+//! invocation use these counts.
 
 use serde::Serialize;
 

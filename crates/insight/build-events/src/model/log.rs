@@ -1,4 +1,4 @@
-//! The console output of a build, bounded by leaving out its middle.
+//! The console output of a build as its page shows it, bounded by leaving out its middle.
 
 /// Standard error and output as the terminal got them, with ANSI escapes.
 ///

@@ -1,4 +1,4 @@
-//! The figures that Bazel reports at the end of a build.
+//! The figures that Bazel reports at the end of a build, for its page and its row in `invocations`.
 
 use serde::Serialize;
 

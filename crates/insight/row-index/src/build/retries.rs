@@ -1,6 +1,7 @@
 //! Links a build that lost a file from the cache to the build with which Bazel repeated it.
 //!
-//! The second attempt has a new invocation id, the same build id, and the start time of the first.
+//! The second attempt has a new invocation id, the same build id, and the start time of the first. The index
+//! updates these links whenever it writes a build, and shows the first as `retried`.
 
 use bbb_rows::{BuildStatus, InvocationRow};
 use rusqlite::{Connection, OptionalExtension as _};
