@@ -239,7 +239,7 @@ impl Index {
             return;
         }
         if timeout(MAX_UPDATE_WAIT, self.wait_for(is_fresh)).await.is_err() {
-            self.control.is_slow.archive(true, Ordering::SeqCst);
+            self.control.is_slow.store(true, Ordering::SeqCst);
         }
     }
 

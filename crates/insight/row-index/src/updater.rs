@@ -141,7 +141,7 @@ impl Updater {
                 days_to_load,
                 error: error.or_else(|| self.damaged.values().next().cloned()),
             };
-            self.control.is_slow.archive(false, Ordering::SeqCst);
+            self.control.is_slow.store(false, Ordering::SeqCst);
             progress.send_replace(UpdateProgress {
                 started: Some(started),
                 relistings,

@@ -48,7 +48,7 @@ async fn stores_or_counts_every_row_across_an_outage() {
         let (faults, recorder, row_writer) = start(&rig, failing, max_queued_bytes);
         build_for_a_minute(&recorder).await;
         assert!(row_writer.is_behind().is_some());
-        faults.loses_responses.archive(false, SeqCst);
+        faults.loses_responses.store(false, SeqCst);
         sleep(10 * SECOND).await;
         assert_eq!(row_writer.is_behind(), None);
         assert_eq!(recorder.dropped_total() > 0, drops);
