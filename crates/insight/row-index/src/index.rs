@@ -184,7 +184,7 @@ impl Index {
     ) -> Result<T> {
         match query(self.snapshot().await?).await {
             Err(error @ (Error::RowArchive(_) | Error::Database(_))) => {
-                self.note_corruption(&error)
+                self.note_corruption(&error);
             }
             result => return result,
         }
