@@ -1,4 +1,4 @@
-//! Compares two actions.
+//! Lists everything that differs between two actions, with values and lines, for the page of an action and for `why`.
 
 use std::collections::BTreeMap;
 
@@ -33,20 +33,20 @@ pub struct ActionDiff {
     pub arguments: Vec<DiffLine>,
     /// The declared outputs, likewise.
     pub outputs: Vec<DiffLine>,
-    /// Environment variables.
+    /// The environment variables that differ; at most 100.
     pub environment: Vec<ValueChange>,
-    /// Platform properties.
+    /// The platform properties that differ; at most 100.
     pub platform: Vec<ValueChange>,
     /// Working directory, timeout and `do_not_cache`.
     pub settings: Vec<ValueChange>,
-    /// Input files.
+    /// The input files that differ.
     pub inputs: TreeDiff,
 }
 
 /// A named value that differs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ValueChange {
-    /// The name.
+    /// The name of the variable, property or setting.
     pub name: String,
     /// `None` if it was added.
     pub before: Option<String>,
@@ -71,7 +71,7 @@ pub async fn diff_actions(
     before: Digest,
     after: Digest,
 ) -> Result<ActionDiff, Error> {
-    let (old, new) = tokio::try_join!(Side::read(cas, before), Side::read(cas, after))?;
+    let (old, new) = tokio::try_join!(ActionSide::read(cas, before), ActionSide::read(cas, after))?;
     let sides = [&old, &new];
     let masker = Masker::new(&[&old.command, &new.command], rules);
     let variable = |name: &str, value: &str| masker.variable(name, value);
@@ -86,22 +86,25 @@ pub async fn diff_actions(
         before,
         after,
         arguments,
-        outputs: diff_off_reactor(sides.map(Side::outputs)).await?,
+        outputs: diff_off_reactor(sides.map(ActionSide::outputs)).await?,
         environment: changed(sides.map(|side| side.command.environment.clone()), variable),
-        platform: changed(sides.map(Side::platform), |name, value| masker.property(name, value)),
-        settings: changed(sides.map(Side::settings), variable),
+        platform: changed(sides.map(ActionSide::platform), |name, value| {
+            masker.property(name, value)
+        }),
+        settings: changed(sides.map(ActionSide::settings), variable),
         inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
             .await?
             .redacted(rules),
     })
 }
 
-pub(crate) struct Side {
+/// One of the two compared actions, with its command.
+pub(crate) struct ActionSide {
     pub(crate) action: Action,
     pub(crate) command: Command,
 }
 
-impl Side {
+impl ActionSide {
     pub(crate) async fn read(cas: &dyn Cas, digest: Digest) -> Result<Self, Error> {
         let action = read_action(cas, digest).await?;
         Ok(Self { command: read_command(cas, action.command).await?, action })

@@ -18,14 +18,16 @@ use crate::tree_diff::{FileChange, MAX_CHANGES, TreeDiff};
 
 /// How much of a log is read, after decompression.
 const MAX_LOG_BYTES: u64 = 2 << 30;
-const MAX_ENTRY_BYTES: u64 = 16 << 20;
+const MAX_ENTRY_BYTES: usize = 16 << 20;
+/// The longest varint of 32 bits.
+const MAX_LENGTH_PREFIX_BYTES: usize = 5;
 /// zstd may take 2^N bytes for its window. Bazel's default level needs 2^21.
 const MAX_WINDOW_LOG: u32 = 24;
 
 /// The inputs of the actions of one build.
 #[derive(Debug, Default)]
 pub struct ExecutionLog {
-    entries: HashMap<u32, Entry>,
+    entries: HashMap<u32, InputEntry>,
     /// The id of each action's input set.
     actions: HashMap<Digest, u32>,
     memory_bytes: usize,
@@ -33,7 +35,7 @@ pub struct ExecutionLog {
 
 /// Any input: files with their paths, and the ids of further entries.
 #[derive(Debug, Default)]
-struct Entry {
+struct InputEntry {
     files: Box<[(Box<str>, TreeNode)]>,
     includes: Box<[u32]>,
 }
@@ -97,14 +99,14 @@ impl ExecutionLog {
         let mut message = Vec::new();
         while self.memory_bytes < max && !stream.fill_buf()?.is_empty() {
             read_delimited(&mut stream, &mut message)?;
-            let entry = proto::Entry::decode(&*message)?;
+            let entry = proto::ExecLogEntry::decode(&*message)?;
             self.add(entry, function, max).ok_or(io::ErrorKind::InvalidData)?;
         }
         Ok(())
     }
 
     /// `None` for an invalid digest, and for a directory whose paths alone would take more than `max` bytes.
-    fn add(&mut self, entry: proto::Entry, function: Function, max: usize) -> Option<()> {
+    fn add(&mut self, entry: proto::ExecLogEntry, function: Function, max: usize) -> Option<()> {
         let file = |path: String, digest: Option<proto::Digest>| {
             let digest = match digest {
                 Some(digest) => Digest::parse(function, &digest.hash, digest.size_bytes).ok()?,
@@ -112,11 +114,11 @@ impl ExecutionLog {
             };
             Some((path.into(), TreeNode::File { digest, executable: false }))
         };
-        let of_files = |files: Vec<_>| Entry { files: files.into(), ..Entry::default() };
-        let of_ids = |ids: Vec<_>| Entry { includes: ids.into(), ..Entry::default() };
+        let of_files = |files: Vec<_>| InputEntry { files: files.into(), ..InputEntry::default() };
+        let of_ids = |ids: Vec<_>| InputEntry { includes: ids.into(), ..InputEntry::default() };
         let parsed = match entry.kind {
             None => return Some(()),
-            Some(proto::Kind::Spawn(spawn)) => {
+            Some(proto::EntryKind::Spawn(spawn)) => {
                 let digest = spawn.digest.unwrap_or_default();
                 if let Ok(action) = Digest::parse(function, &digest.hash, digest.size_bytes) {
                     self.actions.insert(action, spawn.input_set_id);
@@ -124,8 +126,8 @@ impl ExecutionLog {
                 }
                 return Some(());
             }
-            Some(proto::Kind::File(one)) => of_files(vec![file(one.path, one.digest)?]),
-            Some(proto::Kind::Directory(proto::Directory { path, files })) => {
+            Some(proto::EntryKind::File(one)) => of_files(vec![file(one.path, one.digest)?]),
+            Some(proto::EntryKind::Directory(proto::Directory { path, files })) => {
                 if path.len().saturating_mul(files.len()) > max {
                     return None;
                 }
@@ -133,15 +135,15 @@ impl ExecutionLog {
                     files.into_iter().map(|it| file(format!("{path}/{}", it.path), it.digest));
                 of_files(files.collect::<Option<_>>()?)
             }
-            Some(proto::Kind::Symlink(proto::Symlink { path, target_path })) => {
+            Some(proto::EntryKind::Symlink(proto::Symlink { path, target_path })) => {
                 of_files(vec![(path.into(), TreeNode::Symlink { target: target_path })])
             }
-            Some(proto::Kind::InputSet(set)) => of_ids([set.input_ids, set.set_ids].concat()),
-            Some(proto::Kind::SymlinkSet(set)) => {
+            Some(proto::EntryKind::InputSet(set)) => of_ids([set.input_ids, set.set_ids].concat()),
+            Some(proto::EntryKind::SymlinkSet(set)) => {
                 of_ids(set.entries.into_values().chain(set.set_ids).collect())
             }
             // Runfiles count under their paths in the workspace, which users know them by.
-            Some(proto::Kind::Runfiles(tree)) => {
+            Some(proto::EntryKind::Runfiles(tree)) => {
                 of_ids(vec![tree.input_set_id, tree.symlinks_id, tree.root_symlinks_id])
             }
         };
@@ -151,7 +153,7 @@ impl ExecutionLog {
     }
 }
 
-impl Entry {
+impl InputEntry {
     fn memory_bytes(&self) -> usize {
         let text_bytes = self.files.iter().map(|(path, node)| match node {
             TreeNode::Symlink { target } => path.len() + target.len(),
@@ -162,19 +164,19 @@ impl Entry {
     }
 }
 
-/// Reads a varint, and as many bytes into `message`.
+/// Reads the next length-delimited message into `message`. prost decodes only from memory, so the bytes of the length
+/// are read one by one until they decode.
 fn read_delimited(stream: &mut impl Read, message: &mut Vec<u8>) -> io::Result<()> {
-    let mut length = 0;
-    for shift in (0..u32::BITS).step_by(7) {
-        let mut byte = [0];
-        stream.read_exact(&mut byte)?;
-        length |= u64::from(byte[0] & 0x7f) << shift;
-        if byte[0] < 0x80 && length <= MAX_ENTRY_BYTES {
-            message.resize(length as usize, 0);
-            return stream.read_exact(message);
-        }
-        if byte[0] < 0x80 {
-            break;
+    let mut prefix = [0; MAX_LENGTH_PREFIX_BYTES];
+    for end in 1..=prefix.len() {
+        stream.read_exact(&mut prefix[end - 1..end])?;
+        match prost::decode_length_delimiter(&prefix[..end]) {
+            Ok(length) if length <= MAX_ENTRY_BYTES => {
+                message.resize(length, 0);
+                return stream.read_exact(message);
+            }
+            Ok(_) => break,
+            Err(_) => {}
         }
     }
     Err(io::ErrorKind::InvalidData.into())

@@ -1,4 +1,5 @@
-//! Reads an action from the CAS, compares two actions, and explains a cache miss.
+//! Compares two given actions in the CAS: arguments, variables, properties and input files, down to the changed
+//! lines. It also reads one action for display. `bbb-misses` chooses which actions to compare.
 //!
 //! The results are plain data for pages, JSON and terminals. Secret values are masked in all of them, and each
 //! comparison reads a bounded amount. The crate does not know where earlier actions are recorded.
@@ -8,6 +9,7 @@ mod action_diff;
 mod changes;
 mod configuration;
 mod execution_log;
+mod explanation;
 mod json;
 mod load;
 mod mask;
@@ -19,21 +21,20 @@ mod text_diff;
 mod tree;
 mod tree_diff;
 mod whitespace;
-mod why;
 
 pub use action::{ActionView, Variable, load_action};
 pub use action_diff::{ActionDiff, ValueChange, diff_actions};
 pub use changes::{Changes, compare_actions};
 pub use configuration::around_configuration;
 pub use execution_log::ExecutionLog;
+pub use explanation::{EarlierBuild, Explanation, explain_against};
 pub use load::{
     Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory,
 };
 pub use mask::MASK;
-pub use outputs::{conflict_files, diff_outputs, outputs};
+pub use outputs::{conflict_files, outputs};
 pub use terminal::Printable;
 pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};
 pub use tree::{TreeEntry, TreeNode, entries, list_directory};
 pub use tree_diff::{FileChange, TreeDiff, diff_trees};
 pub use whitespace::trailing_whitespace;
-pub use why::{EarlierBuild, Explanation, explain_against};

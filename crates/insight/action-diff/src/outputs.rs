@@ -1,4 +1,5 @@
-//! Lists and compares the outputs of results.
+//! Lists the outputs of an `ActionResult`, and compares those of a *conflict*: two successful runs of one action with
+//! different outputs.
 
 use bbb_digest::Function;
 use bbb_reapi::proto::reapi;
@@ -35,19 +36,6 @@ pub fn outputs(function: Function, result: &ActionResult) -> Vec<TreeEntry> {
     all.sort_unstable_by(|one, other| one.name.cmp(&other.name));
     all.dedup();
     all
-}
-
-/// Compares the outputs of two results, down to the files in output directories.
-///
-/// # Errors
-/// [`Error::Unavailable`] if the store fails.
-pub async fn diff_outputs(
-    cas: &dyn Cas,
-    function: Function,
-    before: &ActionResult,
-    after: &ActionResult,
-) -> Result<TreeDiff, Error> {
-    diff_entries(cas, outputs(function, before), outputs(function, after)).await
 }
 
 /// Compares the outputs that a conflict names. There, a path that ends in `/` has the digest of a `Tree`.

@@ -1,4 +1,5 @@
-//! The names of stored objects.
+//! The object keys of stored build events, and what a listing of them says about a build. A *chunk* is a stored
+//! object of consecutive events. A *run* is one start of a build tool; several can share an invocation id.
 //!
 //! | key | content |
 //! |---|---|
@@ -14,8 +15,10 @@ use std::{collections::BTreeMap, fmt, time::SystemTime};
 use bbb_digest::{Digest, Function};
 use object_store::{ObjectMeta, path::Path};
 
-pub(crate) const OPEN: &str = "inv-open";
-pub(crate) const KEPT: &str = "inv-kept";
+/// The folder that lists the builds whose rows are still to be recorded.
+pub(crate) const OPEN_MARKERS: &str = "inv-open";
+/// The folder that lists the builds whose rows are recorded, until they expire.
+pub(crate) const RETAINED_MARKERS: &str = "inv-kept";
 
 /// An invocation id in a form that is safe in keys and file names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +36,7 @@ impl BuildKey {
         Self::new(marker.location.filename().unwrap_or(""))
     }
 
-    /// The marker in [`OPEN`] or [`KEPT`].
+    /// The marker in [`OPEN_MARKERS`] or [`RETAINED_MARKERS`].
     pub(crate) fn marker(&self, folder: &str) -> Path {
         Path::from_iter([folder, &self.0])
     }

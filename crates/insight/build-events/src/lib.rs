@@ -1,4 +1,6 @@
-//! Build events: parsing, redaction, storage, and the model of a build.
+//! Bazel's Build Event Protocol: receives the event stream of a build, stores it redacted in the bucket, and folds it
+//! into the model that build pages show. When the build ends, it makes the rows of `invocations`, `targets` and
+//! `tests`.
 //!
 //! 1. [`Ingest`] takes a stream of the Build Event Service. It keeps the fields of
 //!    `proto/events.proto`, redacts them, stores them in chunks, and only then acknowledges them.
@@ -39,12 +41,15 @@ pub use forge::CommitLink;
 pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
-    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, RunnerCount, Target,
+    MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,
     TargetStatus, Test, TestAttempt, TestStatus,
 };
-pub use origin::reads as describes_origin;
+pub use origin::describes_origin;
 pub use profile::{Profile, Span};
-pub use redact::{REDACTED, Redaction, Redactor, SecretPattern};
+pub use redact::{Redaction, Redactor, SecretPattern};
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};
-pub use upkeep::{Host, Retention, Upkeep};
+pub use upkeep::{Retention, Upkeep, UpkeepHost};
+
+// Former names, which other crates still use.
+pub use self::UpkeepHost as Host;

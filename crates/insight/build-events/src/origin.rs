@@ -1,12 +1,9 @@
 //! Finds out who built which sources, from the names that CI systems and other build event
-//! services use.
+//! services use. Pages and rows show the result, and redaction leaves these variables visible.
 
 use bbb_rows::spelling;
 
-use crate::{
-    REDACTED,
-    model::{Build, Origin},
-};
+use crate::model::{Build, Origin, REDACTED};
 
 // Each list is in order of preference.
 const USER: &[&str] = &["USER", "BUILD_USER", "USERNAME"];
@@ -50,7 +47,7 @@ const SERVER: &[&str] = &["GITHUB_SERVER_URL"];
 const MAX_VALUE_BYTES: usize = 512;
 
 /// Whether the variable or metadata key `name` sets a part of the [`Origin`].
-pub fn reads(name: &str) -> bool {
+pub fn describes_origin(name: &str) -> bool {
     [USER, HOST, REPO, BRANCH, COMMIT, GROUP, ROLE, CI, SERVER]
         .iter()
         .any(|names| names.contains(&name))

@@ -1,32 +1,57 @@
-//! Gives each run of a build its reason and its root causes.
+//! Gives each run of a build its miss reason and its root causes, for the `Explainer` and the recording of `misses`
+//! rows.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded. The *versions* of an action have the same
+//! target and outputs, and other inputs or another command. A *root cause* is the changed source, option or variable
+//! that a miss goes back to.
+
+use std::collections::HashSet;
+use std::time::Duration;
 
 use bbb_row_index::Build;
 use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
 use futures::future::try_join_all;
 
 use crate::comparer::{Compared, Comparer};
-use crate::earlier::Earlier;
-use crate::request::{Names, Request, Requests};
-use crate::roots::{Outputs, Tracer};
+use crate::earlier::EarlierRequests;
+use crate::request::{Interner, Request, Requests};
+use crate::roots::{CauseTracer, Outputs};
 use crate::{Result, Sources};
 
 /// How many runs of a build are compared. The first ones usually cause the others.
 pub const MAX_COMPARED: usize = 10_000;
+/// After this time without a run, the row archive has the rows of all nodes.
+pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
 /// A build with more rows is not analysed, because they must fit into memory.
 const MAX_ROWS: u64 = 500_000;
 const CONCURRENT_RUNS: usize = 16;
 /// How many requests for one action are read to find its lookup.
 const MAX_REQUESTS: usize = 200;
 
+/// The stored rows of a build, and new ones for the runs that have none yet.
+pub(crate) async fn stored_and_new(
+    sources: &Sources,
+    build: &Build,
+) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
+    let stored = sources.index.misses_of(&build.row.invocation).await?;
+    if stored.len() as u64 >= run_count(build).min(MAX_COMPARED as u64) {
+        return Ok((stored, Vec::new()));
+    }
+    let mut new = of_build(sources, build).await?;
+    let known: HashSet<_> = stored.iter().map(|row| (row.ts, &*row.action)).collect();
+    new.retain(|row| !known.contains(&(row.ts, &*row.action)));
+    Ok((stored, new))
+}
+
 /// Explains the runs of a build by all that was recorded before them.
-pub(crate) async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
+async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let all = load(sources, build).await?;
     let runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = Earlier::in_history(&sources.index, &build.row, &runs).await?;
+    let earlier = EarlierRequests::in_history(&sources.index, &build.row, &runs).await?;
     let mut rows = explain(sources, &earlier, &all, &runs).await?;
     let is_new = |reason| reason == MissReason::New;
     if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
-        // The recording node lacked history, so its `new` says nothing about the other runs either.
+        // The recording node lacked history, so its reason `new` is unreliable for the other runs too.
         let doubtful = all.runs().skip(MAX_COMPARED).filter(|run| is_new(run.miss_reason));
         rows.extend(doubtful.map(|run| run.miss_row(MissReason::Unknown)));
     }
@@ -41,7 +66,7 @@ pub(crate) async fn between(
 ) -> Result<Vec<MissRow>> {
     let all = load(sources, after).await?;
     let mut runs: Vec<_> = all.runs().take(MAX_COMPARED).collect();
-    let earlier = Earlier::in_build(&load(sources, before).await?, &runs);
+    let earlier = EarlierRequests::in_build(&load(sources, before).await?, &runs);
     runs.retain(|run| !earlier.versions(run).is_empty());
     let comparer = Comparer::new(sources);
     compare(&comparer, &earlier, &all, &runs).await
@@ -52,7 +77,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let index = &sources.index;
     let mut rows = index.runs(&row.action, Some(row.ts), MAX_REQUESTS).await?;
     rows.retain(|other| other.invocation == row.invocation);
-    let mut names = Names::default();
+    let mut names = Interner::default();
     let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
@@ -61,7 +86,7 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
         build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
-    let earlier = Earlier::in_history(index, &build, &runs).await?;
+    let earlier = EarlierRequests::in_history(index, &build, &runs).await?;
     runs.retain(|run| run.ts == row.ts);
     Ok(explain(sources, &earlier, &all, &runs).await?.pop())
 }
@@ -80,7 +105,7 @@ async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
 
 async fn explain(
     sources: &Sources,
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     all: &Requests,
     runs: &[&Request],
 ) -> Result<Vec<MissRow>> {
@@ -103,9 +128,9 @@ async fn explain(
 /// The reason, if it is not a difference from an earlier version. `same` is the last result of the same action.
 fn reason_if_unchanged(run: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
-    // `Execute` can look an action up without leaving a row, but Bazel always asks first.
-    let always_asks = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
-    let was_skipped = !run.was_looked_up && (always_asks || run.miss_reason == Skipped);
+    // `Execute` can look an action up without leaving a row, but Bazel always calls `GetActionResult` first.
+    let always_looks_up = run.outcome == Outcome::Uploaded || &*run.tool == "bazel";
+    let was_skipped = !run.was_looked_up && (always_looks_up || run.miss_reason == Skipped);
     match (run.miss_reason, same) {
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(run.miss_reason)
@@ -130,11 +155,11 @@ fn reason_without_history(run: &Request, is_partial: bool) -> MissReason {
 
 async fn compare(
     comparer: &Comparer<'_>,
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     all: &Requests,
     runs: &[&Request],
 ) -> Result<Vec<MissRow>> {
-    let mut tracer = Tracer::new(comparer, earlier, all);
+    let mut tracer = CauseTracer::new(comparer, earlier, all);
     let mut rows = Vec::new();
     for batch in runs.chunks(CONCURRENT_RUNS) {
         let reads: Vec<_> = batch.iter().map(|run| read(comparer, earlier, run)).collect();
@@ -157,10 +182,10 @@ async fn compare(
 
 async fn read<'a>(
     comparer: &Comparer<'_>,
-    earlier: &'a Earlier,
+    earlier: &'a EarlierRequests,
     run: &Request,
 ) -> Result<Option<(Compared<'a>, Outputs)>> {
-    let Some(compared) = comparer.nearest(run, &earlier.versions(run)).await? else {
+    let Some(compared) = comparer.closest(run, &earlier.versions(run)).await? else {
         return Ok(None);
     };
     let mut outputs = Outputs::default();
@@ -172,7 +197,7 @@ async fn read<'a>(
 }
 
 fn miss_row(
-    earlier: &Earlier,
+    earlier: &EarlierRequests,
     run: &Request,
     reason: MissReason,
     previous: Option<&Request>,

@@ -1,4 +1,4 @@
-//! The answer for one request, with the differences down to the lines.
+//! Explains one action row with the differences down to the lines, for the page of an action and for `why`.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
 
 use crate::comparer::Comparer;
 use crate::explainer::Explainer;
-use crate::request::{Names, Request};
+use crate::request::{Interner, Request};
 use crate::{Result, Sources, analysis};
 
 /// How long a request waits for the analysis of its build, before it is explained on its own.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MAX_WAIT: Duration = Duration::from_secs(3);
 /// How many requests for one action are taken to end in the same microsecond.
 const MAX_SIMULTANEOUS: usize = 4;
 
 impl Explainer {
-    /// Why the action of `row` was not cached, and the proof.
+    /// Why the action of `row` was not cached, and the diff that shows it.
     ///
     /// # Errors
     /// If a source is unavailable.
@@ -27,7 +27,7 @@ impl Explainer {
         let sources = self.sources();
         let mut miss = None;
         if row.outcome.ran() {
-            let misses = self.of_build(&row.invocation, PATIENCE).await;
+            let misses = self.of_build(&row.invocation, MAX_WAIT).await;
             miss = misses.and_then(|misses| misses.get(row.ts, &row.action).cloned());
         }
         if miss.as_ref().is_none_or(|it| it.reason == MissReason::Unknown && it.previous.is_empty())
@@ -69,7 +69,7 @@ async fn difference(
     before: &ActionRow,
     after: &ActionRow,
 ) -> Result<Option<Explanation>> {
-    let mut names = Names::default();
+    let mut names = Interner::default();
     let comparer = Comparer::new(sources);
     let [Some(before), Some(after)] = [before, after].map(|row| Request::of(row, &mut names))
     else {

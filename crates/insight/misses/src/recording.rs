@@ -1,21 +1,22 @@
 //! Stores the rows of `misses` once a build has ended.
 //!
 //! Each node stores the rows for the runs that it recorded, so a cluster needs no coordination to store them once.
+//!
+//! A *run* is a request whose action was executed, merged or uploaded.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::Journal;
-use bbb_rows::{BuildStatus, Fact};
+use bbb_row_archive::RowWriter;
+use bbb_rows::{AnyRow, BuildStatus};
 use bbb_sync::with_causes;
 use tokio::time::{Instant, sleep};
 
-use crate::explainer::{Explainer, stored_and_new};
+use crate::analysis::{SETTLED_AFTER, stored_and_new};
+use crate::explainer::Explainer;
 use crate::{Result, Sources};
 
-/// After this time without a run, the journal has the rows of all nodes.
-pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(12);
 const TICK: Duration = Duration::from_secs(1);
 /// The most builds that wait. Further ones keep their first reasons in the totals.
 const MAX_WAITING: usize = 10_000;
@@ -27,11 +28,11 @@ impl Explainer {
     pub fn spawn_recording(
         &self,
         node: String,
-        journal: Journal,
+        row_writer: RowWriter,
         active: impl Fn() -> Vec<String> + Send + Sync + 'static,
         tasks: &TaskGroup,
     ) {
-        let recording = Recording { sources: self.sources().clone(), node, journal };
+        let recording = MissRecorder { sources: self.sources().clone(), node, row_writer };
         let stop = tasks.stop();
         tasks.spawn("miss recording", async move {
             stop.until_requested(recording.run(active)).await;
@@ -39,25 +40,25 @@ impl Explainer {
     }
 }
 
-pub(crate) struct Recording {
+pub(crate) struct MissRecorder {
     pub(crate) sources: Sources,
     pub(crate) node: String,
-    pub(crate) journal: Journal,
+    pub(crate) row_writer: RowWriter,
 }
 
-struct Waiting {
+struct PendingBuild {
     last_run: Instant,
     due: Instant,
 }
 
-impl Recording {
+impl MissRecorder {
     async fn run(&self, active: impl Fn() -> Vec<String>) {
-        let mut waiting = HashMap::<String, Waiting>::new();
+        let mut waiting = HashMap::<String, PendingBuild>::new();
         loop {
             let now = Instant::now();
             for id in active() {
                 if waiting.len() < MAX_WAITING || waiting.contains_key(&id) {
-                    waiting.insert(id, Waiting { last_run: now, due: now + SETTLED_AFTER });
+                    waiting.insert(id, PendingBuild { last_run: now, due: now + SETTLED_AFTER });
                 }
             }
             let next =
@@ -74,7 +75,7 @@ impl Recording {
                 );
                 false
             });
-            // The longer a build has been quiet, the less often it is asked about.
+            // The longer a build has been quiet, the less often it is checked.
             build.due = Instant::now() + SETTLED_AFTER.max(build.last_run.elapsed() / 4);
             if is_done || build.last_run.elapsed() > GIVE_UP_AFTER {
                 let id = id.clone();
@@ -87,7 +88,7 @@ impl Recording {
     pub(crate) async fn record(&self, id: &str) -> Result<bool> {
         let index = &self.sources.index;
         // Rows that are still queued would be missed, or stored twice.
-        self.journal.flush().await.map_err(bbb_row_index::Error::from)?;
+        self.row_writer.flush().await.map_err(bbb_row_index::Error::from)?;
         let build = index.build(id).await?;
         if index.status().days_to_load > 0 {
             return Ok(false);
@@ -98,7 +99,7 @@ impl Recording {
         }
         let (_, new) = stored_and_new(&self.sources, &build).await?;
         let own = new.into_iter().filter(|row| row.node == self.node);
-        self.journal.append(own.map(Fact::from).collect()).await;
+        self.row_writer.append(own.map(AnyRow::from).collect()).await;
         Ok(true)
     }
 }

@@ -1,30 +1,26 @@
-//! Segments of the journal: rows of one day as JSON lines, compressed with zstd.
+//! Names, lists, encodes and decodes segments. A *segment* is one object with a node's new rows of one day, as JSON
+//! lines compressed with zstd. The writer makes them; the compactor and `bbb-row-index` read them.
 
-use std::{
-    fmt,
-    io::{self, Read as _},
-};
+use std::fmt;
 
-use bbb_rows::{Fact, Table, Timestamp};
+use bbb_rows::{AnyRow, RowTable, Timestamp};
 use bytes::Bytes;
 use object_store::path::Path;
 
 use crate::{
+    archive::RowArchive,
+    compression::{compress, decompress},
     day::Day,
     error::{Error, Result},
-    keys::Key,
-    store::Store,
+    keys::LookupKey,
 };
 
 const FOLDER: &str = "journal";
 const SUFFIX: &str = ".jsonl.zst";
 
-/// Writers stay far below this size; it stops a damaged object from filling the memory.
-const MAX_DECOMPRESSED_BYTES: u64 = 256 << 20;
-
 /// A number that grows with every table, column and word that a release adds.
 pub fn schema_version() -> u32 {
-    let columns = Table::ALL.iter().flat_map(|table| table.columns());
+    let columns = RowTable::ALL.iter().flat_map(|table| table.columns());
     columns.map(|column| 1 + column.words.len() as u32).sum()
 }
 
@@ -39,17 +35,17 @@ pub struct Segment {
     pub number: u32,
     /// The day of all its rows.
     pub day: Day,
-    /// A bit for each table with rows, in the order of [`Table::ALL`].
+    /// A bit for each table with rows, in the order of [`RowTable::ALL`].
     pub tables: u64,
     /// The writer's [`schema_version`].
     pub schema: u32,
 }
 
 impl Segment {
-    /// Lists the journal, or the part of it written after a time, oldest first.
-    pub async fn list(store: &Store, after: Option<Timestamp>) -> Result<Vec<Self>> {
+    /// Lists all segments, or those written after a time, oldest first.
+    pub async fn list(archive: &RowArchive, after: Option<Timestamp>) -> Result<Vec<Self>> {
         let after = after.map(|time| Path::from(format!("{FOLDER}/{:016}", time.0)));
-        let mut segments = store
+        let mut segments = archive
             .list(FOLDER, after.as_ref(), |meta| Self::parse(meta.location.filename()?))
             .await?;
         segments.sort_unstable();
@@ -72,13 +68,13 @@ impl Segment {
     }
 
     /// Whether the segment has rows of a table.
-    pub fn has(self, table: Table) -> bool {
+    pub fn has(self, table: RowTable) -> bool {
         self.tables & (1 << table as u32) != 0
     }
 
     /// Downloads the content, for [`decode_rows`].
-    pub async fn fetch(self, store: &Store) -> Result<Bytes> {
-        store.get(&self.key()).await
+    pub async fn fetch(self, archive: &RowArchive) -> Result<Bytes> {
+        archive.get(&self.key()).await
     }
 
     pub(crate) fn key(self) -> Path {
@@ -94,7 +90,7 @@ impl fmt::Display for Segment {
 }
 
 /// The content of a segment with these rows.
-pub fn encode_rows(rows: &[Fact]) -> Result<Bytes> {
+pub fn encode_rows(rows: &[AnyRow]) -> Result<Bytes> {
     let mut lines = Vec::new();
     for row in rows {
         serde_json::to_writer(&mut lines, row).map_err(Error::damaged)?;
@@ -104,35 +100,21 @@ pub fn encode_rows(rows: &[Fact]) -> Result<Bytes> {
 }
 
 /// The rows of one table in a segment, or those of them that match `key`. Unknown columns are skipped.
-pub fn decode_rows(content: &[u8], table: Table, key: Option<&Key>) -> Result<Vec<Fact>> {
+pub fn decode_rows(
+    content: &[u8],
+    table: RowTable,
+    key: Option<&LookupKey>,
+) -> Result<Vec<AnyRow>> {
     let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
     let start = format!("{{\"{}\":", table.name());
-    let needle = key.map(Key::json_fragment).unwrap_or_default();
+    let needle = key.map(LookupKey::json_fragment).unwrap_or_default();
     let mut rows = Vec::new();
     for line in lines.lines().filter(|line| line.starts_with(&start) && line.contains(&needle)) {
-        rows.push(serde_json::from_str::<Fact>(line).map_err(Error::damaged)?);
+        rows.push(serde_json::from_str::<AnyRow>(line).map_err(Error::damaged)?);
     }
     if let Some(key) = key {
         let column = key.column(table);
         rows.retain(|row| column.is_some_and(|column| key.matches(row.get(column))));
     }
     Ok(rows)
-}
-
-pub(crate) fn compress(bytes: &[u8]) -> io::Result<Bytes> {
-    let mut compressor = zstd::bulk::Compressor::new(1)?;
-    compressor.include_checksum(true)?;
-    // The vector has the capacity of the input, which a queue of segments must not retain.
-    Ok(compressor.compress(bytes)?.into_boxed_slice().into())
-}
-
-pub(crate) fn decompress(compressed: &[u8]) -> Result<Vec<u8>> {
-    let decoder = zstd::Decoder::with_buffer(compressed).map_err(Error::damaged)?;
-    let mut limited = decoder.take(MAX_DECOMPRESSED_BYTES);
-    let mut bytes = Vec::new();
-    limited.read_to_end(&mut bytes).map_err(Error::damaged)?;
-    if compressed.is_empty() || limited.limit() == 0 {
-        return Err(Error::damaged("an object is empty or too large"));
-    }
-    Ok(bytes)
 }

@@ -1,13 +1,14 @@
-//! Forgetting a build or a user's name. The index knows which days must be rewritten.
+//! Removes a build or a user's name from the row archive, for `buildbuildbuild forget`. The index knows which days
+//! must be rewritten. A *tombstone* is a stored request to forget a build or a user's name.
 
 use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
 use bbb_rows::{RunId, Timestamp};
 
 use crate::{
-    database::to_json,
     error::{Error, Result},
     index::Index,
     parts,
+    sqlite::to_json,
     summary::Compactor,
 };
 
@@ -42,7 +43,7 @@ impl Index {
         Ok(ids)
     }
 
-    /// Removes `subject` from the journal, the tables and this index; other indexes follow. `builds` is the answer
+    /// Removes `subject` from the row archive and this index; other indexes follow. `builds` is the result
     /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
     pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
         let now = Timestamp::now().0;
@@ -67,9 +68,9 @@ impl Index {
         });
         // The index hides what an earlier request has forgotten, but that request may have failed halfway.
         let tombstones: Vec<_> =
-            Tombstones::list(&self.store).await?.of(subject).cloned().chain(new).collect();
+            Tombstones::list(&self.archive).await?.of(subject).cloned().chain(new).collect();
         for tombstone in &tombstones {
-            Compactor::new(self.store.clone()).forget(tombstone).await?;
+            Compactor::new(self.archive.clone()).forget(tombstone).await?;
         }
         self.relist().await?;
         Ok(!tombstones.is_empty())

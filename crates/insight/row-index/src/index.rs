@@ -1,4 +1,8 @@
-//! The handle of the index, and the snapshots on which queries run.
+//! [`Index`], the handle through which pages query rows, and the snapshots (read transactions) on which queries run.
+//!
+//! A background task, the *updater*, loads the row archive into SQLite in *rounds*. A query requests a round and
+//! waits for it briefly. A *part* is the unit in which rows are read: a Parquet row group, or one table's rows in one
+//! object of new rows.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,8 +11,8 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{Day, Journal, Key, Store, blocking};
-use bbb_rows::{Fact, Recorder, Table};
+use bbb_row_archive::{Day, LookupKey, RowArchive, RowWriter, blocking};
+use bbb_rows::{AnyRow, Recorder, RowTable};
 use object_store::memory::InMemory;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -19,14 +23,15 @@ use tokio::{
 
 use crate::{
     build::runs::{self, Runs},
-    database::{Database, Session},
+    database::Database,
     error::{Error, Result},
-    load::Loaded,
-    parts::{Part, Source},
-    updater::{Control, Progress, Status, Updater},
+    load::LoadedDay,
+    parts::{Part, PartSource},
+    sqlite::Session,
+    updater::{IndexStatus, UpdateProgress, Updater, UpdaterControl},
 };
 
-/// A query sees all that the store held this long before it.
+/// A query sees all that the row archive held this long before it.
 const MAX_STALENESS: Duration = Duration::from_millis(500);
 
 /// How long a round of the updater may hold up queries. They are then answered from what the index has.
@@ -34,7 +39,7 @@ const MAX_UPDATE_WAIT: Duration = Duration::from_secs(5);
 
 const MAX_CONCURRENT_QUERIES: usize = 8;
 
-/// How long a query waits for its turn, and then for the store.
+/// How long a query waits for a permit, and then for the row archive.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where an index lies and how large it may grow.
@@ -46,13 +51,13 @@ pub struct IndexSettings {
     pub max_bytes: u64,
 }
 
-/// Answers questions about the rows in a store. Clones share one index.
+/// Answers questions about the rows in a row archive. Clones share one index.
 #[derive(Clone, Debug)]
 pub struct Index {
-    pub(crate) store: Store,
+    pub(crate) archive: RowArchive,
     database: Database,
-    control: Arc<Control>,
-    pub(crate) progress: watch::Receiver<Progress>,
+    control: Arc<UpdaterControl>,
+    pub(crate) progress: watch::Receiver<UpdateProgress>,
     queries: Arc<Semaphore>,
     pub(crate) sql_queries: Arc<Semaphore>,
 }
@@ -60,36 +65,40 @@ pub struct Index {
 /// The size of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TableCount {
-    /// The table.
-    pub table: Table,
-    /// Its rows, in the day files and the journal.
+    /// The table that was counted.
+    pub table: RowTable,
+    /// Its rows, in the day files and the segments.
     pub rows: u64,
     /// The size of its day files.
     pub bytes: u64,
 }
 
-/// One state of the index.
+/// One state of the index: a read transaction, and the permit of its query.
 pub(crate) struct Snapshot {
     pub(crate) session: Session,
-    store: Store,
+    archive: RowArchive,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Index {
-    /// Starts the index. It touches neither disk nor store before the first query, unless an earlier run left a file.
-    pub fn start(store: Store, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
+    /// Starts the index. It touches neither disk nor bucket before the first query, unless an earlier run left a file.
+    pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);
         let control = Arc::default();
-        let (sender, progress) = watch::channel(Progress::default());
-        let updater =
-            Updater::new(store.clone(), database.clone(), settings.max_bytes, Arc::clone(&control));
+        let (sender, progress) = watch::channel(UpdateProgress::default());
+        let updater = Updater::new(
+            archive.clone(),
+            database.clone(),
+            settings.max_bytes,
+            Arc::clone(&control),
+        );
         let stop = tasks.stop();
         tasks.spawn("index", async move {
             stop.until_requested(updater.run(sender)).await;
         });
         let queries = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
         Self {
-            store,
+            archive,
             database,
             control,
             progress,
@@ -98,14 +107,14 @@ impl Index {
         }
     }
 
-    /// An index of `rows` in a store in memory, for tests and examples.
-    pub async fn with_rows(folder: &Path, rows: Vec<Fact>, tasks: &TaskGroup) -> Result<Self> {
-        let store = Store::new(Arc::new(InMemory::new()));
-        let journal = Journal::new(store.clone(), Recorder::off(), usize::MAX);
-        journal.append(rows).await;
-        journal.flush().await?;
+    /// An index of `rows` in a row archive in memory, for tests and examples.
+    pub async fn with_rows(folder: &Path, rows: Vec<AnyRow>, tasks: &TaskGroup) -> Result<Self> {
+        let archive = RowArchive::new(Arc::new(InMemory::new()));
+        let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
+        row_writer.append(rows).await;
+        row_writer.flush().await?;
         let index = Self::start(
-            store,
+            archive,
             &IndexSettings { folder: folder.to_owned(), max_bytes: u64::MAX },
             tasks,
         );
@@ -113,10 +122,11 @@ impl Index {
         Ok(index)
     }
 
-    /// Waits until the index has all that the store holds now.
+    /// Waits until the index has all that the row archive holds now.
     pub async fn sync(&self) -> Result<()> {
         self.relist().await?;
-        let is_over = |now: &Progress| now.status.days_to_load == 0 || now.status.error.is_some();
+        let is_over =
+            |now: &UpdateProgress| now.status.days_to_load == 0 || now.status.error.is_some();
         self.wait_for(is_over)
             .await?
             .status
@@ -125,8 +135,8 @@ impl Index {
     }
 
     /// Whether answers are complete, as of the last query.
-    pub fn status(&self) -> Status {
-        let Progress { mut status, first_day, .. } = self.progress.borrow().clone();
+    pub fn status(&self) -> IndexStatus {
+        let UpdateProgress { mut status, first_day, .. } = self.progress.borrow().clone();
         if self.control.is_slow.load(Ordering::SeqCst) {
             status.error.get_or_insert("the latest rows are still being read".into());
         }
@@ -144,16 +154,16 @@ impl Index {
         query: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
         let snapshot = self.snapshot().await?;
-        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.notice(error))
+        snapshot.session.run(|db| query(db)).await.inspect_err(|error| self.note_corruption(error))
     }
 
     /// The size of each table.
     pub async fn counts(&self) -> Result<Vec<TableCount>> {
         self.read(|db| {
-            let days = Loaded::all(db)?;
+            let days = LoadedDay::all(db)?;
             let mut select =
                 db.prepare("SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?")?;
-            let count = |&table: &Table| {
+            let count = |&table: &RowTable| {
                 let rows: i64 = select.query_row([table.name()], |row| row.get(0))?;
                 let files = days.values().filter_map(|day| day.files.get(&table));
                 Ok(TableCount {
@@ -162,26 +172,28 @@ impl Index {
                     bytes: files.map(|(file, _)| file.bytes).sum(),
                 })
             };
-            Table::ALL.iter().map(count).collect()
+            RowTable::ALL.iter().map(count).collect()
         })
         .await
     }
 
-    /// Runs a query that reads from the store, and once more if that fails: a day file may have been replaced.
+    /// Runs a query that reads from the row archive, and once more if that fails: a day file may have been replaced.
     pub(crate) async fn with_snapshot<T, F: Future<Output = Result<T>>>(
         &self,
         query: impl Fn(Snapshot) -> F,
     ) -> Result<T> {
         match query(self.snapshot().await?).await {
-            Err(error @ (Error::Store(_) | Error::Database(_))) => self.notice(&error),
-            answer => return answer,
+            Err(error @ (Error::RowArchive(_) | Error::Database(_))) => {
+                self.note_corruption(&error);
+            }
+            result => return result,
         }
         let _ = timeout(QUERY_TIMEOUT, self.sync()).await;
         query(self.snapshot().await?).await
     }
 
     async fn snapshot(&self) -> Result<Snapshot> {
-        self.freshen().await;
+        self.wait_until_fresh().await;
         let permit = timeout(QUERY_TIMEOUT, Arc::clone(&self.queries).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else {
             return Err(Error::Unavailable("too many queries are running".into()));
@@ -189,12 +201,12 @@ impl Index {
         let session = match self.begin().await {
             Ok(session) => session,
             Err(error) => {
-                self.notice(&error);
+                self.note_corruption(&error);
                 let _ = timeout(QUERY_TIMEOUT, self.relist()).await;
                 self.begin().await?
             }
         };
-        Ok(Snapshot { session, store: self.store.clone(), _permit: permit })
+        Ok(Snapshot { session, archive: self.archive.clone(), _permit: permit })
     }
 
     async fn begin(&self) -> Result<Session> {
@@ -212,16 +224,17 @@ impl Index {
         .await
     }
 
-    /// Waits for a recent round, unless days are still to be loaded or the store is slow.
-    async fn freshen(&self) {
-        let asked = Instant::now();
-        let is_fresh =
-            |now: &Progress| now.started.is_some_and(|started| started + MAX_STALENESS >= asked);
+    /// Waits for a recent round, unless days are still to be loaded or the row archive is slow.
+    async fn wait_until_fresh(&self) {
+        let requested_at = Instant::now();
+        let is_fresh = |now: &UpdateProgress| {
+            now.started.is_some_and(|started| started + MAX_STALENESS >= requested_at)
+        };
         let last = self.progress.borrow().clone();
         if is_fresh(&last) {
             return;
         }
-        self.control.wanted.notify_one();
+        self.control.round_requested.notify_one();
         if last.status.days_to_load > 0 || self.control.is_slow.load(Ordering::SeqCst) {
             return;
         }
@@ -231,31 +244,34 @@ impl Index {
     }
 
     /// Waits for a round that lists everything.
-    pub(crate) async fn relist(&self) -> Result<Progress> {
+    pub(crate) async fn relist(&self) -> Result<UpdateProgress> {
         let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
-        self.control.wanted.notify_one();
+        self.control.round_requested.notify_one();
         self.wait_for(|now| now.relistings > earlier).await
     }
 
-    async fn wait_for(&self, is_met: impl FnMut(&Progress) -> bool) -> Result<Progress> {
+    async fn wait_for(
+        &self,
+        is_met: impl FnMut(&UpdateProgress) -> bool,
+    ) -> Result<UpdateProgress> {
         let mut progress = self.progress.clone();
         let met = progress.wait_for(is_met).await.map(|met| met.clone());
         met.map_err(|_| Error::Unavailable("the node is stopping".into()))
     }
 
-    fn notice(&self, error: &Error) {
+    fn note_corruption(&self, error: &Error) {
         self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
     }
 }
 
 impl Snapshot {
     /// The rows of a part, or those that match `key`. Each names its run.
-    pub(crate) async fn rows(&self, part: Part, key: Option<Key>) -> Result<Vec<Fact>> {
+    pub(crate) async fn rows(&self, part: Part, key: Option<LookupKey>) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
-            Ok((Source::of(db, part)?, Runs::in_part(db, part)?))
+            Ok((PartSource::of(db, part)?, Runs::in_part(db, part)?))
         };
         let (source, runs) = self.session.run(find).await?;
-        let read = source.rows(&self.store, part.table, key.as_ref().map(runs::stored_key));
+        let read = source.rows(&self.archive, part.table, key.as_ref().map(runs::stored_key));
         let rows = timeout(QUERY_TIMEOUT, read).await;
         let mut rows =
             rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;

@@ -1,10 +1,12 @@
-//! The local, rebuildable index that answers questions about recorded rows.
+//! Answers queries about rows, for pages and subcommands, from a node's disposable SQLite index of the row archive
+//! (`bbb-row-archive`). It holds nothing that the archive lacks.
 //!
-//! One SQLite file holds the builds, the [`rollup`]s, and which part of the tables may hold which key. Other rows are
-//! read from the store when asked for. The file is a cache: the first query creates it, and so does the next one
+//! One SQLite file holds the builds, the [`rollup`]s, and which objects may hold which key. Other rows are
+//! read from the archive on demand. The file is a cache: the first query creates it, and so does the next one
 //! after it was deleted.
 
 mod action_search;
+mod attempts;
 mod build;
 mod build_search;
 mod database;
@@ -16,6 +18,7 @@ mod lookup;
 mod parts;
 pub mod rollup;
 mod sql;
+mod sqlite;
 mod suggestions;
 mod summary;
 #[cfg(test)]
@@ -23,8 +26,9 @@ mod tests;
 mod updater;
 
 pub use action_search::{ActionSearch, FoundActions};
-pub use bbb_row_archive::Key;
-pub use build::{ActionTotals, Attempts, Build};
+pub use attempts::Attempts;
+pub use bbb_row_archive::LookupKey;
+pub use build::{ActionTotals, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
 pub use index::{Index, IndexSettings, TableCount};
@@ -32,4 +36,4 @@ pub use lookup::MAX_ROWS_OF_BUILD;
 pub use sql::SqlAnswer;
 pub use suggestions::{FilterValues, LabelMatches};
 pub use summary::{Compactor, IndexSummary};
-pub use updater::Status;
+pub use updater::IndexStatus;

@@ -1,12 +1,12 @@
-//! Tests of the journal, the compactor and the index together, on a store in memory.
+//! Tests of the row archive's writer and compactor and of the index together, on an object store in memory.
 //!
 //! The clock is paused, so no timeout depends on the load of the machine.
 
 mod attempts;
 mod compaction;
+mod faults;
 mod forgetting;
 mod formats;
-mod gate;
 mod queries;
 mod rig;
 mod sql;

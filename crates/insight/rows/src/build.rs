@@ -1,7 +1,8 @@
-//! Rows that come from the build events of a client.
+//! The tables `invocations`, `targets` and `tests`, which `bbb-build-events` fills from a client's build events. The
+//! doc comments are also the manual's text.
 
 use crate::column::Timestamp;
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// One finished run of a build tool. Join `actions` and `transfers` on `invocation` for its work in the cluster.
@@ -81,7 +82,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// The state of an invocation.
     BuildStatus {
         /// It has not ended.
@@ -123,7 +124,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// How the build of a target ended.
     TargetStatus {
         /// It was built.
@@ -183,7 +184,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// How a test ended.
     TestStatus {
         /// It passed.

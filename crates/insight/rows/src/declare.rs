@@ -1,4 +1,5 @@
-//! The macros that declare a table and an enumeration column.
+//! The macros with which the other files of this crate declare a table and an enumeration column. A *word* is the
+//! stored text of one variant.
 
 /// Declares a row struct with the columns that all tables share, and implements `Row` for it.
 macro_rules! table {
@@ -66,7 +67,7 @@ macro_rules! table {
 }
 
 /// Declares an enumeration that is stored as text, with the additional variant `Unknown`.
-macro_rules! words {
+macro_rules! text_enum {
     ($(#[doc = $doc:literal])+ $name:ident { $($(#[doc = $about:literal])+ $variant:ident = $word:literal,)+ }) => {
         $(#[doc = $doc])+
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -137,4 +138,4 @@ macro_rules! words {
     };
 }
 
-pub(crate) use {table, words};
+pub(crate) use {table, text_enum};

@@ -1,10 +1,11 @@
-//! Rows that explain cache misses, and the root causes that they list.
+//! The table `misses`, which `bbb-misses` fills. A *root cause* is the changed source, option or variable that a
+//! cache miss goes back to. The doc comments of the table are also the manual's text.
 
 use std::fmt;
 
 use crate::action::MissReason;
 use crate::column::Timestamp;
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// Why an action ran, judged by the rows of all nodes. It is written about 15 seconds after the build.
@@ -48,7 +49,7 @@ impl MissRow {
     }
 }
 
-words! {
+text_enum! {
     /// How an earlier build is related to a later one, the closest first. `Unknown` without build events.
     Baseline {
         /// The same user built the same branch.
@@ -64,7 +65,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// What a root cause names.
     CauseKind {
         /// An environment variable.
@@ -86,7 +87,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// What happened to the subject of a root cause.
     Change {
         /// Both actions have it, with different values.
@@ -121,11 +122,11 @@ impl Change {
 /// A difference between two actions that no other action of the build caused. `Display` gives its stored line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct Cause {
-    /// What `name` is.
+    /// Whether `name` is a file, a variable, an option or something else.
     pub kind: CauseKind,
     /// A path, label or name, on one line.
     pub name: String,
-    /// What happened.
+    /// Whether the named thing was changed, added or removed.
     pub change: Change,
 }
 

@@ -1,6 +1,7 @@
-//! Rows about the traffic, storage and load of nodes.
+//! The tables `transfers`, `evictions`, `nodes` and `pools`: the traffic, storage and load that each node records.
+//! The doc comments are also the manual's text.
 
-use crate::declare::{table, words};
+use crate::declare::{table, text_enum};
 
 table! {
     /// The requests of one kind that a node served or made during a period: at most a minute, unless it is idle.
@@ -23,7 +24,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// The other side of a transfer.
     Peer {
         /// A build tool.
@@ -57,7 +58,7 @@ table! {
     }
 }
 
-words! {
+text_enum! {
     /// What a store holds.
     EntryKind {
         /// A blob of the CAS.
@@ -67,7 +68,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// A level of storage.
     Tier {
         /// The disk of a node.
@@ -77,7 +78,7 @@ words! {
     }
 }
 
-words! {
+text_enum! {
     /// Why an entry was removed.
     EvictionReason {
         /// The store needed the space.

@@ -1,6 +1,6 @@
 //! Makes up invocation ids for clients that send none, such as moon and Please, so that their builds get pages.
 //!
-//! The requests of one address and tool belong together until they pause. Please says nothing when it reads the cache,
+//! The requests of one address and tool belong together until they pause. Please sends no metadata when it reads the cache,
 //! and names its build only when it executes. Its requests belong together while one of their connections is open.
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,9 +26,9 @@ const MAX_CONNECTIONS: usize = 64;
 const PLEASE: &str = "please";
 
 /// The current invocations of each instance, address and tool, the newest last.
-pub(crate) struct AnonymousInvocations(Mutex<Cache<u64, Vec<Current>>>);
+pub(crate) struct AnonymousInvocations(Mutex<Cache<u64, Vec<AnonymousInvocation>>>);
 
-struct Current {
+struct AnonymousInvocation {
     id: u64,
     first: Instant,
     last: Instant,
@@ -72,14 +72,15 @@ impl AnonymousInvocations {
 
 /// Adds a request to one of the `current` invocations or to a new one, and returns its id.
 fn join(
-    current: &mut Vec<Current>,
+    current: &mut Vec<AnonymousInvocation>,
     connection: Option<&Connection>,
     build_id: Option<&str>,
     now: Instant,
 ) -> u64 {
     current.retain(|invocation| invocation.continues(now));
-    let uses = |it: &Current| connection.is_some_and(|own| it.connections.contains(own));
-    let is_named = |it: &Current| it.build_id.as_deref() == build_id;
+    let uses =
+        |it: &AnonymousInvocation| connection.is_some_and(|own| it.connections.contains(own));
+    let is_named = |it: &AnonymousInvocation| it.build_id.as_deref() == build_id;
     let found = match build_id {
         Some(_) => (current.iter().rposition(is_named))
             .or_else(|| current.iter().rposition(|it| it.build_id.is_none())),
@@ -87,7 +88,7 @@ fn join(
     };
     let position = found.unwrap_or_else(|| {
         current.drain(..current.len().saturating_sub(MAX_CONCURRENT - 1));
-        current.push(Current::new(now));
+        current.push(AnonymousInvocation::new(now));
         current.len() - 1
     });
     let is_new_connection = !uses(&current[position]);
@@ -102,7 +103,7 @@ fn join(
     invocation.id
 }
 
-impl Current {
+impl AnonymousInvocation {
     fn new(now: Instant) -> Self {
         let id = RandomState::new().hash_one(now);
         Self { id, first: now, last: now, build_id: None, connections: Vec::new() }
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn builds_of_please_that_overlap_part_when_they_execute() {
+    fn builds_of_please_that_overlap_are_separated_when_they_execute() {
         let all = &AnonymousInvocations::default();
         let [one, two] = [(); 2].map(|()| OpenConnection::default());
         let first = please(all, &one, "one").invocation;

@@ -2,6 +2,10 @@
 //!
 //! The response stream reports the states. If the client leaves, the operation is polled instead, because a watch
 //! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
+//!
+//! A *detached* execution is one whose client has left. The *history* is this node's memory of recent actions. The
+//! *shape* of an action is a hash of its target, mnemonic and output paths, which stays the same when its sources
+//! change.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -20,12 +24,12 @@ use bbb_telemetry::Client;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::action_rows::ActionRows;
 use crate::comparison::PartHashes;
-use crate::history::Cause;
-use crate::queue_cause::{QueueObserver, Share};
+use crate::history::MissCause;
+use crate::queue_cause::{ActionCounts, QueueObserver};
 use crate::request::{ActionRequest, bounded};
 use crate::result;
-use crate::rows::ActionRows;
 use crate::shape::{hash, shape};
 
 /// The most executions that are followed without a client. Further ones are recorded as cancelled.
@@ -37,9 +41,9 @@ const MAX_UNKNOWN: Duration = Duration::from_secs(30);
 /// What `Execute` has learned about an action that it is about to submit.
 #[derive(Clone, Copy, Debug)]
 pub struct Admitted<'a> {
-    /// The action.
+    /// The parsed `Action` message.
     pub action: &'a Action,
-    /// Its command.
+    /// The parsed `Command` message that the action names.
     pub command: &'a Command,
     /// The result of [`describe`](crate::describe).
     pub description: &'a Description,
@@ -67,17 +71,17 @@ pub(crate) struct Executions {
     rows: Arc<ActionRows>,
     /// For the messages of failures, which quote the action.
     redaction: Arc<Redaction>,
-    unfinished: Mutex<Unfinished>,
+    unfinished: Mutex<UnfinishedExecutions>,
 }
 
 /// An operation and the hash of an invocation that asked for it.
 type RequestId = (OperationId, u64);
 
 #[derive(Default)]
-struct Unfinished {
-    all: Counts,
+struct UnfinishedExecutions {
+    all: ExecutionCounts,
     /// Has only invocations with unfinished executions.
-    by_invocation: HashMap<u64, Counts>,
+    by_invocation: HashMap<u64, ExecutionCounts>,
     /// The operations that a request at this node has created.
     created: HashSet<OperationId>,
     /// Executions without a client, and when each was last seen.
@@ -86,7 +90,7 @@ struct Unfinished {
 }
 
 #[derive(Default)]
-struct Counts {
+struct ExecutionCounts {
     started: u64,
     ended: u64,
 }
@@ -96,10 +100,10 @@ struct Execution {
     row: ActionRow,
     client: Client,
     parts: Option<PartHashes>,
-    cause: Cause,
+    cause: MissCause,
     queue: QueueObserver,
     /// The executions that had ended when this one started.
-    ended_before: Share,
+    ended_before: ActionCounts,
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
     runs_as_other: bool,
@@ -119,7 +123,7 @@ impl PendingExecution {
         } else {
             let own = unfinished.by_invocation.entry(id.1).or_default();
             own.started += 1;
-            execution.ended_before = Share { own: own.ended, all: unfinished.all.ended };
+            execution.ended_before = ActionCounts { own: own.ended, all: unfinished.all.ended };
             unfinished.all.started += 1;
             // The creator of an operation that has ended may have left `created` already.
             let joined_late =
@@ -192,7 +196,7 @@ impl Executions {
             parts,
             cause,
             queue: QueueObserver::default(),
-            ended_before: Share::default(),
+            ended_before: ActionCounts::default(),
             created_operation: false,
             runs_as_other: false,
             attempt_started: None,
@@ -312,9 +316,13 @@ impl Executions {
     }
 }
 
-impl Unfinished {
+impl UnfinishedExecutions {
     /// Ends an execution, and counts the others that overlapped with it.
-    fn remove(&mut self, (operation, invocation): RequestId, execution: &Execution) -> Share {
+    fn remove(
+        &mut self,
+        (operation, invocation): RequestId,
+        execution: &Execution,
+    ) -> ActionCounts {
         if execution.created_operation {
             self.created.remove(&operation);
         }
@@ -322,8 +330,10 @@ impl Unfinished {
         own.ended += 1;
         self.all.ended += 1;
         let before = execution.ended_before;
-        let overlapping =
-            Share { own: own.started - before.own - 1, all: self.all.started - before.all - 1 };
+        let overlapping = ActionCounts {
+            own: own.started - before.own - 1,
+            all: self.all.started - before.all - 1,
+        };
         if own.ended == own.started {
             self.by_invocation.remove(&invocation);
         }

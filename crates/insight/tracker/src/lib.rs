@@ -1,8 +1,11 @@
-//! Turns cache lookups, executions and transfers into rows.
+//! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums of transferred
+//! blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It also lists the queued and running
+//! actions for pages.
 //!
 //! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
 //! The node that accepts a request records it, so a cluster needs no coordination to record it once.
 
+mod action_rows;
 mod anonymous;
 mod comparison;
 mod execution;
@@ -11,14 +14,13 @@ mod live;
 mod queue_cause;
 mod request;
 mod result;
-mod rows;
 mod shape;
 mod tracker;
 mod transfers;
 
+pub use action_rows::PendingUpload;
 pub use execution::{Admitted, PendingExecution, TrackedExecution};
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use request::ActionRequest;
-pub use rows::PendingUpload;
 pub use tracker::Tracker;
 pub use transfers::{Meter, Transfer};

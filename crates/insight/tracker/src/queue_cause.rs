@@ -1,4 +1,5 @@
-//! Infers what an action waited for from the states of its operation.
+//! Infers what an action waited for, for the column `queue_cause`. `execution.rs` shows each state of an operation to
+//! a [`QueueObserver`].
 
 use bbb_rows::{QueueCause, Timestamp};
 use bbb_scheduler::Stage;
@@ -6,9 +7,9 @@ use bbb_scheduler::Stage;
 /// A shorter wait gets no cause.
 const NOTICEABLE_US: u64 = 100_000;
 
-/// A number of actions at this node.
+/// How many executions at this node belong to one invocation, and how many there are in all.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Share {
+pub(crate) struct ActionCounts {
     /// Those of one invocation.
     pub(crate) own: u64,
     /// Those of all invocations.
@@ -48,7 +49,12 @@ impl QueueObserver {
     }
 
     /// What accounts for most of `queue_us`. `overlapping` counts the other actions that were unfinished at the same time.
-    pub(crate) fn cause(&self, queue_us: u64, attempts: u64, overlapping: Share) -> QueueCause {
+    pub(crate) fn cause(
+        &self,
+        queue_us: u64,
+        attempts: u64,
+        overlapping: ActionCounts,
+    ) -> QueueCause {
         if attempts > 1 {
             QueueCause::Retry
         } else if self.was_drained {
@@ -84,7 +90,7 @@ mod tests {
             (queued(5, 4), 2, QueueCause::Retry),
         ] {
             let mut observer = QueueObserver::default();
-            let overlapping = Share { own: 8, all: 8 };
+            let overlapping = ActionCounts { own: 8, all: 8 };
             observer.observe(Timestamp(0), &first, 0);
             observer.observe(Timestamp(900_000), &queued(1, 4), 0);
             assert_eq!(observer.cause(1_000_000, attempts, overlapping), expected);
@@ -100,6 +106,6 @@ mod tests {
         for drains in [0, 1, 0] {
             observer.observe(Timestamp(0), &queued, drains);
         }
-        assert_eq!(observer.cause(1_000_000, 1, Share::default()), QueueCause::Drain);
+        assert_eq!(observer.cause(1_000_000, 1, ActionCounts::default()), QueueCause::Drain);
     }
 }

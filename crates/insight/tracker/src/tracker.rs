@@ -1,4 +1,4 @@
-//! The entry point for the gRPC services and the pages.
+//! [`Tracker`], the entry point for the gRPC services and the pages, and its background tasks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use bbb_scheduler::{ActionKey, Dispatch};
 use bbb_store::{ActionResult, Instances};
 use bbb_telemetry::{Client, Telemetry};
 
+use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::AnonymousInvocations;
 use crate::execution::{Admitted, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
 use crate::request::ActionRequest;
-use crate::rows::{ActionRows, PendingUpload};
 use crate::transfers::{Meter, Transfer, Transfers};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -28,10 +28,10 @@ const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
 #[derive(Clone, Default)]
 pub struct Tracker {
     dispatch: Option<Arc<dyn Dispatch>>,
-    recording: Option<Arc<Recording>>,
+    recording: Option<Arc<TrackerState>>,
 }
 
-struct Recording {
+struct TrackerState {
     rows: Arc<ActionRows>,
     executions: Arc<Executions>,
     transfers: Transfers,
@@ -49,7 +49,7 @@ impl Tracker {
         memory_bytes: usize,
     ) -> Self {
         let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
-        let recording = Recording {
+        let recording = TrackerState {
             executions: Arc::new(Executions::new(Arc::clone(&rows), redaction)),
             rows,
             transfers: Transfers::default(),
@@ -58,7 +58,7 @@ impl Tracker {
         Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
 
-    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the journal.
+    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the row writer.
     pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
             let rows = Arc::clone(&recording.rows);
@@ -161,7 +161,7 @@ impl Tracker {
     }
 }
 
-impl Recording {
+impl TrackerState {
     async fn run(
         self: Arc<Self>,
         instances: Arc<Instances>,

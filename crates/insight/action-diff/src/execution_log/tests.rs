@@ -1,3 +1,5 @@
+//! Tests of Bazel's compact execution log: differing inputs, damage and limits.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -20,12 +22,13 @@ fn entries(action: &str, files: &BTreeMap<String, String>) -> Vec<u8> {
         let previous_set = kinds.len() as u32;
         let set =
             proto::InputSet { input_ids: vec![previous_set + 1], set_ids: vec![previous_set] };
-        kinds.extend([proto::Kind::File(file), proto::Kind::InputSet(set)]);
+        kinds.extend([proto::EntryKind::File(file), proto::EntryKind::InputSet(set)]);
     }
     let spawn =
         proto::Spawn { input_set_id: kinds.len() as u32, digest: Some(digest_message(action)) };
-    kinds.push(proto::Kind::Spawn(spawn));
-    let entry = |(id, kind)| proto::Entry { id, kind: Some(kind) }.encode_length_delimited_to_vec();
+    kinds.push(proto::EntryKind::Spawn(spawn));
+    let entry =
+        |(id, kind)| proto::ExecLogEntry { id, kind: Some(kind) }.encode_length_delimited_to_vec();
     (1..).zip(kinds).flat_map(entry).collect()
 }
 
@@ -75,4 +78,24 @@ fn stops_at_its_memory_limit() {
     let files = (0..10_000).map(|n| (format!("src/{n}.c"), String::new())).collect();
     let log = read(&entries("after", &files), 10_000);
     assert!((10_000..11_000).contains(&log.memory_bytes()), "{}", log.memory_bytes());
+}
+
+#[test]
+fn reads_entries_whose_length_takes_several_bytes() {
+    let before = read(&entries("before", &BTreeMap::new()), MEMORY_BYTES);
+    for path in [200, 20_000].map(|length| "a".repeat(length)) {
+        let after = read(&entries("after", &[(path.clone(), String::new())].into()), MEMORY_BYTES);
+        assert_eq!(changed_paths(&before, &after), Some(vec![path]));
+    }
+}
+
+#[test]
+fn refuses_an_oversized_or_endless_length_before_it_allocates() {
+    let mut oversized = Vec::new();
+    prost::encode_length_delimiter(MAX_ENTRY_BYTES + 1, &mut oversized).unwrap();
+    for prefix in [oversized, vec![0x80; 20]] {
+        let mut message = Vec::new();
+        let error = read_delimited(&mut &*prefix, &mut message).unwrap_err();
+        assert_eq!((error.kind(), message.capacity()), (io::ErrorKind::InvalidData, 0));
+    }
 }

@@ -1,4 +1,5 @@
-//! Acknowledgements, resumption, limits and the spool.
+//! Tests of acknowledgements, resumed streams, limits and the spool. The *spool* is a local folder that takes events
+//! while the bucket is unreachable. A *chunk* is a stored object of consecutive events.
 
 use std::{sync::Arc, time::Duration};
 
@@ -174,8 +175,8 @@ async fn stalled_clients_do_not_hold_up_busy_streams() {
         assert_eq!(acks, [1, 2, 3]);
     }
     assert!(started.elapsed() < Duration::from_secs(5));
-    for mut answer in stalled {
-        assert_eq!(answer.next().await.unwrap().unwrap_err(), StreamError::Interrupted);
+    for mut responses in stalled {
+        assert_eq!(responses.next().await.unwrap().unwrap_err(), StreamError::Interrupted);
     }
 }
 

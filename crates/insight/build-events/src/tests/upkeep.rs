@@ -1,4 +1,5 @@
-//! Rows, abandoned builds, expiry and renewal. The store is a folder, whose files can be aged.
+//! Tests of the background work on stored builds: rows, abandoned builds, expiry and the renewal of blobs. The object
+//! store is a folder, whose files can be aged.
 
 use std::{
     fs::File,
@@ -7,7 +8,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::{BuildStatus, Fact};
+use bbb_rows::{AnyRow, BuildStatus};
 use object_store::local::LocalFileSystem;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -33,7 +34,8 @@ pub(super) async fn set_age(store: &LocalFileSystem, age: Duration) {
 async fn rows(node: &Node) -> (Vec<BuildStatus>, usize) {
     sleep(HOUR / 6).await;
     let rows = std::mem::take(&mut *node.host.rows.lock().unwrap());
-    let status = |row: &Fact| if let Fact::Invocation(row) = row { Some(row.status) } else { None };
+    let status =
+        |row: &AnyRow| if let AnyRow::Invocation(row) = row { Some(row.status) } else { None };
     let statuses: Vec<_> = rows.iter().filter_map(status).collect();
     let others = rows.len() - statuses.len();
     (statuses, others)

@@ -1,4 +1,8 @@
-//! The periodic work of one node for the whole cluster.
+//! The sweeps that one node makes over the stored builds of the whole cluster: it settles builds that a dead node
+//! left, deletes expired ones, and renews the blobs of the others.
+//!
+//! To *settle* a build is to record its rows and merge its chunks once no more events will come. A *marker* is an
+//! empty object that lists a build as open or as retained.
 
 use std::time::Duration;
 
@@ -9,12 +13,12 @@ use tokio::time::sleep;
 
 use super::{
     settle::{CLOSE_AFTER, Settler},
-    summary::Summary,
+    summary::UpkeepSummary,
 };
 use crate::{
     builds::ABANDONED_AFTER,
     error::Error,
-    keys::{BuildKey, KEPT, OPEN, written},
+    keys::{BuildKey, OPEN_MARKERS, RETAINED_MARKERS, written},
     store::CONCURRENT_REQUESTS,
 };
 
@@ -57,7 +61,7 @@ impl Sweep {
         loop {
             let pause = if succeeded { interval } else { interval.min(SHORT_INTERVAL) };
             sleep(pause).await;
-            // With a backlog the bucket was just away, and running builds can look silent.
+            // With a backlog the bucket was just unreachable, and running builds can look silent.
             let is_due = settler.host.sweeps() && settler.builds.backlog().spooled_bytes == 0;
             succeeded = is_due && self.visit_all(settler).await;
         }
@@ -65,7 +69,7 @@ impl Sweep {
 
     /// Returns whether every build was visited. One that fails does not hold up the others.
     async fn visit_all(self, settler: &Settler) -> bool {
-        let folder = if matches!(self, Self::Settle) { OPEN } else { KEPT };
+        let folder = if matches!(self, Self::Settle) { OPEN_MARKERS } else { RETAINED_MARKERS };
         let markers = settler.builds.store.scan(folder);
         let visits = markers.map(|marker| async move { self.visit(settler, marker?).await });
         let mut visits = visits.buffer_unordered(CONCURRENT_REQUESTS);
@@ -97,7 +101,7 @@ impl Sweep {
             }
             Self::Expire { .. } => Ok(()),
             Self::Renew => {
-                let summary = Summary::read(&builds.store, &key).await?.unwrap_or_default();
+                let summary = UpkeepSummary::read(&builds.store, &key).await?.unwrap_or_default();
                 for (instance, digests) in summary.into_blobs() {
                     for digests in digests.chunks(RENEWAL_BATCH) {
                         settler.host.renew(&instance, digests).await.map_err(Error::Renewal)?;

@@ -1,4 +1,8 @@
 //! What some rows say about one invocation id, in a form that can be merged in any order.
+//!
+//! Day files of the row archive and the table `build_days` store it as JSON. A *run* is one start of a build tool;
+//! several can share an invocation id. A *synthesised* row is made from action rows, for a client that sends no build
+//! events.
 
 use bbb_rows::{ActionRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, Timestamp, spelling};
 use serde::{Deserialize, Serialize};
@@ -7,18 +11,18 @@ use super::{ActionTotals, Build};
 
 /// The runs of one invocation id. Nearly every id has one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct InvocationSummary {
     /// The latest run: the last row from its build events, or one made from its action rows.
     pub(crate) row: InvocationRow,
     synthesised: bool,
     /// The sums of the action rows of all runs.
-    pub(super) totals: ActionTotals,
+    pub(crate) totals: ActionTotals,
     /// The other runs, the earliest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<InvocationRow>,
 }
 
-impl Known {
+impl InvocationSummary {
     pub(crate) fn of_row(row: &InvocationRow) -> Self {
         Self { row: row.clone(), ..Self::default() }
     }
@@ -77,7 +81,7 @@ impl Known {
     }
 
     /// A build for each run, the earliest first, each under its [`RunId`].
-    pub(super) fn into_builds(self) -> Vec<Build> {
+    pub(crate) fn into_builds(self) -> Vec<Build> {
         let Self { row, synthesised, totals, earlier } = self;
         if earlier.is_empty() {
             return vec![Build { row: respelled(row), synthesised, totals }.completed()];
@@ -94,7 +98,7 @@ impl Known {
         let mut runs = std::mem::take(&mut self.earlier);
         runs.push(std::mem::take(&mut self.row));
         match runs.iter_mut().rfind(|run| !are_different_runs(run, &new)) {
-            Some(run) if authority(&new) >= authority(run) => *run = new,
+            Some(run) if precedence(&new) >= precedence(run) => *run = new,
             Some(_) => {}
             None => runs.push(new),
         }
@@ -126,8 +130,8 @@ fn are_different_runs(one: &InvocationRow, other: &InvocationRow) -> bool {
     knows_start(one) && knows_start(other) && one.started != other.started
 }
 
-/// An end that the client reported beats any other row, whatever the clocks say.
-fn authority(row: &InvocationRow) -> impl Ord + use<> {
+/// Orders the rows of one run. An end that the client reported overrides any other row, whatever the clocks say.
+fn precedence(row: &InvocationRow) -> impl Ord + use<> {
     (has_ended(row), row.ts, row.status)
 }
 

@@ -1,4 +1,9 @@
-//! Completes action rows from the history, and hands them to the recorder and to the telemetry.
+//! Completes action rows with a miss reason, and hands them to the recorder and to the telemetry. The `Tracker` calls
+//! it for lookups and uploads, and `execution.rs` for executions.
+//!
+//! The *history* is this node's memory of recent actions. The *shape* of an action is a hash of its target, mnemonic
+//! and output paths, which stays the same when its sources change. If the history has only the digest of the previous
+//! action of a shape, the row waits until a background task has read and compared both actions.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,7 +22,7 @@ use quick_cache::sync::Cache;
 use tokio::{sync::Notify, time};
 
 use crate::comparison::{PartHashes, compare_stored};
-use crate::history::{Cause, History};
+use crate::history::{ActionHistory, MissCause};
 use crate::request::{ActionRequest, digest_text};
 use crate::result;
 use crate::shape::shape;
@@ -29,21 +34,21 @@ const CONCURRENT_COMPARISONS: usize = 16;
 const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 /// The most actions whose cached result is yet to be read. Further ones are not compared with it.
 const MAX_UNSEEN: usize = 1024;
-const MAX_OPAQUE_SHAPES: usize = 1024;
-/// The most invocations with new runs that are noted until someone takes them.
+const MAX_UNREADABLE_SHAPES: usize = 1024;
+/// The most invocations with new runs that are noted until `Tracker::take_active_invocations` takes them.
 const MAX_ACTIVE: usize = 1024;
 
 pub(crate) struct ActionRows {
     pub(crate) recorder: Recorder,
     telemetry: Arc<Telemetry>,
     /// `None` if rows are not recorded.
-    history: Option<Mutex<History>>,
+    history: Option<Mutex<ActionHistory>>,
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
     unseen: Mutex<Vec<ActionKey>>,
     has_unseen: Notify,
     /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
-    opaque: Cache<u64, ()>,
+    unreadable_shapes: Cache<u64, ()>,
     /// The invocations with new runs.
     pub(crate) active: Mutex<HashSet<String>>,
 }
@@ -56,7 +61,7 @@ pub struct PendingUpload {
     row: ActionRow,
     client: Client,
     outputs: Vec<TreeEntry>,
-    cause: Cause,
+    cause: MissCause,
 }
 
 impl PendingUpload {
@@ -70,18 +75,18 @@ impl PendingUpload {
 impl ActionRows {
     pub(crate) fn new(recorder: Recorder, telemetry: Arc<Telemetry>, memory_bytes: usize) -> Self {
         Self {
-            history: recorder.is_on().then(|| Mutex::new(History::new(memory_bytes))),
+            history: recorder.is_on().then(|| Mutex::new(ActionHistory::new(memory_bytes))),
             recorder,
             telemetry,
             unexplained: Mutex::default(),
             unseen: Mutex::default(),
             has_unseen: Notify::new(),
-            opaque: Cache::new(MAX_OPAQUE_SHAPES),
+            unreadable_shapes: Cache::new(MAX_UNREADABLE_SHAPES),
             active: Mutex::default(),
         }
     }
 
-    pub(crate) fn history(&self) -> Option<MutexGuard<'_, History>> {
+    pub(crate) fn history(&self) -> Option<MutexGuard<'_, ActionHistory>> {
         self.history.as_ref().map(lock)
     }
 
@@ -113,14 +118,14 @@ impl ActionRows {
         PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
     }
 
-    /// Why an action that is about to run was not cached; see [`History::cause`].
+    /// Why an action that is about to run was not cached; see [`ActionHistory::cause`].
     pub(crate) fn cause(
         &self,
         key: &ActionKey,
         row: &ActionRow,
         parts: Option<PartHashes>,
         was_looked_up: bool,
-    ) -> Cause {
+    ) -> MissCause {
         match self.history() {
             Some(mut history) => history.cause(key, row, parts, was_looked_up),
             None => MissReason::Unknown.into(),
@@ -141,7 +146,7 @@ impl ActionRows {
         }
     }
 
-    /// Has the cached result of an action read in the background, so that the run that is about to replace it can be
+    /// Queues a background read of an action's cached result, so that the run that is about to replace it can be
     /// compared with it. Another node, or an earlier process, may have stored it.
     pub(crate) fn will_replace(&self, key: &ActionKey) {
         if self.history().is_some_and(|history| !history.knows(key)) {
@@ -177,7 +182,7 @@ impl ActionRows {
         key: ActionKey,
         mut row: ActionRow,
         client: &Client,
-        cause: Cause,
+        cause: MissCause,
     ) {
         self.telemetry.report(&row, client);
         self.note_active(&row.invocation);
@@ -224,13 +229,13 @@ impl ActionRows {
         previous: Digest,
         row: &mut ActionRow,
     ) {
-        if self.opaque.get(&row.shape).is_some() {
+        if self.unreadable_shapes.get(&row.shape).is_some() {
             return;
         }
         match compare_stored(&*instances.get(&key.instance).cas, previous, key.action).await {
             Ok(reason) => row.miss_reason = reason,
             Err(Error::Missing(digest)) if digest == key.action => {
-                self.opaque.insert(row.shape, ());
+                self.unreadable_shapes.insert(row.shape, ());
             }
             // The row keeps the reason "not known".
             Err(_) => {}

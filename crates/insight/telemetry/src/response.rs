@@ -1,4 +1,5 @@
-//! Interprets a collector's answer to an export request, as the OTLP/HTTP specification says.
+//! Interprets a collector's response to an export request, as the OTLP/HTTP specification says. The trace exporter
+//! retries or drops its batch accordingly.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,13 +10,13 @@ use serde_json::Value;
 /// The statuses that must be retried. No other may be.
 const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
 
-/// How much of an answer is read, and how much of its message is logged.
+/// How much of a response is read, and how much of its message is logged.
 const MAX_BODY_BYTES: usize = 64 << 10;
 const MAX_MESSAGE_BYTES: usize = 1 << 10;
 
 /// The outcome of one export request.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum ExportResponse {
     /// The request must not be repeated, even if spans were rejected.
     Accepted(PartialSuccess),
     /// The request may be repeated, at the earliest `after` this time.
@@ -24,7 +25,7 @@ pub(crate) enum Answer {
     Refused { error: String },
 }
 
-/// The `partial_success` of an answer. The default is a full success.
+/// The `partial_success` of a response. The default is a full success.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PartialSuccess {
     pub(crate) rejected_spans: u64,
@@ -32,8 +33,8 @@ pub(crate) struct PartialSuccess {
     pub(crate) message: String,
 }
 
-impl Answer {
-    /// Reads the answer. A request without one may be repeated.
+impl ExportResponse {
+    /// Reads the response. A request without one may be repeated.
     pub(crate) async fn read(response: reqwest::Result<Response>) -> Self {
         let response = match response {
             Ok(response) => response,
@@ -59,8 +60,8 @@ impl Answer {
 impl PartialSuccess {
     /// Protobuf's JSON has 64-bit numbers as text or numbers, and field names in either spelling.
     fn parse(body: &[u8]) -> Self {
-        let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-        let partial = answer.get("partialSuccess").unwrap_or(&answer["partial_success"]);
+        let json: Value = serde_json::from_slice(body).unwrap_or_default();
+        let partial = json.get("partialSuccess").unwrap_or(&json["partial_success"]);
         let rejected = partial.get("rejectedSpans").unwrap_or(&partial["rejected_spans"]);
         let rejected = rejected.as_u64().or_else(|| rejected.as_str()?.parse().ok());
         let message = partial.get("errorMessage").unwrap_or(&partial["error_message"]);

@@ -1,4 +1,5 @@
-//! Bounds the memory of one model, by leaving out the least useful events first.
+//! Bounds the memory of one `Build`, the model that events are folded into, by leaving out the least useful events
+//! first.
 
 use crate::proto::{TestStatus, event::Payload};
 
@@ -8,12 +9,12 @@ const ENTRY_BYTES: usize = 256;
 const ELEMENT_BYTES: usize = 128;
 
 /// The memory that a model may still take.
-pub(super) struct Space {
+pub(super) struct MemoryLimit {
     limit_bytes: usize,
     used_bytes: usize,
 }
 
-impl Space {
+impl MemoryLimit {
     pub(super) fn new(limit_bytes: usize) -> Self {
         Self { limit_bytes, used_bytes: 0 }
     }
@@ -45,7 +46,7 @@ fn admitted_until_percent(payload: &Payload) -> Option<usize> {
         | Payload::Metrics(_)
         | Payload::ToolLogs(_) => None,
         Payload::Action(action) if action.success => None,
-        // Bazel announces all targets first. Their results need space too.
+        // Bazel announces all targets first. Their results need memory too.
         Payload::Configured(_) => Some(35),
         Payload::FileSet(_) => Some(50),
         Payload::Aborted(aborted) if aborted.description.is_empty() => Some(85),
