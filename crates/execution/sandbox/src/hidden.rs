@@ -10,7 +10,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use crate::wire::fields;
+use serde::{Deserialize, Serialize};
+
+use crate::wire;
 
 /// The most symlinks that are followed for one path, as in the kernel.
 const MAX_LINKS: usize = 40;
@@ -20,15 +22,15 @@ const MAX_LINKS: usize = 40;
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// What a launcher hides, by the paths that actions see.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Covers {
     /// Folders that appear empty.
+    #[serde(with = "wire::paths")]
     pub(crate) folders: Vec<PathBuf>,
     /// Files and symlinks that are left out of their folders.
+    #[serde(with = "wire::paths")]
     pub(crate) files: Vec<PathBuf>,
 }
-
-fields!(Covers { folders, files });
 
 /// The covers of one launcher, and the state of the host that they were made for.
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use crate::message::{Call, Ending, Facts, OomKill, Order, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status, Usage};
 use crate::trial::Trial;
-use crate::wire::Wire;
+use crate::wire;
 use crate::{Config, Mode, Sandbox};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
@@ -201,8 +201,7 @@ impl Launched {
         }
         let hold = request.hold.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = Call::Run(Box::new(order(id, request)))
-            .to_frame()
+        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after the check above. Nothing ran, and the next run restarts it.

@@ -51,7 +51,7 @@ use rustix::process::{Pid, Resource, Signal, WaitOptions};
 use crate::fault::{During, Fault, Step};
 use crate::message::{Call, Facts, Order, Report, Settings};
 use crate::sys::{self, Forked};
-use crate::wire::{self, Wire};
+use crate::wire;
 use affinity::Affinity;
 use group_view::GroupView;
 use groups::{Controllers, Group, Groups};
@@ -180,7 +180,7 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let mut calls = UnixStream::from(calls);
         let body = wire::read_body(&mut calls).during(Step::ReadSocket)?;
-        let settings = match body.map(|body| Call::from_body(&body)) {
+        let settings = match body.map(|body| wire::from_body::<Call>(&body)) {
             Some(Ok(Call::Configure(settings))) => settings,
             _ => {
                 return Err(Fault::new(
@@ -306,7 +306,7 @@ impl Launcher<'_> {
                     Err(_) => break,
                 }
                 while let Some(body) = malformed(wire::next_body(&mut received))? {
-                    self.handle_call(malformed(Call::from_body(&body))?);
+                    self.handle_call(malformed(wire::from_body::<Call>(&body))?);
                 }
             }
         }

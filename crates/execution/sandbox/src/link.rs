@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use crate::error::StartError;
 use crate::launcher;
 use crate::message::{Call, Ending, Facts, Report, Settings};
-use crate::wire::{self, Wire};
+use crate::wire;
 
 /// The first answer to an order.
 #[derive(Debug)]
@@ -60,12 +60,11 @@ impl Link {
             .stdout(Stdio::from(writer))
             .spawn()
             .map_err(StartError::Execute)?;
-        let frame = Call::Configure(settings.clone())
-            .to_frame()
+        let frame = wire::to_frame(&Call::Configure(settings.clone()))
             .map_err(|_| StartError::Config("folders are too many or too long".into()))?;
         let mut child = Reaped(child);
         let facts = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports)) {
-            Ok(Some(body)) => match Report::from_body(&body) {
+            Ok(Some(body)) => match wire::from_body::<Report>(&body) {
                 Ok(Report::Ready(facts)) => facts,
                 Ok(Report::Failed { what, code, .. }) => {
                     return Err(StartError::Setup {
@@ -140,7 +139,7 @@ impl Link {
 
     /// Asks the launcher to kill the action `id`.
     pub(crate) fn cancel(&self, id: u64) {
-        if let Ok(frame) = Call::Cancel(id).to_frame() {
+        if let Ok(frame) = wire::to_frame(&Call::Cancel(id)) {
             let _ = self.frames.send(frame);
         }
     }
@@ -173,7 +172,7 @@ fn write(mut to: &UnixStream, frames: &Receiver<Vec<u8>>) {
 
 fn read(mut reports: PipeReader, pending: &Pending) {
     while let Ok(Some(body)) = wire::read_body(&mut reports) {
-        let Ok(report) = Report::from_body(&body) else { return };
+        let Ok(report) = wire::from_body::<Report>(&body) else { return };
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(pending) = pending.as_mut() else { return };
         match report {

@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use serde::{Deserialize, Serialize};
+
 use crate::fault::{Fault, Step};
+use crate::wire;
 
 /// The default mount point of an exec root.
 pub const DEFAULT_MOUNT_POINT: &str = "/build";
@@ -96,7 +99,7 @@ impl fmt::Debug for Request {
 }
 
 /// Directories of an exec root at `/` that the sandbox must not mount over, because they hold inputs or outputs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uncovered {
     /// `/tmp` belongs to the exec root; [`Request::temporary`] is not used.
     pub tmp: bool,
@@ -108,17 +111,20 @@ pub struct Uncovered {
 ///
 /// They must belong to the node's user and group, the only ids mapped to the action's. The owner's
 /// permission bits apply, so output directories must be writable.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecRoot {
     /// One folder, used as it is.
-    Plain(PathBuf),
+    Plain(#[serde(with = "wire::path")] PathBuf),
     /// An overlay, see [`crate::Staging::Overlay`].
     Overlay {
         /// Read-only trees, the uppermost first; at least one. Many actions may share them at once.
+        #[serde(with = "wire::paths")]
         lowers: Vec<PathBuf>,
         /// An empty folder that takes all changes.
+        #[serde(with = "wire::path")]
         upper: PathBuf,
         /// An empty folder on the same file system as `upper`, for the kernel's own use.
+        #[serde(with = "wire::path")]
         work: PathBuf,
     },
 }
@@ -145,7 +151,7 @@ pub enum Staging {
 }
 
 /// Resource limits; `None` means unlimited. [`crate::Probe::limits`] says which are enforced.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Memory of all processes together, in bytes, page cache included.
     pub memory_bytes: Option<u64>,

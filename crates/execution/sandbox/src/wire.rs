@@ -1,15 +1,16 @@
 //! The framing and encoding of messages between the node and its launcher; `message` defines their
 //! content.
 //!
-//! A frame is a little-endian `u32` length followed by the body. Integers are little-endian, and
-//! byte strings have a `u32` length prefix. Both ends are the same binary, so the format is
-//! unversioned.
+//! A frame is a little-endian `u32` length followed by a body in `postcard`'s format. Both ends are
+//! the same binary, so the format is unversioned.
+//!
+//! Encoding allocates. That is safe in a forked init because the launcher has one thread. The child
+//! that shares an init's memory until `execve` sends no message.
 
-use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The maximum frame size: 2 MiB for arguments and environment, as in `execve(2)`, and 2 MiB for
 /// paths.
@@ -20,27 +21,22 @@ pub(crate) const MAX_FRAME_BYTES: usize = 4 << 20;
 #[error("malformed frame between node and launcher")]
 pub(crate) struct Malformed;
 
-/// A value that can be put into a frame and taken out again.
-pub(crate) trait Wire: Sized {
-    fn put(&self, to: &mut Vec<u8>);
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed>;
-
-    /// The value as a whole frame; refused if it is longer than [`MAX_FRAME_BYTES`].
-    fn to_frame(&self) -> Result<Vec<u8>, Malformed> {
-        let mut frame = vec![0; 4];
-        self.put(&mut frame);
-        let length = frame.len() - 4;
-        if length > MAX_FRAME_BYTES {
-            return Err(Malformed);
-        }
-        frame[..4].copy_from_slice(&u32::try_from(length).map_err(|_| Malformed)?.to_le_bytes());
-        Ok(frame)
+/// Encodes `message` as a whole frame. Fails if the body is longer than [`MAX_FRAME_BYTES`].
+pub(crate) fn to_frame(message: &impl Serialize) -> Result<Vec<u8>, Malformed> {
+    let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(|_| Malformed)?;
+    let length = frame.len() - 4;
+    if length > MAX_FRAME_BYTES {
+        return Err(Malformed);
     }
+    frame[..4].copy_from_slice(&u32::try_from(length).map_err(|_| Malformed)?.to_le_bytes());
+    Ok(frame)
+}
 
-    /// Decodes a frame body. Rejects trailing bytes.
-    fn from_body(mut body: &[u8]) -> Result<Self, Malformed> {
-        let value = Self::take(&mut body)?;
-        if body.is_empty() { Ok(value) } else { Err(Malformed) }
+/// Decodes a frame body. Rejects trailing bytes.
+pub(crate) fn from_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Malformed> {
+    match postcard::take_from_bytes(body) {
+        Ok((message, [])) => Ok(message),
+        _ => Err(Malformed),
     }
 }
 
@@ -75,143 +71,39 @@ pub(crate) fn read_body(from: &mut impl io::Read) -> io::Result<Option<Vec<u8>>>
     Ok(Some(body))
 }
 
-fn split<'a>(from: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
-    let (front, back) = from.split_at_checked(length).ok_or(Malformed)?;
-    *from = back;
-    Ok(front)
-}
+/// For `#[serde(with)]`: encodes a path as bytes. Serde's own encoding refuses paths that are not UTF-8.
+pub(crate) mod path {
+    use std::ffi::OsString;
+    use std::path::{Path, PathBuf};
 
-macro_rules! integers {
-    ($($type:ty),*) => {$(
-        impl Wire for $type {
-            fn put(&self, to: &mut Vec<u8>) {
-                to.extend_from_slice(&self.to_le_bytes());
-            }
-            fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-                let (front, back) = from.split_first_chunk().ok_or(Malformed)?;
-                *from = back;
-                Ok(Self::from_le_bytes(*front))
-            }
-        }
-    )*};
-}
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-integers!(u8, u32, u64, i32);
-
-impl Wire for bool {
-    fn put(&self, to: &mut Vec<u8>) {
-        u8::from(*self).put(to);
+    pub(crate) fn serialize<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+        path.as_os_str().serialize(to)
     }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        match u8::take(from)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(Malformed),
-        }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+        OsString::deserialize(from).map(PathBuf::from)
     }
 }
 
-impl Wire for Duration {
-    fn put(&self, to: &mut Vec<u8>) {
-        u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).put(to);
+/// Like [`path`], for a list of paths.
+pub(crate) mod paths {
+    use std::ffi::OsString;
+    use std::path::PathBuf;
+
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(paths: &[PathBuf], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(paths.iter().map(|path| path.as_os_str()))
     }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        u64::take(from).map(Duration::from_nanos)
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<PathBuf>, D::Error> {
+        Ok(Vec::<OsString>::deserialize(from)?.into_iter().map(PathBuf::from).collect())
     }
 }
-
-fn put_bytes(bytes: &[u8], to: &mut Vec<u8>) {
-    // A length that does not fit makes the frame too long, which `to_frame` refuses.
-    u32::try_from(bytes.len()).unwrap_or(u32::MAX).put(to);
-    to.extend_from_slice(bytes);
-}
-
-fn take_bytes<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
-    let length = u32::take(from)? as usize;
-    split(from, length)
-}
-
-impl Wire for OsString {
-    fn put(&self, to: &mut Vec<u8>) {
-        put_bytes(self.as_bytes(), to);
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        take_bytes(from).map(|bytes| OsString::from_vec(bytes.to_vec()))
-    }
-}
-
-impl Wire for PathBuf {
-    fn put(&self, to: &mut Vec<u8>) {
-        put_bytes(self.as_os_str().as_bytes(), to);
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        take_bytes(from).map(|bytes| Path::new(OsStr::from_bytes(bytes)).to_owned())
-    }
-}
-
-impl Wire for String {
-    fn put(&self, to: &mut Vec<u8>) {
-        put_bytes(self.as_bytes(), to);
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        String::from_utf8(take_bytes(from)?.to_vec()).map_err(|_| Malformed)
-    }
-}
-
-impl<T: Wire> Wire for Option<T> {
-    fn put(&self, to: &mut Vec<u8>) {
-        self.is_some().put(to);
-        if let Some(value) = self {
-            value.put(to);
-        }
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(if bool::take(from)? { Some(T::take(from)?) } else { None })
-    }
-}
-
-impl<T: Wire> Wire for Vec<T> {
-    fn put(&self, to: &mut Vec<u8>) {
-        u32::try_from(self.len()).unwrap_or(u32::MAX).put(to);
-        for value in self {
-            value.put(to);
-        }
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        let count = u32::take(from)? as usize;
-        // Every element takes a byte or more, so a hostile count is refused before anything is reserved.
-        if count > from.len() {
-            return Err(Malformed);
-        }
-        (0..count).map(|_| T::take(from)).collect()
-    }
-}
-
-impl<A: Wire, B: Wire> Wire for (A, B) {
-    fn put(&self, to: &mut Vec<u8>) {
-        self.0.put(to);
-        self.1.put(to);
-    }
-    fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok((A::take(from)?, B::take(from)?))
-    }
-}
-
-/// Implements `Wire` for a struct by encoding the listed fields in order.
-macro_rules! fields {
-    ($type:ty { $($field:ident),* $(,)? }) => {
-        impl $crate::wire::Wire for $type {
-            fn put(&self, to: &mut Vec<u8>) {
-                $($crate::wire::Wire::put(&self.$field, to);)*
-            }
-            fn take(from: &mut &[u8]) -> Result<Self, $crate::wire::Malformed> {
-                Ok(Self { $($field: $crate::wire::Wire::take(from)?),* })
-            }
-        }
-    };
-}
-
-pub(crate) use fields;
 
 #[cfg(test)]
 mod tests;

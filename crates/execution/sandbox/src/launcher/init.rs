@@ -23,10 +23,13 @@ use super::{SharedState, mounts};
 use crate::fault::{During, Fault, Step};
 use crate::message::{Ending, OomKill, Order, Report};
 use crate::sys;
-use crate::wire::Wire;
+use crate::wire;
 
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
+
+/// The longest description of a failed step. All inits share one pipe, and only writes of up to `PIPE_BUF` are atomic.
+const MAX_STEP_BYTES: usize = 2048;
 
 /// The resources that the launcher assigns to one init.
 pub(crate) struct Resources {
@@ -62,14 +65,13 @@ pub(crate) fn run(
 /// The report of a step that failed.
 pub(crate) fn failed(id: u64, fault: &Fault) -> Report {
     let mut what = fault.what();
-    // All inits share one pipe, and only writes of up to a page are atomic.
-    what.truncate(what.floor_char_boundary(2048));
+    what.truncate(what.floor_char_boundary(MAX_STEP_BYTES));
     Report::Failed { id, what, code: fault.code() }
 }
 
 /// Writes one report atomically.
 pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
-    if let Ok(frame) = report.to_frame() {
+    if let Ok(frame) = wire::to_frame(report) {
         // Fails only if the node is gone.
         let _ = reports.write_all(&frame);
     }
@@ -221,4 +223,36 @@ fn measure(group: Option<&Group>) -> Ending {
 
 fn number(value: i64) -> u64 {
     u64::try_from(value).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_reports_fit_one_atomic_pipe_write() {
+        let ending = Ending {
+            wait_status: i32::MIN,
+            timed_out: true,
+            oom_kill: Some(OomKill::Unattributed),
+            stream_error: Some(i32::MIN),
+            started: Duration::MAX,
+            wall: Duration::MAX,
+            user: Duration::MAX,
+            system: Duration::MAX,
+            max_rss_bytes: u64::MAX,
+            peak_memory_bytes: Some(u64::MAX),
+            read_bytes: u64::MAX,
+            written_bytes: u64::MAX,
+            minor_faults: u64::MAX,
+            major_faults: u64::MAX,
+            voluntary_switches: u64::MAX,
+            involuntary_switches: u64::MAX,
+        };
+        let ended = Report::Ended { id: u64::MAX, ending: Box::new(ending) };
+        let fault = Fault::last(Step::OpenOutput).about("é".repeat(libc::PIPE_BUF));
+        for report in [ended, failed(u64::MAX, &fault)] {
+            assert!(wire::to_frame(&report).unwrap().len() <= libc::PIPE_BUF, "{report:?}");
+        }
+    }
 }

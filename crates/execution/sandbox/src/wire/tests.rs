@@ -1,6 +1,9 @@
+//! Tests of the frames between the node and its launcher. Generated paths and arguments are arbitrary bytes.
+
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use proptest::prelude::*;
 
@@ -41,7 +44,7 @@ prop_compose! {
             stdout: paths[5].clone(),
             stderr: paths[6].clone(),
             network,
-            timeout: timeout.map(|timeout| Duration::from_nanos(timeout.subsec_nanos().into())),
+            timeout,
             grace: Duration::from_secs(1),
             limits: Limits { memory_bytes, processes, ..Limits::default() },
         }
@@ -52,7 +55,7 @@ proptest! {
     #[test]
     fn orders_round_trip(order in orders(), cut in any::<prop::sample::Index>()) {
         let told = format!("{order:?}");
-        let frame = Call::Run(Box::new(order)).to_frame().unwrap();
+        let frame = to_frame(&Call::Run(Box::new(order))).unwrap();
         // The stream may be cut anywhere.
         let cut = cut.index(frame.len());
         let mut received = frame[..cut].to_vec();
@@ -60,16 +63,18 @@ proptest! {
         received.extend_from_slice(&frame[cut..]);
         let body = next_body(&mut received).unwrap().unwrap();
         prop_assert!(received.is_empty());
-        let Call::Run(order) = Call::from_body(&body).unwrap() else { panic!("another call") };
+        let Call::Run(order) = from_body::<Call>(&body).unwrap() else { panic!("another call") };
         prop_assert_eq!(format!("{order:?}"), told);
         // A truncated message is invalid.
-        prop_assert!(Call::from_body(&body[..body.len() - 1]).is_err());
+        prop_assert!(from_body::<Call>(&body[..body.len() - 1]).is_err());
+        // So is one with trailing bytes.
+        prop_assert!(from_body::<Call>(&[&body[..], &[0]].concat()).is_err());
     }
 
     #[test]
     fn random_bytes_do_not_panic_the_decoder(noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = Call::from_body(&noise);
-        let _ = Report::from_body(&noise);
+        let _ = from_body::<Call>(&noise);
+        let _ = from_body::<Report>(&noise);
         let _ = next_body(&mut noise.clone());
     }
 }
@@ -77,7 +82,7 @@ proptest! {
 #[test]
 fn frames_are_bounded() {
     let long = Report::Failed { id: 1, what: "x".repeat(MAX_FRAME_BYTES), code: 0 };
-    assert!(long.to_frame().is_err());
+    assert!(to_frame(&long).is_err());
     assert!(next_body(&mut vec![255; 8]).is_err());
     assert!(read_body(&mut &[255u8; 8][..]).is_err());
     assert!(read_body(&mut &[][..]).unwrap().is_none());
