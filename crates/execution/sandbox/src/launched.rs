@@ -7,17 +7,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 
 use crate::error::{Error, StartError};
 use crate::hidden::{Covers, Plan};
 use crate::launcher::{self, mounts};
-use crate::link::{Answer, Link};
-use crate::message::{Call, Ending, Facts, OomKill, Order, Settings};
+use crate::link::Link;
+use crate::message::{Call, Facts, Order, Pipes, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
-use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status, Usage};
+use crate::process::{self, Process, Spawned};
+use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status};
 use crate::trial::Trial;
 use crate::wire;
 use crate::{Config, Mode, Sandbox};
@@ -162,8 +162,8 @@ impl Launched {
         let folder =
             self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
         let outcome = match trial.stage(&folder) {
-            // Without `check_machine`: an unrelated out-of-memory kill must not turn off overlays or namespaces.
-            Ok(request) => self.execute(request).await.map(|ending| exit(&ending)),
+            // Unchecked: an unrelated out-of-memory kill must not turn off overlays or namespaces.
+            Ok(request) => async { self.submit(request, None).await?.wait_unchecked().await }.await,
             Err(error) => {
                 let _ = crate::remove_tree(&folder);
                 return Err(error.to_string());
@@ -185,8 +185,12 @@ impl Launched {
         }
     }
 
-    /// Has the launcher run `request`, and waits for the report.
-    async fn execute(&self, mut request: Request) -> Result<Ending, Error> {
+    /// Sends `request` to the launcher. With `pipes`, the command gets those as its stdin and stdout.
+    async fn submit(&self, mut request: Request, pipes: Option<Pipes>) -> Result<Process, Error> {
+        if pipes.is_some() {
+            // The caller's path is unused and need not be valid.
+            request.stdout.clone_from(&request.stderr);
+        }
         validate(&request, self.probe.mode, &self.config.folders)?;
         if request.network && self.config.forbids_network {
             return Err(Error::Invalid("the host's network is forbidden".into()));
@@ -201,19 +205,12 @@ impl Launched {
         }
         let hold = request.hold.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request))))
+        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, pipes.is_some()))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after the check above. Nothing ran, and the next run restarts it.
-        let answered = link.send(id, frame, hold).ok_or(StartError::Ended)?;
-        let mut guard = Guard { link: &link, id, is_armed: true };
-        let answer = answered.await;
-        guard.is_armed = false;
-        match answer {
-            Ok(Answer::Ended(ending)) => Ok(ending),
-            Ok(Answer::Failed { what, source }) => Err(Error::Setup { what, source }),
-            Ok(Answer::Lost) | Err(_) => Err(Error::Lost),
-        }
+        let receiver = link.send(id, frame, pipes, hold).ok_or(StartError::Ended)?;
+        Ok(Process::new(link, id, receiver))
     }
 
     /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
@@ -234,9 +231,16 @@ impl Launched {
 #[async_trait]
 impl Sandbox for Launched {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
-        let ending = self.execute(request).await?;
-        check_machine(&ending)?;
-        Ok(exit(&ending))
+        self.submit(request, None).await?.wait().await
+    }
+
+    async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
+        let (stdin, stdout, pipes) = process::open_pipes().map_err(|source| Error::Setup {
+            what: "create pipes to the command".into(),
+            source,
+        })?;
+        let process = self.submit(request, Some(pipes)).await?;
+        Ok(Spawned { stdin, stdout, process })
     }
 
     fn probe(&self) -> &Probe {
@@ -259,21 +263,6 @@ fn enforcement(facts: &Facts, namespaces: bool) -> Enforcement {
         // Without a control group, processes are counted per user namespace.
         processes: or(facts.processes || namespaces, Enforced::Not),
         cpu: or(facts.cpu, Enforced::Not),
-    }
-}
-
-/// Kills a run whose future was dropped.
-struct Guard<'a> {
-    link: &'a Link,
-    id: u64,
-    is_armed: bool,
-}
-
-impl Drop for Guard<'_> {
-    fn drop(&mut self) {
-        if self.is_armed {
-            self.link.cancel(self.id);
-        }
     }
 }
 
@@ -383,7 +372,7 @@ fn is_plain(path: &Path, is_absolute: bool) -> bool {
             .all(|part| matches!(part, Component::Normal(name) if !name.as_bytes().contains(&0)))
 }
 
-fn order(id: u64, mut request: Request) -> Order {
+fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
     if !request.environment.iter().any(|(name, _)| name == "PATH") {
         request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
     }
@@ -398,47 +387,10 @@ fn order(id: u64, mut request: Request) -> Order {
         temporary: request.temporary,
         stdout: request.stdout,
         stderr: request.stderr,
+        has_pipes,
         network: request.network,
         timeout: request.timeout,
         grace: request.grace,
         limits: request.limits,
-    }
-}
-
-/// Fails if a fault of the machine may have changed the result, whatever the exit code is.
-fn check_machine(ending: &Ending) -> Result<(), Error> {
-    if let Some(errno) = ending.stream_error {
-        return Err(Error::Stream(std::io::Error::from_raw_os_error(errno)));
-    }
-    match ending.oom_kill {
-        Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(exit(ending)))),
-        Some(OomKill::Unattributed) => Err(Error::PossiblyOutOfMemory(Box::new(exit(ending)))),
-        Some(OomKill::OwnLimit) | None => Ok(()),
-    }
-}
-
-fn exit(ending: &Ending) -> Exit {
-    let status = match ending.wait_status {
-        status if libc::WIFSIGNALED(status) => Status::Signaled(libc::WTERMSIG(status)),
-        status => Status::Exited(libc::WEXITSTATUS(status)),
-    };
-    Exit {
-        status,
-        timed_out: ending.timed_out,
-        out_of_memory: ending.oom_kill == Some(OomKill::OwnLimit),
-        started: SystemTime::UNIX_EPOCH + ending.started,
-        usage: Usage {
-            wall: ending.wall,
-            user: ending.user,
-            system: ending.system,
-            max_rss_bytes: ending.max_rss_bytes,
-            peak_memory_bytes: ending.peak_memory_bytes,
-            read_bytes: ending.read_bytes,
-            written_bytes: ending.written_bytes,
-            minor_faults: ending.minor_faults,
-            major_faults: ending.major_faults,
-            voluntary_switches: ending.voluntary_switches,
-            involuntary_switches: ending.involuntary_switches,
-        },
     }
 }

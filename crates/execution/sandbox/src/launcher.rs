@@ -14,6 +14,7 @@
 //! termination.
 
 mod affinity;
+mod calls;
 mod cgroupfs;
 mod command;
 mod covers;
@@ -39,7 +40,7 @@ pub(crate) use template::{account_files, root_only_paths};
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
-use std::io::{PipeWriter, Read};
+use std::io::PipeWriter;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -53,6 +54,7 @@ use crate::message::{Call, Facts, Order, Report, Settings};
 use crate::sys::{self, Forked};
 use crate::wire;
 use affinity::Affinity;
+use calls::Calls;
 use group_view::GroupView;
 use groups::{Controllers, Group, Groups};
 use mount_points::Points;
@@ -192,7 +194,7 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         let groups = Groups::start();
         let controllers = groups.as_ref().map(|groups| groups.controllers).unwrap_or_default();
         let shared = SharedState::new(&settings, controllers)?;
-        calls.set_nonblocking(true).during(Step::ReadSocket)?;
+        let calls = Calls::new(calls);
         let signals = sys::signal_descriptor()?;
         let facts = shared.facts(groups.as_ref().map(Groups::version));
         init::send(&Report::Ready(facts), &reports);
@@ -266,7 +268,7 @@ struct Running {
 }
 
 struct Launcher<'a> {
-    calls: UnixStream,
+    calls: Calls,
     reports: &'a PipeWriter,
     signals: OwnedFd,
     shared: SharedState,
@@ -278,7 +280,6 @@ struct Launcher<'a> {
 
 impl Launcher<'_> {
     fn run(mut self) -> Result<(), Fault> {
-        let mut received = Vec::new();
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let (called, signaled) = {
@@ -299,14 +300,11 @@ impl Launcher<'_> {
                 self.reap();
             }
             if called {
-                match self.calls.read(&mut buffer) {
-                    Ok(0) => break,
-                    Ok(read) => received.extend_from_slice(&buffer[..read]),
-                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                    Err(_) => break,
+                if !self.calls.receive(&mut buffer) {
+                    break;
                 }
-                while let Some(body) = malformed(wire::next_body(&mut received))? {
-                    self.handle_call(malformed(wire::from_body::<Call>(&body))?);
+                while let Some(call) = self.calls.next_call()? {
+                    self.handle_call(call);
                 }
             }
         }
@@ -330,6 +328,10 @@ impl Launcher<'_> {
 
     fn launch(&mut self, mut order: Order) {
         let id = order.id;
+        let pipes = match order.has_pipes.then(|| self.calls.take_pipes()).transpose() {
+            Ok(pipes) => pipes,
+            Err(fault) => return self.refuse(id, &fault),
+        };
         let pid_max = (order.limits.processes.zip(self.shared.ids))
             .and_then(|(processes, ids)| ids.highest(processes));
         if pid_max.is_some() {
@@ -358,11 +360,12 @@ impl Launcher<'_> {
         match sys::fork(namespaces) {
             Ok(Forked::Child) => {
                 self.shared.alive_here = None;
+                self.calls.close_pipes();
                 let cpus = affinity.as_ref().map(Affinity::mask);
                 init::run(
                     order,
                     &self.shared,
-                    init::Resources { group, cpus, network, pid_max },
+                    init::Resources { group, cpus, network, pid_max, pipes },
                     self.reports,
                 )
             }
@@ -445,10 +448,4 @@ impl Launcher<'_> {
         self.groups = None;
         while rustix::process::wait(WaitOptions::empty()).is_ok() {}
     }
-}
-
-fn malformed<T>(result: Result<T, wire::Malformed>) -> Result<T, Fault> {
-    result.map_err(|error| {
-        Fault::new(Step::ReadSocket, std::io::Error::new(std::io::ErrorKind::InvalidData, error))
-    })
 }

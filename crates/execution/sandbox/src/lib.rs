@@ -7,6 +7,7 @@
 //! - [`start`] probes the machine, starts the [`launcher`] process and returns a [`Sandbox`].
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
 //!   action.
+//! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
 //! - [`View`] reads an exec root after the action, without following symlinks out of it.
 //!
 //! # With namespaces ([`Mode::Namespaces`])
@@ -42,6 +43,7 @@ mod link;
 mod message;
 mod own_process;
 mod probe;
+mod process;
 pub mod removal;
 mod request;
 mod sys;
@@ -58,6 +60,7 @@ pub use launched::{Launched, start};
 pub use launcher::{is_mount_point, killed_together};
 pub use own_process::conceal_secrets;
 pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
+pub use process::{Process, Spawned};
 pub use removal::remove_tree;
 pub use request::{
     DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, Limits, Request,
@@ -78,6 +81,15 @@ pub trait Sandbox: Send + Sync {
     /// A failure of the command itself is an [`Exit`], not an error. [`Error::may_have_happened`]
     /// says whether the command may have run.
     async fn run(&self, request: Request) -> Result<Exit, Error>;
+
+    /// Starts a command with pipes to its stdin and stdout, and returns without waiting for it.
+    ///
+    /// Isolation and limits are those of [`Sandbox::run`], and [`Request::timeout`] bounds the command's whole life.
+    /// [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not apply to the pipe.
+    ///
+    /// # Errors
+    /// If the request is invalid, or no launcher can be started. [`Process::wait`] reports all later failures.
+    async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
 
     /// How exec roots are to be staged.
     fn staging(&self) -> Staging {

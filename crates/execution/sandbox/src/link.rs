@@ -7,8 +7,9 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::io::{self, PipeReader, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, IoSlice, PipeReader, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -16,18 +17,23 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::sync::oneshot;
 
 use crate::error::StartError;
 use crate::launcher;
-use crate::message::{Call, Ending, Facts, Report, Settings};
+use crate::message::{Call, Ending, Facts, Pipes, Report, Settings};
 use crate::wire;
 
 /// The first answer to an order.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Answer {
     Ended(Ending),
-    Failed { what: String, source: io::Error },
+    /// The step `what` failed with the error number `code`, before the command ran.
+    Failed {
+        what: String,
+        code: i32,
+    },
     Lost,
 }
 
@@ -42,7 +48,7 @@ type Pending = Mutex<Option<HashMap<u64, PendingRun>>>;
 /// A running launcher. Dropping it ends the launcher and all its actions.
 pub(crate) struct Link {
     /// Frames to be written. Unbounded, but no run puts more than two in: its order and its cancellation.
-    frames: Sender<Vec<u8>>,
+    frames: Sender<(Vec<u8>, Option<Pipes>)>,
     pending: Arc<Pending>,
     process: u32,
     facts: Facts,
@@ -124,6 +130,7 @@ impl Link {
         &self,
         id: u64,
         frame: Vec<u8>,
+        pipes: Option<Pipes>,
         hold: Option<Arc<dyn Any + Send + Sync>>,
     ) -> Option<oneshot::Receiver<Answer>> {
         let (answer, answered) = oneshot::channel();
@@ -133,14 +140,14 @@ impl Link {
             .as_mut()?
             .insert(id, PendingRun { answer: Some(answer), _hold: hold });
         // If the writer has exited, the reader will soon report the launcher as lost.
-        let _ = self.frames.send(frame);
+        let _ = self.frames.send((frame, pipes));
         Some(answered)
     }
 
     /// Asks the launcher to kill the action `id`.
     pub(crate) fn cancel(&self, id: u64) {
         if let Ok(frame) = wire::to_frame(&Call::Cancel(id)) {
-            let _ = self.frames.send(frame);
+            let _ = self.frames.send((frame, None));
         }
     }
 }
@@ -162,12 +169,25 @@ impl Drop for Reaped {
     }
 }
 
-fn write(mut to: &UnixStream, frames: &Receiver<Vec<u8>>) {
-    while let Ok(frame) = frames.recv() {
-        if to.write_all(&frame).is_err() {
+fn write(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Option<Pipes>)>) {
+    while let Ok((frame, pipes)) = frames.recv() {
+        let sent = pipes.map_or(Ok(0), |pipes| send_with_pipes(to, &frame, &pipes));
+        if sent.and_then(|sent| to.write_all(&frame[sent..])).is_err() {
+            // The launcher exits at end-of-file, so that pending runs fail instead of waiting for ever.
             return;
         }
     }
+}
+
+/// Sends `pipes` and the start of `frame`. Returns the number of bytes sent.
+fn send_with_pipes(to: &UnixStream, frame: &[u8], pipes: &Pipes) -> io::Result<usize> {
+    let descriptors = [pipes.stdin.as_fd(), pipes.stdout.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
+    let frame = [IoSlice::new(frame)];
+    let send = || rustix::net::sendmsg(to, &frame, &mut ancillary, SendFlags::NOSIGNAL);
+    Ok(rustix::io::retry_on_intr(send)?)
 }
 
 fn read(mut reports: PipeReader, pending: &Pending) {
@@ -179,10 +199,7 @@ fn read(mut reports: PipeReader, pending: &Pending) {
             Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
                 if let Some(waiting) = pending.get_mut(&id) {
-                    waiting.notify(Answer::Failed {
-                        what,
-                        source: io::Error::from_raw_os_error(code),
-                    });
+                    waiting.notify(Answer::Failed { what, code });
                 }
             }
             Report::Ended { id, ending } => {

@@ -1,6 +1,7 @@
 //! The messages between the node and its launcher, encoded with [`crate::wire`].
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -48,10 +49,19 @@ pub(crate) struct Order {
     pub(crate) stdout: PathBuf,
     #[serde(with = "wire::path")]
     pub(crate) stderr: PathBuf,
+    /// Whether [`Pipes`] come with the frame. The file `stdout` is then not used.
+    pub(crate) has_pipes: bool,
     pub(crate) network: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) grace: Duration,
     pub(crate) limits: Limits,
+}
+
+/// The command's ends of two pipes to the node. They are passed as `SCM_RIGHTS` with the first byte of an order's frame.
+#[derive(Debug)]
+pub(crate) struct Pipes {
+    pub(crate) stdin: OwnedFd,
+    pub(crate) stdout: OwnedFd,
 }
 
 /// A message from the node to the launcher.

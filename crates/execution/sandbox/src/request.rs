@@ -1,4 +1,4 @@
-//! The request and result types of [`crate::Sandbox::run`].
+//! The request and result types of [`crate::Sandbox::run`] and [`crate::Sandbox::spawn`].
 
 use std::any::Any;
 use std::ffi::OsString;

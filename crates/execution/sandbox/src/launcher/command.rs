@@ -21,7 +21,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, CpuSet};
 use super::group_view::GroupView;
 use super::groups::{Controllers, Group};
 use super::identity;
-use super::streams::Writers;
+use super::streams::Stdio;
 use crate::fault::{During, Fault, Step};
 use crate::request::Limits;
 use crate::sys;
@@ -48,8 +48,7 @@ pub(crate) struct Command {
     arguments: Strings,
     environment: Strings,
     folder: PathBuf,
-    stdin: File,
-    writers: Writers,
+    stdio: Stdio,
     policy: SandboxPolicy,
     /// Set by the child if it failed because of the machine; otherwise 0.
     setup_errno: AtomicI32,
@@ -90,7 +89,7 @@ impl Command {
         arguments: Vec<OsString>,
         environment: Vec<(OsString, OsString)>,
         folder: PathBuf,
-        writers: Writers,
+        stdio: Stdio,
         policy: SandboxPolicy,
     ) -> Result<Self, Fault> {
         let name = arguments.first().cloned().unwrap_or_default();
@@ -106,8 +105,7 @@ impl Command {
             arguments: Strings::new(arguments.into_iter()).during(Step::Spawn)?,
             environment: Strings::new(environment).during(Step::Spawn)?,
             folder,
-            stdin: File::open("/dev/null").during(Step::Device)?,
-            writers,
+            stdio,
             policy,
             setup_errno: AtomicI32::new(0),
         })
@@ -200,9 +198,9 @@ impl Command {
         sys::block_signals(&[])?;
         // The init leads the session: in a session leader, the program's own `setpgid(2)` would fail.
         rustix::process::setpgid(None, None).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdin(self.stdin.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stdout(self.writers.stdout.as_fd()).during(Step::Spawn)?;
-        rustix::stdio::dup2_stderr(self.writers.stderr.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stdin(self.stdio.stdin.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stdout(self.stdio.stdout.as_fd()).during(Step::Spawn)?;
+        rustix::stdio::dup2_stderr(self.stdio.stderr.as_fd()).during(Step::Spawn)?;
         sys::close_from_on_exec(3)?;
         if let Some(group) = &self.policy.group {
             group.enter()?;
@@ -249,10 +247,8 @@ impl Command {
     }
 
     fn print_error(&self, what: std::fmt::Arguments<'_>) {
-        let _ = rustix::io::write(
-            &self.writers.stderr,
-            format!("buildbuildbuild: {what}\n").as_bytes(),
-        );
+        let _ =
+            rustix::io::write(&self.stdio.stderr, format!("buildbuildbuild: {what}\n").as_bytes());
     }
 }
 

@@ -16,12 +16,12 @@ use rustix::thread::CpuSet;
 use super::command::{Command, SandboxPolicy};
 use super::groups::Group;
 use super::oom::SharedKillCounter;
-use super::streams::{Streams, Truncation, Writers};
+use super::streams::{Stdio, Streams, Truncation};
 use super::template::Template;
 use super::tree::{Tree, Waited};
 use super::{SharedState, mounts};
 use crate::fault::{During, Fault, Step};
-use crate::message::{Ending, OomKill, Order, Report};
+use crate::message::{Ending, OomKill, Order, Pipes, Report};
 use crate::sys;
 use crate::wire;
 
@@ -40,6 +40,8 @@ pub(crate) struct Resources {
     pub(crate) network: Option<OwnedFd>,
     /// The `pid_max` of the action's pid namespace.
     pub(crate) pid_max: Option<u32>,
+    /// The stdin and stdout of a spawned command.
+    pub(crate) pipes: Option<Pipes>,
 }
 
 /// Runs `order`, reports the result and exits.
@@ -92,7 +94,7 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     rustix::process::set_parent_process_death_signal(Some(death)).during(Step::DeathSignal)?;
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
-    let (streams, writers) = open_streams(&order, shared.template.as_ref())?;
+    let (streams, stdio) = open_streams(&order, shared.template.as_ref(), resources.pipes)?;
     let Isolated { folder, filter, network, has_sys } = match &shared.template {
         Some(template) => isolate(&order, template, shared, resources.network, resources.pid_max)?,
         None => {
@@ -112,16 +114,24 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
         cpus: resources.cpus,
         filter,
     };
-    let command = Command::new(order.arguments, order.environment, folder, writers, policy)?;
+    let command = Command::new(order.arguments, order.environment, folder, stdio, policy)?;
     Ok(Prepared { command, streams, network, timeout: order.timeout, grace: order.grace })
 }
 
 /// Must be called while the node's folders are still mounted.
-fn open_streams(order: &Order, template: Option<&Template>) -> Result<(Streams, Writers), Fault> {
+fn open_streams(
+    order: &Order,
+    template: Option<&Template>,
+    pipes: Option<Pipes>,
+) -> Result<(Streams, Stdio), Fault> {
     let locate = |path: &PathBuf| {
         template.map_or_else(|| Ok(path.clone()), |template| template.locate(path))
     };
-    Streams::open(&locate(&order.stdout)?, &locate(&order.stderr)?, order.limits.file_bytes)
+    let stderr = locate(&order.stderr)?;
+    match pipes {
+        Some(pipes) => Streams::open_with_pipes(pipes, &stderr, order.limits.file_bytes),
+        None => Streams::open(&locate(&order.stdout)?, &stderr, order.limits.file_bytes),
+    }
 }
 
 /// The settings of a command that depend on whether it has namespaces.

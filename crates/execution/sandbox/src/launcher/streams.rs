@@ -2,6 +2,8 @@
 //!
 //! The command never gets the files themselves. Opening `/dev/stdout` would truncate them, and a write error that
 //! the command ignores would go unnoticed.
+//!
+//! A spawned command has pipes to the node as its stdin and stdout, so only its stderr is copied.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -16,14 +18,16 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 
 use crate::fault::{During, Fault, Step};
+use crate::message::Pipes;
 
 /// Bytes copied at a time: the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The write ends of the pipes, for the command.
+/// The command's stdin, stdout and stderr.
 ///
 /// The init keeps them open, so the read ends never report a hang-up and a silent command causes no extra wake-up.
-pub(crate) struct Writers {
+pub(crate) struct Stdio {
+    pub(crate) stdin: OwnedFd,
     pub(crate) stdout: OwnedFd,
     pub(crate) stderr: OwnedFd,
 }
@@ -45,13 +49,13 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    /// Creates pipes to two existing files, each of which may grow to `limit_bytes`.
+    /// Stdin is `/dev/null`. Creates pipes to two existing files, each of which may grow to `limit_bytes`.
     /// Equal paths share one pipe, which preserves the order of writes.
     pub(crate) fn open(
         stdout: &Path,
         stderr: &Path,
         limit_bytes: Option<u64>,
-    ) -> Result<(Self, Writers), Fault> {
+    ) -> Result<(Self, Stdio), Fault> {
         let mut streams = Vec::new();
         let mut open = |path: &Path| {
             let (stream, writer) = Stream::open(path, limit_bytes.unwrap_or(u64::MAX))
@@ -64,7 +68,19 @@ impl Streams {
         let stdout = open(stdout)?;
         let stderr =
             if is_shared { stdout.try_clone().during(Step::OpenOutput) } else { open(stderr) }?;
-        Ok((Streams { streams, buffer: Vec::new(), truncation: None }, Writers { stdout, stderr }))
+        let stdin = File::open("/dev/null").during(Step::Device)?.into();
+        let streams = Streams { streams, buffer: Vec::new(), truncation: None };
+        Ok((streams, Stdio { stdin, stdout, stderr }))
+    }
+
+    /// Like [`Streams::open`], but only stderr goes to a file.
+    pub(crate) fn open_with_pipes(
+        Pipes { stdin, stdout }: Pipes,
+        stderr: &Path,
+        limit_bytes: Option<u64>,
+    ) -> Result<(Self, Stdio), Fault> {
+        let (streams, Stdio { stderr, .. }) = Self::open(stderr, stderr, limit_bytes)?;
+        Ok((streams, Stdio { stdin, stdout, stderr }))
     }
 
     /// The events after which [`Streams::copy`] has work to do.

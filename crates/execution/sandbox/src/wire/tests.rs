@@ -43,6 +43,7 @@ prop_compose! {
             temporary: paths[4].clone(),
             stdout: paths[5].clone(),
             stderr: paths[6].clone(),
+            has_pipes: !network,
             network,
             timeout,
             grace: Duration::from_secs(1),

@@ -4,13 +4,8 @@ use std::time::Duration;
 
 use bbb_sandbox::{Error, Mode, Sandbox, Status};
 
-use crate::rig::{Rig, eventually, lives};
+use crate::rig::{Rig, eventually, lives, marker};
 use std::sync::Arc;
-
-/// A unique `sleep` argument that identifies a test's processes.
-fn marker(number: u32) -> String {
-    format!("98{}{number:03}", std::process::id())
-}
 
 #[tokio::test]
 async fn background_processes_die_with_the_command() {

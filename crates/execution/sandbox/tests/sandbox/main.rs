@@ -15,5 +15,6 @@ mod machine;
 mod out_of_memory;
 mod rig;
 mod running;
+mod spawning;
 mod streams;
 mod unprivileged;

@@ -181,3 +181,8 @@ pub(crate) fn lives(marker: &str) -> bool {
         })
     })
 }
+
+/// A unique `sleep` argument that identifies a test's processes.
+pub(crate) fn marker(number: u32) -> String {
+    format!("98{}{number:03}", std::process::id())
+}

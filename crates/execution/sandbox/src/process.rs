@@ -1,0 +1,140 @@
+//! The node's handle to a command that the launcher has been told to run.
+//!
+//! [`crate::Sandbox::run`] waits on the handle itself; [`crate::Sandbox::spawn`] returns it, with pipes to the command.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use rustix::fs::Mode;
+use tokio::net::unix::pipe;
+use tokio::sync::oneshot;
+
+use crate::error::Error;
+use crate::link::{Answer, Link};
+use crate::message::{Ending, OomKill, Pipes};
+use crate::request::{Exit, Status, Usage};
+
+/// A command that runs until it exits or [`Spawned::process`] is dropped, and the pipes to it.
+#[derive(Debug)]
+pub struct Spawned {
+    /// Writes to the command's stdin. The command reads end-of-file after this is dropped.
+    pub stdin: pipe::Sender,
+    /// Reads the command's stdout. End-of-file comes once the command has ended, even if it closed its stdout earlier.
+    pub stdout: pipe::Receiver,
+    /// Waits for the command's end, and kills the command on drop.
+    pub process: Process,
+}
+
+/// A command and its descendants. Dropping the handle kills them all in the background; [`crate::Request::hold`] is
+/// dropped when that is done.
+pub struct Process {
+    /// Keeps the launcher alive, even after a newer one has replaced it.
+    link: Arc<Link>,
+    id: u64,
+    receiver: oneshot::Receiver<Answer>,
+    /// The value from `receiver`, once it has arrived.
+    answer: Option<Answer>,
+}
+
+impl Process {
+    pub(crate) fn new(link: Arc<Link>, id: u64, receiver: oneshot::Receiver<Answer>) -> Self {
+        Process { link, id, receiver, answer: None }
+    }
+
+    /// Waits until the command and all its descendants have exited. Cancel-safe; a later call returns the same result.
+    ///
+    /// # Errors
+    /// As for [`crate::Sandbox::run`]. A sandbox that could not be set up and a lost launcher are reported here.
+    pub async fn wait(&mut self) -> Result<Exit, Error> {
+        let ending = self.ending().await?;
+        check_machine(&ending)?;
+        Ok(exit(&ending))
+    }
+
+    /// Like [`Process::wait`], but ignores faults of the machine while the command ran.
+    pub(crate) async fn wait_unchecked(&mut self) -> Result<Exit, Error> {
+        self.ending().await.map(|ending| exit(&ending))
+    }
+
+    async fn ending(&mut self) -> Result<Ending, Error> {
+        let answer = match self.answer.take() {
+            Some(answer) => answer,
+            None => (&mut self.receiver).await.unwrap_or(Answer::Lost),
+        };
+        match self.answer.insert(answer).clone() {
+            Answer::Ended(ending) => Ok(ending),
+            Answer::Failed { what, code } => {
+                Err(Error::Setup { what, source: io::Error::from_raw_os_error(code) })
+            }
+            Answer::Lost => Err(Error::Lost),
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if self.answer.is_none() {
+            self.link.cancel(self.id);
+        }
+    }
+}
+
+impl std::fmt::Debug for Process {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Process").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Creates the pipes of a spawned command: the node's ends of stdin and stdout, and the command's ends.
+pub(crate) fn open_pipes() -> io::Result<(pipe::Sender, pipe::Receiver, Pipes)> {
+    let (stdin, to_stdin) = io::pipe()?;
+    let (from_stdout, stdout) = io::pipe()?;
+    let pipes = Pipes { stdin: stdin.into(), stdout: stdout.into() };
+    // The command may run as another host user, and opening `/dev/stdin` or `/dev/stdout` checks the pipe's mode.
+    for pipe in [&pipes.stdin, &pipes.stdout] {
+        rustix::fs::fchmod(pipe, Mode::from_raw_mode(0o666))?;
+    }
+    let to_stdin = pipe::Sender::from_owned_fd(OwnedFd::from(to_stdin))?;
+    let from_stdout = pipe::Receiver::from_owned_fd(OwnedFd::from(from_stdout))?;
+    Ok((to_stdin, from_stdout, pipes))
+}
+
+/// Fails if a fault of the machine may have changed the result, whatever the exit code is.
+fn check_machine(ending: &Ending) -> Result<(), Error> {
+    if let Some(errno) = ending.stream_error {
+        return Err(Error::Stream(io::Error::from_raw_os_error(errno)));
+    }
+    match ending.oom_kill {
+        Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(exit(ending)))),
+        Some(OomKill::Unattributed) => Err(Error::PossiblyOutOfMemory(Box::new(exit(ending)))),
+        Some(OomKill::OwnLimit) | None => Ok(()),
+    }
+}
+
+fn exit(ending: &Ending) -> Exit {
+    let status = match ending.wait_status {
+        status if libc::WIFSIGNALED(status) => Status::Signaled(libc::WTERMSIG(status)),
+        status => Status::Exited(libc::WEXITSTATUS(status)),
+    };
+    Exit {
+        status,
+        timed_out: ending.timed_out,
+        out_of_memory: ending.oom_kill == Some(OomKill::OwnLimit),
+        started: SystemTime::UNIX_EPOCH + ending.started,
+        usage: Usage {
+            wall: ending.wall,
+            user: ending.user,
+            system: ending.system,
+            max_rss_bytes: ending.max_rss_bytes,
+            peak_memory_bytes: ending.peak_memory_bytes,
+            read_bytes: ending.read_bytes,
+            written_bytes: ending.written_bytes,
+            minor_faults: ending.minor_faults,
+            major_faults: ending.major_faults,
+            voluntary_switches: ending.voluntary_switches,
+            involuntary_switches: ending.involuntary_switches,
+        },
+    }
+}
