@@ -37,8 +37,8 @@ fn main() -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let outcome = measure_all(&runtime, &folder, "").and_then(|()| {
         // Every page is written to, so that each has an entry in the page table.
-        let held = std::hint::black_box(vec![1u8; gigabytes << 30]);
-        measure_all(&runtime, &folder, &format!("holding {} GiB", held.len() >> 30))
+        let ballast = std::hint::black_box(vec![1u8; gigabytes << 30]);
+        measure_all(&runtime, &folder, &format!("holding {} GiB", ballast.len() >> 30))
     });
     let _ = bbb_sandbox::remove_tree(&folder);
     outcome

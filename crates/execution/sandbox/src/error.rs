@@ -37,14 +37,6 @@ pub enum Error {
     Stream(#[source] io::Error),
 }
 
-impl Error {
-    /// Whether the command can have run; if not, it is safe to try again anywhere.
-    #[must_use]
-    pub fn may_have_happened(&self) -> bool {
-        !matches!(self, Error::Invalid(_) | Error::Setup { .. } | Error::Start(_))
-    }
-}
-
 /// The sandbox cannot start on this machine with this configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {

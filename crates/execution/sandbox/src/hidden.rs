@@ -1,5 +1,5 @@
 //! Finds where [`crate::Config::hidden`] paths would appear in a sandbox, and notices when that changes.
-//! `launcher::covers` makes the mounts.
+//! `launcher::hiding` makes the mounts.
 //!
 //! This runs in the node, which can resolve paths that the launcher's user cannot. The kernel detaches a mount when
 //! the file below it is replaced, so a file is hidden by a copy of its folder's listing that lacks it (ADR 52).
@@ -23,7 +23,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// What a launcher hides, by the paths that actions see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Covers {
+pub(crate) struct HiddenPaths {
     /// Folders that appear empty.
     #[serde(with = "wire::paths")]
     pub(crate) folders: Vec<PathBuf>,
@@ -32,29 +32,29 @@ pub(crate) struct Covers {
     pub(crate) files: Vec<PathBuf>,
 }
 
-/// The covers of one launcher, and the state of the host that they were made for.
+/// The hidden paths of one launcher, and the state of the host that they were made for.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
-    pub(crate) covers: Covers,
+pub(crate) struct HidingPlan {
+    pub(crate) hidden_paths: HiddenPaths,
     /// The hidden files that actions would see, now or once they exist, each with its locations.
     secrets: Vec<(PathBuf, Vec<PathBuf>)>,
     /// The folders of those locations.
-    listed: Vec<(PathBuf, Option<Version>)>,
+    listed: Vec<(PathBuf, Option<FileVersion>)>,
     /// Files below a mount of their own, which ends when they are replaced.
-    mounted_over: Vec<(PathBuf, Option<Version>)>,
+    mounted_over: Vec<(PathBuf, Option<FileVersion>)>,
 }
 
 /// Identifies a file and its last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Version {
+struct FileVersion {
     inode: (u64, u64),
     changed: SystemTime,
 }
 
-impl Plan {
+impl HidingPlan {
     /// Plans to hide `hidden` from actions that see the folders `shown`. The files that the `previous` plan hid
     /// stay hidden while their folders exist: a rotated key often remains beside its successor.
-    pub(crate) fn new(hidden: &[PathBuf], shown: &[PathBuf], previous: &Covers) -> Self {
+    pub(crate) fn new(hidden: &[PathBuf], shown: &[PathBuf], previous: &HiddenPaths) -> Self {
         let shown: Vec<_> = (shown.iter())
             .filter(|folder| !folder.is_symlink())
             .filter_map(|folder| Some((fs::canonicalize(folder).ok()?, folder)))
@@ -86,7 +86,8 @@ impl Plan {
         files.extend(previous.files.iter().filter(has_folder).cloned());
         let parents: BTreeSet<_> = files.iter().filter_map(|file| file.parent()).collect();
         plan.listed = parents.into_iter().map(versioned).collect();
-        plan.covers = Covers { folders: Vec::from_iter(folders), files: Vec::from_iter(files) };
+        plan.hidden_paths =
+            HiddenPaths { folders: Vec::from_iter(folders), files: Vec::from_iter(files) };
         plan
     }
 
@@ -102,10 +103,10 @@ impl Plan {
         }
     }
 
-    /// Whether a launcher with these covers would show a hidden file, or an old listing of a folder.
+    /// Whether a launcher with this plan would show a hidden file, or an old listing of a folder.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.mounted_over.iter().any(|(path, then)| Version::of(path) != *then)
-            || self.listed.iter().any(|(path, then)| needs_listing(*then, Version::of(path)))
+        self.mounted_over.iter().any(|(path, then)| FileVersion::of(path) != *then)
+            || self.listed.iter().any(|(path, then)| needs_listing(*then, FileVersion::of(path)))
             || self.secrets.iter().any(|(path, then)| {
                 // A secret may be absent for a moment while it is replaced.
                 locations(path).iter().any(|location| !then.contains(location))
@@ -113,7 +114,7 @@ impl Plan {
     }
 }
 
-impl Version {
+impl FileVersion {
     fn of(path: &Path) -> Option<Self> {
         let found = fs::metadata(path).ok()?;
         let seconds = u64::try_from(found.ctime()).unwrap_or(0);
@@ -123,11 +124,11 @@ impl Version {
     }
 }
 
-fn versioned(path: &Path) -> (PathBuf, Option<Version>) {
-    (path.to_owned(), Version::of(path))
+fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
+    (path.to_owned(), FileVersion::of(path))
 }
 
-fn needs_listing(then: Option<Version>, now: Option<Version>) -> bool {
+fn needs_listing(then: Option<FileVersion>, now: Option<FileVersion>) -> bool {
     match then.zip(now) {
         Some((then, now)) if then.inode == now.inode => {
             then != now && now.changed.elapsed().is_ok_and(|age| age >= SETTLE_TIME)
@@ -181,22 +182,25 @@ mod tests {
         }
         let hidden =
             ["key", "store", "other", "loop", "absent"].map(|name| at("private").join(name));
-        let plan = Plan::new(&hidden, &[at("alias/tools")], &Covers::default());
-        assert_eq!(plan.covers.folders, [at("alias/tools/store")]);
-        assert_eq!(plan.covers.files, ["alias/tools/archive/key1", "alias/tools/live/key"].map(at));
+        let plan = HidingPlan::new(&hidden, &[at("alias/tools")], &HiddenPaths::default());
+        assert_eq!(plan.hidden_paths.folders, [at("alias/tools/store")]);
+        assert_eq!(
+            plan.hidden_paths.files,
+            ["alias/tools/archive/key1", "alias/tools/live/key"].map(at)
+        );
         assert!(!plan.is_outdated());
     }
 
     #[test]
     fn lists_a_changed_folder_again_only_after_it_has_settled() {
         let version = |inode, age| {
-            Some(Version { inode: (1, inode), changed: SystemTime::now() - SETTLE_TIME * age })
+            Some(FileVersion { inode: (1, inode), changed: SystemTime::now() - SETTLE_TIME * age })
         };
         let then = version(1, 1000);
         assert!(!needs_listing(then, then));
         assert!(needs_listing(then, version(1, 2)));
         let soon = SystemTime::now() + SETTLE_TIME * 1000;
-        assert!(!needs_listing(then, Some(Version { inode: (1, 1), changed: soon })));
+        assert!(!needs_listing(then, Some(FileVersion { inode: (1, 1), changed: soon })));
         assert!(needs_listing(then, version(2, 0)));
         assert!(needs_listing(then, None));
     }

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 
 use crate::error::{Error, StartError};
-use crate::hidden::{Covers, Plan};
+use crate::hidden::{HiddenPaths, HidingPlan};
 use crate::launcher::{self, mounts};
 use crate::link::Link;
-use crate::message::{Call, Facts, Order, Pipes, Settings};
+use crate::message::{Call, Features, Order, Pipes, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
 use crate::process::{self, Process, Spawned};
 use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status};
@@ -30,13 +30,13 @@ pub struct Launched {
     probe: Probe,
     /// The next order id. Ids are never reused, so a late report cannot match another order.
     next: AtomicU64,
-    current: tokio::sync::Mutex<Current>,
+    current: tokio::sync::Mutex<CurrentLauncher>,
 }
 
 /// The launcher that gets new orders. An earlier one exits when its last run has dropped its link.
-struct Current {
+struct CurrentLauncher {
     link: Arc<Link>,
-    plan: Plan,
+    plan: HidingPlan,
 }
 
 /// Starts the launcher and probes which features this machine supports.
@@ -106,14 +106,14 @@ impl Launched {
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
             required_folders: config.extra_system_folders.clone(),
-            covers: Covers::default(),
+            hidden_paths: HiddenPaths::default(),
             shared_memory_bytes: config.shared_memory_bytes,
         };
-        let current = start_link(&config, &settings, &Covers::default()).await?;
+        let current = start_link(&config, &settings, &HiddenPaths::default()).await?;
         let mut notes = notes;
-        let facts = current.link.facts().clone();
+        let features = current.link.features().clone();
         let forbids_network = config.forbids_network;
-        notes.extend(facts.notes.iter().cloned());
+        notes.extend(features.notes.iter().cloned());
         let mut launched = Launched {
             config,
             settings,
@@ -122,16 +122,16 @@ impl Launched {
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
                 input_owner: Err("actions run as the owner of the files".into()),
-                actor: actor(&facts, namespaces),
-                limits: enforcement(&facts, namespaces),
-                groups: facts.groups,
+                actor: actor(&features, namespaces),
+                limits: enforcement(&features, namespaces),
+                groups: features.groups,
                 forbids_network,
                 notes,
             },
             next: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
-        launched.probe_staging(facts.input_owner).await?;
+        launched.probe_staging(features.input_owner).await?;
         Ok(launched)
     }
 
@@ -217,7 +217,7 @@ impl Launched {
     async fn link(&self) -> Result<Arc<Link>, Error> {
         let mut current = self.current.lock().await;
         if current.link.is_lost() || current.plan.is_outdated() {
-            *current = start_link(&self.config, &self.settings, &current.plan.covers).await?;
+            *current = start_link(&self.config, &self.settings, &current.plan.hidden_paths).await?;
         }
         Ok(Arc::clone(&current.link))
     }
@@ -248,21 +248,22 @@ impl Sandbox for Launched {
     }
 }
 
-fn actor(facts: &Facts, namespaces: bool) -> Actor {
-    match (namespaces, facts.input_owner, facts.user) {
+fn actor(features: &Features, namespaces: bool) -> Actor {
+    match (namespaces, features.input_owner, features.user) {
         (true, Some(_), user) => Actor::Unprivileged(user),
         (true, None, 0) => Actor::RootWithoutCapabilities,
         (_, _, user) => Actor::Node(user),
     }
 }
 
-fn enforcement(facts: &Facts, namespaces: bool) -> Enforcement {
-    let or = |kept: bool, other: Enforced| if kept { Enforced::Action } else { other };
+fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
+    let or =
+        |is_for_action: bool, other: Enforced| if is_for_action { Enforced::Action } else { other };
     Enforcement {
-        memory: or(facts.memory, Enforced::Process),
+        memory: or(features.memory, Enforced::Process),
         // Without a control group, processes are counted per user namespace.
-        processes: or(facts.processes || namespaces, Enforced::Not),
-        cpu: or(facts.cpu, Enforced::Not),
+        processes: or(features.processes || namespaces, Enforced::Not),
+        cpu: or(features.cpu, Enforced::Not),
     }
 }
 
@@ -270,26 +271,26 @@ fn enforcement(facts: &Facts, namespaces: bool) -> Enforcement {
 async fn start_link(
     config: &Config,
     settings: &Settings,
-    previous: &Covers,
-) -> Result<Current, StartError> {
+    previous: &HiddenPaths,
+) -> Result<CurrentLauncher, StartError> {
     let config = config.clone();
     let mut settings = settings.clone();
     let previous = previous.clone();
     let start = move || {
-        let mut plan = Plan::default();
+        let mut plan = HidingPlan::default();
         if settings.namespaces {
             let hidden = [config.hidden.as_slice(), &config.folders].concat();
             check_disjoint(&settings.required_folders, &hidden)?;
-            plan = Plan::new(&hidden, &settings.system_folders, &previous);
+            plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
         }
-        settings.covers = plan.covers.clone();
+        settings.hidden_paths = plan.hidden_paths.clone();
         let link = Link::start(config.launcher.as_deref(), &settings)?;
-        if link.facts().user != 0 {
+        if link.features().user != 0 {
             plan.unwatch(launcher::root_only_paths());
         }
-        Ok(Current { link: Arc::new(link), plan })
+        Ok(CurrentLauncher { link: Arc::new(link), plan })
     };
     tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
 }
@@ -298,8 +299,9 @@ async fn start_link(
 fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartError> {
     for folder in shown {
         let Ok(real) = fs::canonicalize(folder) else { continue };
-        let holds = |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
-        if let Some(hidden) = hidden.iter().find(holds) {
+        let contains_folder =
+            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
+        if let Some(hidden) = hidden.iter().find(contains_folder) {
             let why = format!("the node hides {} from them", hidden.display());
             let what = format!("show a folder to actions: {}", folder.display());
             return Err(StartError::Show { what, source: std::io::Error::other(why) });

@@ -8,31 +8,32 @@
 //! actions and exits too. Its stdin is a socket that carries [`Call`]s. Its stdout is a pipe for
 //! [`Report`]s, shared with every init.
 //!
-//! `template`, `covers` and `identity` set up the state that all actions share, and `mount_points` creates mount
+//! `template`, `hiding` and `identity` set up the state that all actions share, and `mount_points` creates mount
 //! points for exec roots. `init` is the first process of each action. It uses `mounts`, `network`
-//! and `seccomp` for isolation, `command` to start the program, `streams` for output and `tree` for
+//! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
 //! termination.
 
 mod affinity;
 mod calls;
 mod cgroupfs;
 mod command;
-mod covers;
+mod group_helper;
 mod group_view;
 mod groups;
+mod hiding;
 mod identity;
 mod init;
+mod mount_paths;
 mod mount_points;
 pub(crate) mod mounts;
 mod network;
 mod oom;
-mod processes;
+mod pid_limit;
+mod process_tree;
 mod seccomp;
-mod steward;
 mod streams;
 mod syscalls;
 mod template;
-mod tree;
 
 pub use mounts::is_mount_point;
 pub use oom::killed_together;
@@ -50,17 +51,17 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Signal, WaitOptions};
 
 use crate::fault::{During, Fault, Step};
-use crate::message::{Call, Facts, Order, Report, Settings};
+use crate::message::{Call, Features, Order, Report, Settings};
 use crate::sys::{self, Forked};
 use crate::wire;
 use affinity::Affinity;
 use calls::Calls;
 use group_view::GroupView;
 use groups::{Controllers, Group, Groups};
-use mount_points::Points;
+use mount_points::MountPoints;
 use network::Networks;
 use oom::SharedKillCounter;
-use processes::PidLimit;
+use pid_limit::PidLimit;
 use template::Template;
 
 /// The hidden first argument with which a binary becomes a launcher.
@@ -103,17 +104,17 @@ pub(crate) struct SharedState {
     /// The system call filter.
     filter: Vec<libc::sock_filter>,
     /// Present if a per-namespace `pid_max` can limit processes.
-    ids: Option<PidLimit>,
+    pid_limit: Option<PidLimit>,
     /// A pipe that closes when the launcher dies. An init that is just starting would miss the
     /// parent-death signal.
     alive: OwnedFd,
-    alive_here: Option<OwnedFd>,
+    alive_writer: Option<OwnedFd>,
 }
 
 impl SharedState {
     fn new(settings: &Settings, controllers: Controllers) -> Result<Self, Fault> {
         // Must run while the host's /proc is visible.
-        let ids = PidLimit::find().filter(|_| settings.namespaces);
+        let pid_limit = PidLimit::find().filter(|_| settings.namespaces);
         let shared_kills = if controllers.memory { None } else { SharedKillCounter::open() };
         let membership = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let group_view = GroupView::of(&membership);
@@ -133,7 +134,7 @@ impl SharedState {
                 .during(Step::ChildSubreaper)?;
             None
         };
-        let (alive, here) =
+        let (alive, alive_writer) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).during(Step::DeathSignal)?;
         Ok(SharedState {
             template,
@@ -143,21 +144,21 @@ impl SharedState {
             shared_kills,
             group_view,
             filter: seccomp::filter(),
-            ids,
+            pid_limit,
             alive,
-            alive_here: Some(here),
+            alive_writer: Some(alive_writer),
         })
     }
 
     /// The startup report for the node. `groups` is the cgroup version.
-    fn facts(&self, groups: Option<u32>) -> Facts {
+    fn features(&self, groups: Option<u32>) -> Features {
         let Controllers { memory, processes, cpu } = self.controllers;
         let own = rustix::process::geteuid().as_raw();
         let (notes, user, input_owner) = match &self.template {
             Some(template) => (template.notes.clone(), template.host_user, template.input_owner),
             None => (Vec::new(), own, None),
         };
-        Facts { notes, memory, processes, cpu, groups, user, input_owner }
+        Features { notes, memory, processes, cpu, groups, user, input_owner }
     }
 
     /// Fails if the launcher died before this init set its parent-death signal.
@@ -196,18 +197,18 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         let shared = SharedState::new(&settings, controllers)?;
         let calls = Calls::new(calls);
         let signals = sys::signal_descriptor()?;
-        let facts = shared.facts(groups.as_ref().map(Groups::version));
-        init::send(&Report::Ready(facts), &reports);
-        let points = Points::default();
+        let features = shared.features(groups.as_ref().map(Groups::version));
+        init::send(&Report::Ready(features), &reports);
+        let mount_points = MountPoints::default();
         let running = HashMap::new();
-        Launcher { calls, reports: &reports, signals, shared, groups, points, running }.run()
+        Launcher { calls, reports: &reports, signals, shared, groups, mount_points, running }.run()
     });
     match outcome {
         Ok(()) => 0,
         Err(fault) => {
             let report = match (init::failed(0, &fault), fault.step()) {
                 (Report::Failed { what, code, .. }, step @ (Step::Show | Step::Hide)) => {
-                    Report::BadPath { is_shown: step == Step::Show, what, code }
+                    Report::BadPath { is_required: step == Step::Show, what, code }
                 }
                 (report, _) => report,
             };
@@ -260,7 +261,7 @@ fn detach() -> Result<(), Fault> {
 }
 
 /// The id of a running action and the resources that it occupies.
-struct Running {
+struct RunningAction {
     id: u64,
     group: Option<Group>,
     affinity: Option<Affinity>,
@@ -273,16 +274,16 @@ struct Launcher<'a> {
     signals: OwnedFd,
     shared: SharedState,
     groups: Option<Groups>,
-    points: Points,
+    mount_points: MountPoints,
     /// Running actions by the pid of their init.
-    running: HashMap<Pid, Running>,
+    running: HashMap<Pid, RunningAction>,
 }
 
 impl Launcher<'_> {
     fn run(mut self) -> Result<(), Fault> {
         let mut buffer = vec![0; READ_BYTES];
         loop {
-            let (called, signaled) = {
+            let (has_calls, has_signals) = {
                 let mut events = [
                     PollFd::new(&self.calls, PollFlags::IN),
                     PollFd::new(&self.signals, PollFlags::IN),
@@ -293,13 +294,13 @@ impl Launcher<'_> {
                 };
                 (!events[0].revents().is_empty(), !events[1].revents().is_empty())
             };
-            if signaled {
+            if has_signals {
                 while rustix::io::read(self.signals.as_fd(), &mut buffer[..])
                     .is_ok_and(|read| read > 0)
                 {}
                 self.reap();
             }
-            if called {
+            if has_calls {
                 if !self.calls.receive(&mut buffer) {
                     break;
                 }
@@ -332,8 +333,8 @@ impl Launcher<'_> {
             Ok(pipes) => pipes,
             Err(fault) => return self.refuse(id, &fault),
         };
-        let pid_max = (order.limits.processes.zip(self.shared.ids))
-            .and_then(|(processes, ids)| ids.highest(processes));
+        let pid_max = (order.limits.processes.zip(self.shared.pid_limit))
+            .and_then(|(processes, pid_limit)| pid_limit.highest(processes));
         if pid_max.is_some() {
             order.limits.processes = None;
         }
@@ -341,7 +342,7 @@ impl Launcher<'_> {
             None => 0,
             Some(template) => {
                 let in_use = self.running.values().map(|running| running.point.as_path());
-                if let Err(fault) = self.points.make(template, &order.mount_point, in_use) {
+                if let Err(fault) = self.mount_points.make(template, &order.mount_point, in_use) {
                     return self.refuse(id, &fault);
                 }
                 libc::CLONE_NEWPID
@@ -355,11 +356,11 @@ impl Launcher<'_> {
         let affinity =
             order.limits.cpu_thousandths.and_then(|share| Affinity::choose(share, pinned));
         self.shared.networks.collect();
-        let has_own = self.shared.template.is_some() && !order.network;
-        let network = if has_own { self.shared.networks.take() } else { None };
+        let has_own_network = self.shared.template.is_some() && !order.network;
+        let network = if has_own_network { self.shared.networks.take() } else { None };
         match sys::fork(namespaces) {
             Ok(Forked::Child) => {
-                self.shared.alive_here = None;
+                self.shared.alive_writer = None;
                 self.calls.close_pipes();
                 let cpus = affinity.as_ref().map(Affinity::mask);
                 init::run(
@@ -371,7 +372,7 @@ impl Launcher<'_> {
             }
             Ok(Forked::Parent(pid)) => {
                 let point = order.mount_point;
-                self.running.insert(pid, Running { id, group, affinity, point });
+                self.running.insert(pid, RunningAction { id, group, affinity, point });
             }
             Err(fault) => {
                 if let (Some(groups), Some(group)) = (&mut self.groups, group) {
@@ -402,7 +403,7 @@ impl Launcher<'_> {
             gone.iter().filter_map(|running| running.group.as_ref()).for_each(Group::kill);
             self.kill_strays();
         }
-        for Running { id, group, .. } in gone {
+        for RunningAction { id, group, .. } in gone {
             init::send(&Report::Gone(id), self.reports);
             if let (Some(groups), Some(group)) = (&mut self.groups, group) {
                 groups.put(group);
@@ -412,11 +413,11 @@ impl Launcher<'_> {
 
     /// Kills processes whose init has died. Without namespaces, an action can kill its own init.
     fn kill_strays(&self) {
-        for pid in tree::children(rustix::process::getpid()) {
+        for pid in process_tree::children(rustix::process::getpid()) {
             let is_known = self.running.contains_key(&pid)
-                || self.groups.as_ref().is_some_and(|groups| groups.is_steward(pid));
+                || self.groups.as_ref().is_some_and(|groups| groups.is_helper(pid));
             if !is_known {
-                tree::signal_descendants(pid, Signal::KILL);
+                process_tree::signal_descendants(pid, Signal::KILL);
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
             }
         }
@@ -430,8 +431,8 @@ impl Launcher<'_> {
         }
         let has_others = |launcher: &Self| {
             !launcher.running.is_empty()
-                || tree::children(rustix::process::getpid()).into_iter().any(|pid| {
-                    !launcher.groups.as_ref().is_some_and(|groups| groups.is_steward(pid))
+                || process_tree::children(rustix::process::getpid()).into_iter().any(|pid| {
+                    !launcher.groups.as_ref().is_some_and(|groups| groups.is_helper(pid))
                 })
         };
         while has_others(self) {
@@ -443,7 +444,7 @@ impl Launcher<'_> {
                 self.kill_strays();
             }
         }
-        // Closing its socket stops the steward. This comes last, so that all groups are empty and
+        // Closing its socket stops the group helper. This comes last, so that all groups are empty and
         // removable.
         self.groups = None;
         while rustix::process::wait(WaitOptions::empty()).is_ok() {}

@@ -67,7 +67,7 @@ pub use request::{
     Staging, Status, Uncovered, Usage,
 };
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
-pub use view::{Entry, Kind, Origin, View, ViewError};
+pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
 
 /// Runs commands.
 #[async_trait]
@@ -78,8 +78,8 @@ pub trait Sandbox: Send + Sync {
     /// that is done.
     ///
     /// # Errors
-    /// A failure of the command itself is an [`Exit`], not an error. [`Error::may_have_happened`]
-    /// says whether the command may have run.
+    /// A failure of the command itself is an [`Exit`], not an error. Each variant of [`Error`] says
+    /// whether the command may have run.
     async fn run(&self, request: Request) -> Result<Exit, Error>;
 
     /// Starts a command with pipes to its stdin and stdout, and returns without waiting for it.
@@ -90,11 +90,6 @@ pub trait Sandbox: Send + Sync {
     /// # Errors
     /// If the request is invalid, or no launcher can be started. [`Process::wait`] reports all later failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
-
-    /// How exec roots are to be staged.
-    fn staging(&self) -> Staging {
-        self.probe().staging
-    }
 
     /// The features detected at startup.
     fn probe(&self) -> &Probe;

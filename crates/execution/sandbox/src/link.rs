@@ -1,5 +1,6 @@
 //! The node's connection to one launcher process: spawns it, sends calls and routes reports to the
-//! waiting runs. Used by `launched`.
+//! waiting runs. Used by `launched`. An *order* is the call to run one command; its *init* is the process that the
+//! launcher forks for it.
 //!
 //! A writer thread and a reader thread keep blocking I/O off the async runtime. The reader ends
 //! when the launcher and all inits have closed the report pipe, so a lost launcher's actions are
@@ -22,12 +23,12 @@ use tokio::sync::oneshot;
 
 use crate::error::StartError;
 use crate::launcher;
-use crate::message::{Call, Ending, Facts, Pipes, Report, Settings};
+use crate::message::{Call, Ending, Features, Pipes, Report, Settings};
 use crate::wire;
 
-/// The first answer to an order.
+/// How an order ended, by the first report about it.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum RunOutcome {
     Ended(Ending),
     /// The step `what` failed with the error number `code`, before the command ran.
     Failed {
@@ -38,7 +39,7 @@ pub(crate) enum Answer {
 }
 
 struct PendingRun {
-    answer: Option<oneshot::Sender<Answer>>,
+    outcome: Option<oneshot::Sender<RunOutcome>>,
     _hold: Option<Arc<dyn Any + Send + Sync>>,
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct Link {
     frames: Sender<(Vec<u8>, Option<Pipes>)>,
     pending: Arc<Pending>,
     process: u32,
-    facts: Facts,
+    features: Features,
 }
 
 impl Link {
@@ -68,19 +69,20 @@ impl Link {
             .map_err(StartError::Execute)?;
         let frame = wire::to_frame(&Call::Configure(settings.clone()))
             .map_err(|_| StartError::Config("folders are too many or too long".into()))?;
-        let mut child = Reaped(child);
-        let facts = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports)) {
+        let mut child = ReapedOnDrop(child);
+        let features = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports))
+        {
             Ok(Some(body)) => match wire::from_body::<Report>(&body) {
-                Ok(Report::Ready(facts)) => facts,
+                Ok(Report::Ready(features)) => features,
                 Ok(Report::Failed { what, code, .. }) => {
                     return Err(StartError::Setup {
                         what,
                         source: io::Error::from_raw_os_error(code),
                     });
                 }
-                Ok(Report::BadPath { is_shown, what, code }) => {
+                Ok(Report::BadPath { is_required, what, code }) => {
                     let source = io::Error::from_raw_os_error(code);
-                    return Err(if is_shown {
+                    return Err(if is_required {
                         StartError::Show { what, source }
                     } else {
                         StartError::Hide { what, source }
@@ -93,25 +95,25 @@ impl Link {
         let (frames, to_write) = channel();
         let pending = Arc::new(Mutex::new(Some(HashMap::new())));
         let process = child.0.id();
-        let held = Arc::clone(&pending);
+        let reader_pending = Arc::clone(&pending);
         thread::Builder::new()
             .name("sandbox-reports".into())
             .spawn(move || {
-                read(reports, &held);
+                read(reports, &reader_pending);
                 child.wait();
-                fail_pending(&held);
+                fail_pending(&reader_pending);
             })
             .map_err(StartError::Execute)?;
         thread::Builder::new()
             .name("sandbox-calls".into())
             .spawn(move || write(&ours, &to_write))
             .map_err(StartError::Execute)?;
-        Ok(Link { frames, pending, process, facts })
+        Ok(Link { frames, pending, process, features })
     }
 
     /// The launcher's startup report.
-    pub(crate) fn facts(&self) -> &Facts {
-        &self.facts
+    pub(crate) fn features(&self) -> &Features {
+        &self.features
     }
 
     /// The launcher's process id.
@@ -132,16 +134,16 @@ impl Link {
         frame: Vec<u8>,
         pipes: Option<Pipes>,
         hold: Option<Arc<dyn Any + Send + Sync>>,
-    ) -> Option<oneshot::Receiver<Answer>> {
-        let (answer, answered) = oneshot::channel();
+    ) -> Option<oneshot::Receiver<RunOutcome>> {
+        let (outcome, receiver) = oneshot::channel();
         self.pending
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .as_mut()?
-            .insert(id, PendingRun { answer: Some(answer), _hold: hold });
+            .insert(id, PendingRun { outcome: Some(outcome), _hold: hold });
         // If the writer has exited, the reader will soon report the launcher as lost.
         let _ = self.frames.send((frame, pipes));
-        Some(answered)
+        Some(receiver)
     }
 
     /// Asks the launcher to kill the action `id`.
@@ -153,15 +155,15 @@ impl Link {
 }
 
 /// A child process that is killed and reaped on drop.
-struct Reaped(Child);
+struct ReapedOnDrop(Child);
 
-impl Reaped {
+impl ReapedOnDrop {
     fn wait(&mut self) {
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Reaped {
+impl Drop for ReapedOnDrop {
     fn drop(&mut self) {
         // No effect if the child was already reaped.
         let _ = self.0.kill();
@@ -198,18 +200,18 @@ fn read(mut reports: PipeReader, pending: &Pending) {
         match report {
             Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
-                if let Some(waiting) = pending.get_mut(&id) {
-                    waiting.notify(Answer::Failed { what, code });
+                if let Some(run) = pending.get_mut(&id) {
+                    run.notify(RunOutcome::Failed { what, code });
                 }
             }
             Report::Ended { id, ending } => {
-                if let Some(mut waiting) = pending.remove(&id) {
-                    waiting.notify(Answer::Ended(*ending));
+                if let Some(mut run) = pending.remove(&id) {
+                    run.notify(RunOutcome::Ended(*ending));
                 }
             }
             Report::Gone(id) => {
-                if let Some(mut waiting) = pending.remove(&id) {
-                    waiting.notify(Answer::Lost);
+                if let Some(mut run) = pending.remove(&id) {
+                    run.notify(RunOutcome::Lost);
                 }
             }
         }
@@ -218,15 +220,15 @@ fn read(mut reports: PipeReader, pending: &Pending) {
 
 fn fail_pending(pending: &Pending) {
     let lost = pending.lock().unwrap_or_else(PoisonError::into_inner).take();
-    for mut waiting in lost.unwrap_or_default().into_values() {
-        waiting.notify(Answer::Lost);
+    for mut run in lost.unwrap_or_default().into_values() {
+        run.notify(RunOutcome::Lost);
     }
 }
 
 impl PendingRun {
-    fn notify(&mut self, answer: Answer) {
-        if let Some(sender) = self.answer.take() {
-            let _ = sender.send(answer);
+    fn notify(&mut self, outcome: RunOutcome) {
+        if let Some(sender) = self.outcome.take() {
+            let _ = sender.send(outcome);
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The messages between the node and its launcher, encoded with [`crate::wire`].
+//!
+//! The node sends [`Call`]s; an *order* is the call to run one command. The launcher answers with [`Report`]s, and so does
+//! the *init*, the process that it forks for each order.
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -7,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::hidden::Covers;
+use crate::hidden::HiddenPaths;
 use crate::request::{ExecRoot, Limits, Uncovered};
 use crate::wire;
 
@@ -26,7 +29,7 @@ pub(crate) struct Settings {
     #[serde(with = "wire::paths")]
     pub(crate) required_folders: Vec<PathBuf>,
     /// What is hidden inside `system_folders`.
-    pub(crate) covers: Covers,
+    pub(crate) hidden_paths: HiddenPaths,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
 }
@@ -110,7 +113,7 @@ pub(crate) struct Ending {
 
 /// The features that a launcher detected at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Facts {
+pub(crate) struct Features {
     /// Explanations of missing isolation features.
     pub(crate) notes: Vec<String>,
     /// This and the next two fields say which limits control groups enforce; `groups` is their
@@ -130,7 +133,7 @@ pub(crate) struct Facts {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
     /// The launcher can take orders.
-    Ready(Facts),
+    Ready(Features),
     /// A step failed before the command ran; id 0 is the launcher itself.
     Failed { id: u64, what: String, code: i32 },
     /// The command and all its descendants have exited.
@@ -138,5 +141,5 @@ pub(crate) enum Report {
     /// The init and its descendants have exited, with or without an earlier report.
     Gone(u64),
     /// The launcher cannot start, because it cannot show a required folder or else hide a path.
-    BadPath { is_shown: bool, what: String, code: i32 },
+    BadPath { is_required: bool, what: String, code: i32 },
 }

@@ -1,4 +1,4 @@
-//! The node's handle to a command that the launcher has been told to run.
+//! The node's handle to a command that has been sent to the launcher.
 //!
 //! [`crate::Sandbox::run`] waits on the handle itself; [`crate::Sandbox::spawn`] returns it, with pipes to the command.
 
@@ -12,7 +12,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
 use crate::error::Error;
-use crate::link::{Answer, Link};
+use crate::link::{Link, RunOutcome};
 use crate::message::{Ending, OomKill, Pipes};
 use crate::request::{Exit, Status, Usage};
 
@@ -33,14 +33,14 @@ pub struct Process {
     /// Keeps the launcher alive, even after a newer one has replaced it.
     link: Arc<Link>,
     id: u64,
-    receiver: oneshot::Receiver<Answer>,
+    receiver: oneshot::Receiver<RunOutcome>,
     /// The value from `receiver`, once it has arrived.
-    answer: Option<Answer>,
+    outcome: Option<RunOutcome>,
 }
 
 impl Process {
-    pub(crate) fn new(link: Arc<Link>, id: u64, receiver: oneshot::Receiver<Answer>) -> Self {
-        Process { link, id, receiver, answer: None }
+    pub(crate) fn new(link: Arc<Link>, id: u64, receiver: oneshot::Receiver<RunOutcome>) -> Self {
+        Process { link, id, receiver, outcome: None }
     }
 
     /// Waits until the command and all its descendants have exited. Cancel-safe; a later call returns the same result.
@@ -59,23 +59,23 @@ impl Process {
     }
 
     async fn ending(&mut self) -> Result<Ending, Error> {
-        let answer = match self.answer.take() {
-            Some(answer) => answer,
-            None => (&mut self.receiver).await.unwrap_or(Answer::Lost),
+        let outcome = match self.outcome.take() {
+            Some(outcome) => outcome,
+            None => (&mut self.receiver).await.unwrap_or(RunOutcome::Lost),
         };
-        match self.answer.insert(answer).clone() {
-            Answer::Ended(ending) => Ok(ending),
-            Answer::Failed { what, code } => {
+        match self.outcome.insert(outcome).clone() {
+            RunOutcome::Ended(ending) => Ok(ending),
+            RunOutcome::Failed { what, code } => {
                 Err(Error::Setup { what, source: io::Error::from_raw_os_error(code) })
             }
-            Answer::Lost => Err(Error::Lost),
+            RunOutcome::Lost => Err(Error::Lost),
         }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if self.answer.is_none() {
+        if self.outcome.is_none() {
             self.link.cancel(self.id);
         }
     }

@@ -32,10 +32,10 @@ pub struct Budget(u64);
 pub enum Incomplete {
     /// The budget ran out.
     #[error("the folder has too many entries to remove in one step")]
-    Over,
+    OverBudget,
     /// An entry could not be removed, and the removal stopped there.
     #[error(transparent)]
-    Stuck(#[from] io::Error),
+    Failed(#[from] io::Error),
 }
 
 impl Budget {
@@ -52,22 +52,22 @@ impl Budget {
     }
 
     fn spend(&mut self) -> Result<(), Incomplete> {
-        self.0 = self.0.checked_sub(1).ok_or(Incomplete::Over)?;
+        self.0 = self.0.checked_sub(1).ok_or(Incomplete::OverBudget)?;
         Ok(())
     }
 }
 
 impl From<Errno> for Incomplete {
     fn from(error: Errno) -> Self {
-        Self::Stuck(error.into())
+        Self::Failed(error.into())
     }
 }
 
 impl From<Incomplete> for io::Error {
     fn from(left: Incomplete) -> Self {
         match left {
-            Incomplete::Over => io::Error::other(left),
-            Incomplete::Stuck(error) => error,
+            Incomplete::OverBudget => io::Error::other(left),
+            Incomplete::Failed(error) => error,
         }
     }
 }
@@ -234,9 +234,10 @@ fn clear_immutable(directory: BorrowedFd<'_>, name: &CStr) -> bool {
 }
 
 fn clear_immutable_fd(file: BorrowedFd<'_>) -> bool {
-    let against = IFlags::IMMUTABLE | IFlags::APPEND;
+    let blocking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
     rustix::fs::ioctl_getflags(file).is_ok_and(|flags| {
-        flags.intersects(against) && rustix::fs::ioctl_setflags(file, flags - against).is_ok()
+        flags.intersects(blocking_flags)
+            && rustix::fs::ioctl_setflags(file, flags - blocking_flags).is_ok()
     })
 }
 
@@ -333,11 +334,14 @@ mod tests {
             || ["a/b", "c", "d"].map(|at| fs::read_dir(top.join(at)).map_or(0, Iterator::count));
         let name = CString::new(top.to_str().unwrap()).unwrap();
         let open = open_directory(CWD, &name).unwrap();
-        assert!(matches!(clear(&open, &mut Budget::of(12)), Err(Incomplete::Over)));
+        assert!(matches!(clear(&open, &mut Budget::of(12)), Err(Incomplete::OverBudget)));
         let left: usize = files().into_iter().sum();
         assert!(left > 15 && left < 30, "{left}");
         // Thirty files and four directories.
-        assert!(matches!(remove_directory(CWD, &name, &mut Budget::of(3)), Err(Incomplete::Over)));
+        assert!(matches!(
+            remove_directory(CWD, &name, &mut Budget::of(3)),
+            Err(Incomplete::OverBudget)
+        ));
         remove_directory(CWD, &name, &mut Budget::of(34)).unwrap();
         assert!(!top.exists());
     }

@@ -38,7 +38,7 @@ pub struct Request {
     pub mount_point: PathBuf,
     /// Applies only if `mount_point` is `/`.
     pub uncovered: Uncovered,
-    /// Relative to the exec root; empty for the exec root itself. It must be there.
+    /// Relative to the exec root; empty for the exec root itself. It must exist.
     pub working_directory: PathBuf,
     /// A folder that becomes `/tmp`: on disk, so that what an action leaves there costs no memory.
     pub temporary: PathBuf,

@@ -1,7 +1,7 @@
 //! The system calls that neither `std` nor `rustix` offers as safe functions.
 //!
 //! The only file with `unsafe`. Each block makes one system call, has one `SAFETY` comment and fails
-//! as one variant of [`Step`]. Nothing here decides anything.
+//! as one variant of [`Step`]. Policy belongs to the callers.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;

@@ -38,9 +38,9 @@ pub struct View {
 
 /// The metadata of one path in the exec root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct ViewEntry {
     /// The file type.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Permission bits as the action left them.
     pub mode: u32,
     /// Length in bytes, of regular files.
@@ -55,7 +55,7 @@ pub struct Entry {
 
 /// The kinds of files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FileKind {
     /// A regular file.
     File,
     /// A folder.
@@ -130,7 +130,7 @@ impl View {
     ///
     /// # Errors
     /// If the host's file system fails.
-    pub fn look_up(&self, path: &Path) -> Result<Option<Entry>, ViewError> {
+    pub fn look_up(&self, path: &Path) -> Result<Option<ViewEntry>, ViewError> {
         self.walk_from_parent(path).map(|found| found.map(|(entry, _)| entry)).map_err(at(path))
     }
 
@@ -138,7 +138,7 @@ impl View {
     ///
     /// # Errors
     /// If the host's file system fails.
-    pub fn list(&self, path: &Path) -> Result<Option<Vec<(OsString, Entry)>>, ViewError> {
+    pub fn list(&self, path: &Path) -> Result<Option<Vec<(OsString, ViewEntry)>>, ViewError> {
         let Some((_, Resolved::Folder(folder))) = self.walk(path).map_err(at(path))? else {
             return Ok(None);
         };
@@ -157,7 +157,7 @@ impl View {
     /// If the host's file system fails.
     pub fn open(&self, path: &Path) -> Result<Option<File>, ViewError> {
         match self.walk(path).map_err(at(path))? {
-            Some((Entry { kind: Kind::File, .. }, Resolved::Leaf { folder, name })) => {
+            Some((ViewEntry { kind: FileKind::File, .. }, Resolved::Leaf { folder, name })) => {
                 layer::open_file(&folder, &name, &self.original_modes).map_err(at(path))
             }
             _ => Ok(None),
@@ -165,7 +165,7 @@ impl View {
     }
 
     /// Like `walk`, but takes one step if the parent is the same folder as last time.
-    fn walk_from_parent(&self, path: &Path) -> io::Result<Option<(Entry, Resolved)>> {
+    fn walk_from_parent(&self, path: &Path) -> io::Result<Option<(ViewEntry, Resolved)>> {
         let Some((parent, name)) = path.parent().zip(path.file_name()) else {
             return self.walk(path);
         };
@@ -183,7 +183,7 @@ impl View {
         }
     }
 
-    fn walk(&self, path: &Path) -> io::Result<Option<(Entry, Resolved)>> {
+    fn walk(&self, path: &Path) -> io::Result<Option<(ViewEntry, Resolved)>> {
         let mut open = VecDeque::new();
         if !push_front(&mut open, path, None) {
             return Ok(None);
@@ -199,7 +199,7 @@ impl View {
             match self.step(folder, &name)? {
                 None => return Ok(None),
                 Some((_, Resolved::Folder(folder))) => folders.push(folder),
-                Some((Entry { kind: Kind::Link(target), .. }, _)) if !open.is_empty() => {
+                Some((ViewEntry { kind: FileKind::Link(target), .. }, _)) if !open.is_empty() => {
                     links += 1;
                     let target = Path::new(&target);
                     if links > MAX_LINKS || !push_front(&mut open, target, Some(&self.mount_point))
@@ -216,9 +216,9 @@ impl View {
         }
         let Some(folder) = folders.pop() else { return Ok(None) };
         let Some((layer, fd)) = folder.parts.first() else { return Ok(None) };
-        let seen = layer::stat_entry(fd, OsStr::new(""), &self.original_modes)?;
+        let entry_stat = layer::stat_entry(fd, OsStr::new(""), &self.original_modes)?;
         let origin = self.origin(*layer, &folder.path);
-        Ok(seen.map(|seen| (entry(seen, origin), Resolved::Folder(folder))))
+        Ok(entry_stat.map(|entry_stat| (entry(entry_stat, origin), Resolved::Folder(folder))))
     }
 
     fn root(&self) -> io::Result<Folder> {
@@ -235,19 +235,19 @@ impl View {
     }
 
     /// Looks up one name in a merged folder, following the overlay rules.
-    fn step(&self, folder: &Folder, name: &OsStr) -> io::Result<Option<(Entry, Resolved)>> {
+    fn step(&self, folder: &Folder, name: &OsStr) -> io::Result<Option<(ViewEntry, Resolved)>> {
         let path = folder.path.join(name);
-        let mut merged: Option<(Entry, Vec<(usize, OwnedFd)>)> = None;
+        let mut merged: Option<(ViewEntry, Vec<(usize, OwnedFd)>)> = None;
         for (layer, parent) in &folder.parts {
-            let Some(seen) = layer::stat_entry(parent, name, &self.original_modes)? else {
+            let Some(entry_stat) = layer::stat_entry(parent, name, &self.original_modes)? else {
                 continue;
             };
-            if self.is_overlay && layer::is_whiteout(parent, name, &seen)? {
+            if self.is_overlay && layer::is_whiteout(parent, name, &entry_stat)? {
                 break;
             }
-            if seen.kind != Kind::Folder {
+            if entry_stat.kind != FileKind::Folder {
                 if merged.is_none() {
-                    let entry = entry(seen, self.origin(*layer, &path));
+                    let entry = entry(entry_stat, self.origin(*layer, &path));
                     let folder = parent.try_clone()?;
                     return Ok(Some((entry, Resolved::Leaf { folder, name: name.to_owned() })));
                 }
@@ -258,7 +258,8 @@ impl View {
             match &mut merged {
                 Some((_, parts)) => parts.push((*layer, fd)),
                 None => {
-                    merged = Some((entry(seen, self.origin(*layer, &path)), vec![(*layer, fd)]));
+                    merged =
+                        Some((entry(entry_stat, self.origin(*layer, &path)), vec![(*layer, fd)]));
                 }
             }
             if is_opaque {
@@ -288,9 +289,9 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> ViewError {
     move |source| ViewError { path: path.to_owned(), source }
 }
 
-fn entry(seen: EntryStat, origin: Origin) -> Entry {
-    let EntryStat { kind, mode, size_bytes, modified, links, .. } = seen;
-    Entry { kind, mode, size_bytes, modified, links, origin }
+fn entry(entry_stat: EntryStat, origin: Origin) -> ViewEntry {
+    let EntryStat { kind, mode, size_bytes, modified, links, .. } = entry_stat;
+    ViewEntry { kind, mode, size_bytes, modified, links, origin }
 }
 
 /// Prepends the components of `path` to `open`. Returns false if the path starts outside the exec

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Where the hierarchies are mounted on every distribution.
-pub(super) const MOUNTED: &str = "/sys/fs/cgroup";
+pub(super) const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// The maximum number of open control files per group, across all three v1 hierarchies.
 pub(super) const MAX_FILES: usize = 12;
@@ -81,14 +81,14 @@ pub(super) fn v1_group(membership: &str, controller: &str) -> Option<PathBuf> {
     membership.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
         let matches = controllers.split(',').any(|name| name == controller);
-        matches.then(|| Path::new(MOUNTED).join(controller).join(path))
+        matches.then(|| Path::new(CGROUP_ROOT).join(controller).join(path))
     })
 }
 
 /// The directory of the v2 group, given the content of `/proc/self/cgroup`.
 pub(super) fn v2_group(membership: &str) -> Option<PathBuf> {
     let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    Some(Path::new(MOUNTED).join(path))
+    Some(Path::new(CGROUP_ROOT).join(path))
 }
 
 /// The number on the first line that consists of `prefix` and a number.
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn finds_the_groups_of_both_versions() {
         let membership = "5:cpuset:/\n4:memory:/a:b/c\n2:cpuacct,cpu:/d\n0::/e\n";
-        let below = |path| Some(Path::new(MOUNTED).join(path));
+        let below = |path| Some(Path::new(CGROUP_ROOT).join(path));
         assert_eq!(v1_group(membership, "memory"), below("memory/a:b/c"));
         assert_eq!(v1_group(membership, "cpu"), below("cpu/d"));
         assert_eq!(v1_group(membership, "pids"), None);

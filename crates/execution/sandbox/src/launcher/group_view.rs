@@ -9,8 +9,8 @@ use std::path::Path;
 
 use rustix::mount::MountFlags;
 
-use super::cgroupfs::{self, MOUNTED};
-use super::template::set_attributes;
+use super::cgroupfs::{self, CGROUP_ROOT};
+use super::mount_paths::set_attributes;
 use crate::fault::{During, Fault, Step};
 use crate::sys;
 
@@ -40,14 +40,14 @@ impl GroupView {
     /// Makes this process's current groups the top of its hierarchies, and mounts them.
     pub(super) fn mount(&self) -> Result<(), Fault> {
         sys::unshare(libc::CLONE_NEWCGROUP, Step::Namespaces)?;
-        let top = Path::new(MOUNTED);
-        let quiet = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        let read_only = quiet | MountFlags::RDONLY;
+        let top = Path::new(CGROUP_ROOT);
+        let restricted = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+        let read_only = restricted | MountFlags::RDONLY;
         let Self::V1(hierarchies) = self else {
             return rustix::mount::mount("cgroup", top, "cgroup2", read_only, None)
                 .during(Step::Group);
         };
-        rustix::mount::mount("tmpfs", top, "tmpfs", quiet, c"mode=0755,size=64k")
+        rustix::mount::mount("tmpfs", top, "tmpfs", restricted, c"mode=0755,size=64k")
             .during(Step::Group)?;
         let mounted = hierarchies.iter().try_for_each(|names| {
             let folder = top.join(names);

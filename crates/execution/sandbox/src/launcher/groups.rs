@@ -1,6 +1,6 @@
 //! Control groups, v2 or v1: they limit all processes of an action together and count its out-of-memory kills.
 //!
-//! The `steward` process creates and removes groups, because the launcher gives up the node's privileges. The launcher
+//! The `group_helper` process creates and removes groups, because the launcher gives up the node's privileges. The launcher
 //! receives their open files and reuses each group, since creating and removing one is slow. Only the command enters
 //! the group: its init must survive when the memory limit is reached.
 
@@ -16,7 +16,7 @@ use rustix::net::{
 use rustix::process::Pid;
 
 use super::cgroupfs::{self, CONTROL_FILES, ControlFile, MAX_FILES};
-use super::steward::Base;
+use super::group_helper::GroupParents;
 use crate::fault::{During, Fault, Step};
 use crate::message::OomKill;
 use crate::request::Limits;
@@ -27,7 +27,7 @@ const PERIOD_US: u64 = 100_000;
 
 /// A removed group stays in kernel memory while pages are charged to it. With this many such
 /// groups, a group is reused even if its peak cannot be reset.
-const MAX_REMAINS: u64 = 1000;
+const MAX_DYING_GROUPS: u64 = 1000;
 
 /// A v1 group has reached its memory limit if its peak came this close: the kernel charges pages in batches.
 const LIMIT_SLACK_BYTES: u64 = 2 << 20;
@@ -40,10 +40,10 @@ pub(crate) struct Controllers {
     pub(crate) cpu: bool,
 }
 
-/// The launcher's pool of idle groups and its connection to the steward.
+/// The launcher's pool of idle groups and its connection to the group helper.
 pub(crate) struct Groups {
-    steward: OwnedFd,
-    steward_process: Pid,
+    group_helper: OwnedFd,
+    helper_pid: Pid,
     is_v2: bool,
     pub(crate) controllers: Controllers,
     free: Vec<Group>,
@@ -70,26 +70,26 @@ enum PeakBaseline {
     /// The peak was reset to the current usage: page cache left by earlier actions.
     Present(u64),
     /// The peak of earlier actions, which v2 cannot reset before Linux 6.12. Such a group is
-    /// removed after one action, subject to [`MAX_REMAINS`].
+    /// removed after one action, subject to [`MAX_DYING_GROUPS`].
     Past(u64),
 }
 
 impl Groups {
-    /// Forks the steward. Must be called while this process has the node's privileges. Returns
+    /// Forks the group helper. Must be called while this process has the node's privileges. Returns
     /// `None` if groups cannot be created.
     pub(crate) fn start() -> Option<Self> {
-        let base = Base::find()?;
+        let base = GroupParents::find()?;
         let is_v2 = base.is_v2;
-        let (steward, theirs) = rustix::net::socketpair(
+        let (group_helper, theirs) = rustix::net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
             SocketFlags::CLOEXEC,
             None,
         )
         .ok()?;
-        let steward_process = match sys::fork(0).ok()? {
+        let helper_pid = match sys::fork(0).ok()? {
             Forked::Child => {
-                drop(steward);
+                drop(group_helper);
                 base.serve(&theirs);
                 sys::exit(0)
             }
@@ -97,8 +97,8 @@ impl Groups {
         };
         drop(theirs);
         let mut groups = Groups {
-            steward,
-            steward_process,
+            group_helper,
+            helper_pid,
             is_v2,
             controllers: Controllers::default(),
             free: Vec::new(),
@@ -127,9 +127,9 @@ impl Groups {
             || (limits.cpu_thousandths.is_some() && self.controllers.cpu)
     }
 
-    /// Whether `pid` is the steward.
-    pub(crate) fn is_steward(&self, pid: Pid) -> bool {
-        pid == self.steward_process
+    /// Whether `pid` is the group helper.
+    pub(crate) fn is_helper(&self, pid: Pid) -> bool {
+        pid == self.helper_pid
     }
 
     /// An idle group, prepared for an action with `limits`.
@@ -151,13 +151,14 @@ impl Groups {
     }
 
     fn create(&mut self) -> Result<Group, Fault> {
-        rustix::net::send(&self.steward, b"+", SendFlags::NOSIGNAL).during(Step::Group)?;
-        let (uses, files) = receive(&self.steward, RecvFlags::empty()).during(Step::Group)?;
+        rustix::net::send(&self.group_helper, b"+", SendFlags::NOSIGNAL).during(Step::Group)?;
+        let (purposes, files) =
+            receive(&self.group_helper, RecvFlags::empty()).during(Step::Group)?;
         let number = self.next;
         self.next += 1;
-        let files: Vec<_> = uses
+        let files: Vec<_> = purposes
             .iter()
-            .filter_map(|byte| CONTROL_FILES.into_iter().find(|of| *of as u8 == *byte))
+            .filter_map(|byte| CONTROL_FILES.into_iter().find(|purpose| *purpose as u8 == *byte))
             .zip(files.into_iter().map(File::from))
             .collect();
         if files.is_empty() {
@@ -176,12 +177,14 @@ impl Groups {
 
     /// Releases a group after all its processes have exited.
     pub(crate) fn put(&mut self, group: Group) {
-        if matches!(group.baseline, PeakBaseline::Past(_)) && group.dying_groups() < MAX_REMAINS {
+        if matches!(group.baseline, PeakBaseline::Past(_))
+            && group.dying_groups() < MAX_DYING_GROUPS
+        {
             let mut request = vec![b'-'];
             request.extend(group.number.to_le_bytes());
             drop(group);
-            // If the steward has died, the next `create` reports the error.
-            let _ = rustix::net::send(&self.steward, &request, SendFlags::NOSIGNAL);
+            // If the group helper has died, the next `create` reports the error.
+            let _ = rustix::net::send(&self.group_helper, &request, SendFlags::NOSIGNAL);
         } else {
             self.free.push(group);
         }
@@ -293,7 +296,7 @@ impl Group {
     }
 
     fn write(&self, wanted: ControlFile, text: &str) -> Result<(), Fault> {
-        for (_, file) in self.files.iter().filter(|(of, _)| *of == wanted) {
+        for (_, file) in self.files.iter().filter(|(purpose, _)| *purpose == wanted) {
             let mut file = file;
             file.write_all(text.as_bytes())
                 .during(Step::Group)
@@ -303,7 +306,7 @@ impl Group {
     }
 
     fn read(&self, wanted: ControlFile, prefix: &str) -> Option<u64> {
-        let (_, file) = self.files.iter().find(|(of, _)| *of == wanted)?;
+        let (_, file) = self.files.iter().find(|(purpose, _)| *purpose == wanted)?;
         cgroupfs::read_number(file, prefix)
     }
 }

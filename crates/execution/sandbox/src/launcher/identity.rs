@@ -40,7 +40,7 @@ pub(crate) enum Folder {
 }
 
 /// The outcome of [`assume`].
-pub(crate) struct Assumed {
+pub(crate) struct Identity {
     pub(crate) folders: Vec<Folder>,
     /// Whether actions have uid 0 on the host, without capabilities.
     pub(crate) is_host_root: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Assumed {
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
 /// moves it to a new mount namespace.
-pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
+pub(crate) fn assume(folders: &[PathBuf]) -> Result<Identity, Fault> {
     let uid = rustix::process::geteuid().as_raw();
     let gid = rustix::process::getegid().as_raw();
     let mut notes = Vec::new();
@@ -66,7 +66,7 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
         sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
         let folders = folders.iter().cloned().map(Folder::Path).collect();
         let input_owner = None;
-        return Ok(Assumed { folders, is_host_root: false, notes, host_user: uid, input_owner });
+        return Ok(Identity { folders, is_host_root: false, notes, host_user: uid, input_owner });
     }
     let mapped = map_folders(folders);
     let is_host_root = mapped.is_err();
@@ -87,7 +87,7 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
     rustix::thread::set_thread_res_uid(uid, uid, uid).during(Step::ChangeIdentity)?;
     sys::unshare(libc::CLONE_NEWNS, Step::Namespaces)?;
     let input_owner = (!is_host_root).then_some(INPUT_OWNER_ID);
-    Ok(Assumed { folders, is_host_root, notes, host_user: outer, input_owner })
+    Ok(Identity { folders, is_host_root, notes, host_user: outer, input_owner })
 }
 
 /// Drops the supplementary groups, unless the user namespace denies `setgroups`. Root of such a
@@ -95,7 +95,8 @@ pub(crate) fn assume(folders: &[PathBuf]) -> Result<Assumed, Fault> {
 fn drop_supplementary_groups() -> Result<(), Fault> {
     match rustix::thread::set_thread_groups(&[]) {
         Err(rustix::io::Errno::PERM)
-            if fs::read("/proc/self/setgroups").is_ok_and(|says| says.starts_with(b"deny")) =>
+            if fs::read("/proc/self/setgroups")
+                .is_ok_and(|content| content.starts_with(b"deny")) =>
         {
             Ok(())
         }
@@ -123,25 +124,25 @@ fn map_folders(folders: &[PathBuf]) -> Result<Vec<Folder>, Fault> {
 
 /// Creates a user namespace with `map` for uids and gids, using a short-lived child.
 fn user_namespace(map: &str, step: Step) -> Result<OwnedFd, Fault> {
-    let (child_ready, child_says) = std::io::pipe().during(step)?;
-    let (child_waits, parent_done) = std::io::pipe().during(step)?;
+    let (ready_reader, ready_writer) = std::io::pipe().during(step)?;
+    let (done_reader, done_writer) = std::io::pipe().during(step)?;
     match sys::fork(0)? {
         Forked::Child => {
-            drop(parent_done);
-            drop(child_ready);
+            drop(done_writer);
+            drop(ready_reader);
             if sys::unshare(libc::CLONE_NEWUSER, step).is_ok() {
-                let _ = (&child_says).write(b"!");
-                let _ = (&child_waits).read(&mut [0]);
+                let _ = (&ready_writer).write(b"!");
+                let _ = (&done_reader).read(&mut [0]);
             }
             sys::exit(0)
         }
         Forked::Parent(pid) => {
-            drop(child_says);
-            let namespace = match (&child_ready).read(&mut [0]) {
+            drop(ready_writer);
+            let namespace = match (&ready_reader).read(&mut [0]) {
                 Ok(1) => map_and_open_namespace(pid, map, step),
                 _ => Err(Fault::new(step, std::io::ErrorKind::PermissionDenied.into())),
             };
-            drop(parent_done);
+            drop(done_writer);
             let _ = rustix::process::kill_process(pid, Signal::KILL);
             let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::empty());
             namespace

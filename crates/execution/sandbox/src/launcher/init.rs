@@ -16,9 +16,9 @@ use rustix::thread::CpuSet;
 use super::command::{Command, SandboxPolicy};
 use super::groups::Group;
 use super::oom::SharedKillCounter;
+use super::process_tree::{ProcessTree, WaitOutcome};
 use super::streams::{Stdio, Streams, Truncation};
 use super::template::Template;
-use super::tree::{Tree, Waited};
 use super::{SharedState, mounts};
 use crate::fault::{During, Fault, Step};
 use crate::message::{Ending, OomKill, Order, Pipes, Report};
@@ -168,10 +168,10 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
-    let mut tree = Tree { is_namespace, main, main_status: None, signals };
+    let mut tree = ProcessTree { is_namespace, main, main_status: None, signals };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let mut waited = tree.wait(&mut streams, deadline, |tree| tree.main_status.is_some());
-    let timed_out = waited == Waited::TimedOut;
+    let timed_out = waited == WaitOutcome::TimedOut;
     if timed_out {
         tree.signal(Signal::TERM);
         // A stopped process handles SIGTERM only after it is continued.
@@ -185,11 +185,11 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     }
     tree.kill();
     streams.copy();
-    if waited == Waited::Stopped {
+    if waited == WaitOutcome::Stopped {
         return Ok(None);
     }
     if let Some(network) = &prepared.network {
-        shared.networks.give_back(network);
+        shared.networks.release(network);
     }
     let group = prepared.command.group();
     let unattributed = (shared_kills() != kills_before).then_some(OomKill::Unattributed);

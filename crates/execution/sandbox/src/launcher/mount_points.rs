@@ -14,15 +14,15 @@ use crate::fault::{Fault, Step};
 
 /// The number of directories at which unused ones are removed. One mount point's path may exceed
 /// it.
-const MAX_MADE: usize = 1024;
+const MAX_DIRECTORIES: usize = 1024;
 
 /// The directories created so far, parents first.
 #[derive(Debug, Default)]
-pub(super) struct Points {
-    made: Vec<PathBuf>,
+pub(super) struct MountPoints {
+    created: Vec<PathBuf>,
 }
 
-impl Points {
+impl MountPoints {
     /// Creates `point` and its parents if missing. `in_use` lists the mount points of running
     /// actions.
     pub(super) fn make<'a>(
@@ -35,14 +35,14 @@ impl Points {
         if is_temporary(point) || fs::metadata(point).is_ok_and(|found| found.is_dir()) {
             return Ok(());
         }
-        if self.made.len() >= MAX_MADE {
+        if self.created.len() >= MAX_DIRECTORIES {
             self.sweep(template, in_use);
         }
         let mut path = PathBuf::from("/");
         for part in point.components().filter(|part| matches!(part, Component::Normal(_))) {
             path.push(part);
             match rustix::fs::mkdirat(&template.root, relative(&path), Mode::from_raw_mode(0o755)) {
-                Ok(()) => self.made.push(path.clone()),
+                Ok(()) => self.created.push(path.clone()),
                 Err(rustix::io::Errno::EXIST) => {}
                 Err(error) => {
                     let fault = Fault::new(Step::MountPoint, error.into());
@@ -56,18 +56,18 @@ impl Points {
     /// Removes unused directories, but only those that `make` created: removing a directory also
     /// detaches the mounts on it in other namespaces.
     fn sweep<'a>(&mut self, template: &Template, in_use: impl Iterator<Item = &'a Path> + Clone) {
-        let mut left = Vec::new();
-        for path in std::mem::take(&mut self.made).into_iter().rev() {
+        let mut remaining = Vec::new();
+        for path in std::mem::take(&mut self.created).into_iter().rev() {
             let is_used = in_use.clone().any(|point| point.starts_with(&path));
             if is_used
                 || rustix::fs::unlinkat(&template.root, relative(&path), AtFlags::REMOVEDIR)
                     .is_err()
             {
-                left.push(path);
+                remaining.push(path);
             }
         }
-        left.reverse();
-        self.made = left;
+        remaining.reverse();
+        self.created = remaining;
     }
 }
 

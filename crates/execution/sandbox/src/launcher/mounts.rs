@@ -1,4 +1,4 @@
-//! Adds the mounts of one action to its copy of the `template`.
+//! Adds the mounts of one action to its copy of the `template`, the root file system that all actions share.
 //!
 //! Runs in the action's init, in a new mount namespace. Afterwards neither the init nor the command
 //! can see the node's folders.
@@ -12,8 +12,9 @@ use std::path::{Component, Path};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::processes;
-use super::template::{self, Template};
+use super::mount_paths::set_attributes;
+use super::pid_limit;
+use super::template::Template;
 use crate::fault::{During, Fault, Step};
 use crate::message::Order;
 use crate::request::{ExecRoot, Limits, Uncovered};
@@ -22,7 +23,7 @@ use crate::request::{ExecRoot, Limits, Uncovered};
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 
 /// The temporary mount point of an exec root that will become `/`.
-const STAGE: &str = "/build";
+const TEMPORARY_MOUNT_POINT: &str = "/build";
 
 /// Creates the mounts for `order` in the current mount namespace. Returns whether `/sys` is the sandbox's.
 pub(crate) fn add(
@@ -31,28 +32,28 @@ pub(crate) fn add(
     shared_memory_bytes: u64,
     pid_max: Option<u32>,
 ) -> Result<bool, Fault> {
-    let is_whole = order.mount_point == Path::new("/");
-    let point = if is_whole { Path::new(STAGE) } else { &order.mount_point };
-    let root = if is_whole { point } else { Path::new("/") };
+    let is_at_root = order.mount_point == Path::new("/");
+    let point = if is_at_root { Path::new(TEMPORARY_MOUNT_POINT) } else { &order.mount_point };
+    let root = if is_at_root { point } else { Path::new("/") };
     let mut has_sys = true;
-    if is_whole {
+    if is_at_root {
         mount_exec_root(&order.root, template, point)?;
-        has_sys = make_whole(root, order.uncovered)?;
+        has_sys = prepare_as_root(root, order.uncovered)?;
     }
-    if !(is_whole && order.uncovered.tmp) {
+    if !(is_at_root && order.uncovered.tmp) {
         let tmp = root.join("tmp");
         rustix::mount::mount_bind(template.locate(&order.temporary)?, &tmp)
             .during(Step::MountTemporary)?;
-        template::set_attributes(&tmp, false, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)?;
+        set_attributes(&tmp, false, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)?;
     }
-    if !is_whole {
+    if !is_at_root {
         if is_temporary(point) {
             fs::create_dir_all(point).during(Step::MountPoint)?;
         }
         mount_exec_root(&order.root, template, point)?;
     }
-    let quiet = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    rustix::mount::mount("proc", root.join("proc"), "proc", quiet, None).map_err(|errno| {
+    let restricted = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    rustix::mount::mount("proc", root.join("proc"), "proc", restricted, None).map_err(|errno| {
         let fault = Fault::new(Step::MountProc, errno.into());
         // The kernel refuses a new procfs mount if parts of the existing one are masked, as in most
         // containers.
@@ -63,7 +64,7 @@ pub(crate) fn add(
         }
     })?;
     if let Some(id) = pid_max {
-        processes::set_pid_max(id, &root.join("proc"))?;
+        pid_limit::set_pid_max(id, &root.join("proc"))?;
     }
     if template.is_host_root {
         protect_proc(&root.join("proc"))?;
@@ -82,7 +83,7 @@ pub(crate) fn add(
         c"newinstance,ptmxmode=0666,mode=0620",
     )
     .during(Step::MountDevpts)?;
-    if is_whole {
+    if is_at_root {
         return change_root(root).map(|()| has_sys);
     }
     for folder in template.located_folders() {
@@ -94,7 +95,10 @@ pub(crate) fn add(
 /// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is rounded to pages.
 fn shm_bytes(limits: &Limits, default: u64) -> u64 {
     let memory = limits.memory_bytes.unwrap_or(u64::MAX);
-    limits.shared_memory_bytes.map_or(default, |asked| asked.min(memory)).clamp(1, u64::MAX / 2)
+    limits
+        .shared_memory_bytes
+        .map_or(default, |requested| requested.min(memory))
+        .clamp(1, u64::MAX / 2)
 }
 
 fn mount_exec_root(root: &ExecRoot, template: &Template, point: &Path) -> Result<(), Fault> {
@@ -129,7 +133,7 @@ fn mount_exec_root(root: &ExecRoot, template: &Template, point: &Path) -> Result
 
 /// Prepares the exec root at `root` to become `/`: creates missing mount points, and mounts `/dev` and `/sys`.
 /// Returns whether it has mounted `/sys`.
-fn make_whole(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
+fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, Fault> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {
@@ -167,7 +171,7 @@ fn protect_proc(proc: &Path) -> Result<(), Fault> {
         let path = proc.join(name);
         if fs::metadata(&path).is_ok() {
             rustix::mount::mount_bind(&path, &path).during(Step::MountProc)?;
-            template::set_attributes(&path, false, libc::MOUNT_ATTR_RDONLY)?;
+            set_attributes(&path, false, libc::MOUNT_ATTR_RDONLY)?;
         }
     }
     Ok(())

@@ -65,7 +65,7 @@ impl Networks {
     }
 
     /// Moves this init into `network`, or into a new namespace. Returns the descriptor for
-    /// `give_back`.
+    /// `release`.
     pub(crate) fn enter(&self, network: Option<OwnedFd>) -> Result<OwnedFd, Fault> {
         if let Some(network) = network {
             sys::enter(network.as_fd(), libc::CLONE_NEWNET, Step::NetworkNamespace)?;
@@ -85,7 +85,7 @@ impl Networks {
     }
 
     /// Returns this init's namespace to the launcher if it has no sockets left.
-    pub(crate) fn give_back(&self, network: &OwnedFd) {
+    pub(crate) fn release(&self, network: &OwnedFd) {
         if !is_clean() {
             return;
         }

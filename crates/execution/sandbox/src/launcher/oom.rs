@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use super::cgroupfs::{self, MOUNTED};
+use super::cgroupfs::{self, CGROUP_ROOT};
 
 /// The narrowest readable counter of kills that covers all actions: that of the node's group, else the machine's.
 pub(crate) struct SharedKillCounter(File);
@@ -31,7 +31,9 @@ impl SharedKillCounter {
         };
         // A v2 group without the memory controller is counted in the nearest ancestor that has it.
         // A v1 container has its own group mounted at the top of the hierarchy.
-        for directory in group.ancestors().take_while(|directory| directory.starts_with(MOUNTED)) {
+        for directory in
+            group.ancestors().take_while(|directory| directory.starts_with(CGROUP_ROOT))
+        {
             let path = directory.join(name);
             if path.try_exists().ok()? {
                 return Self::at(&path);
@@ -65,7 +67,7 @@ pub(super) fn has_memory_limit() -> bool {
 
 /// The files called `name` in `group` and its ancestors that hold a number.
 fn numbers_above(group: &Path, name: &str) -> impl Iterator<Item = (PathBuf, u64)> {
-    let groups = group.ancestors().take_while(|group| group.starts_with(MOUNTED));
+    let groups = group.ancestors().take_while(|group| group.starts_with(CGROUP_ROOT));
     groups.filter_map(move |group| {
         let file = group.join(name);
         let number = fs::read_to_string(&file).ok()?.trim().parse().ok()?;

@@ -54,9 +54,9 @@ pub(crate) fn filter() -> Vec<sock_filter> {
         search(&mut program, segments, end);
     }
     // The call numbers of any other ABI are unknown.
-    program.push(give(SECCOMP_RET_KILL_PROCESS));
+    program.push(return_value(SECCOMP_RET_KILL_PROCESS));
     program.extend([
-        give(SECCOMP_RET_ALLOW),
+        return_value(SECCOMP_RET_ALLOW),
         refuse(libc::EPERM),
         refuse(libc::ENOSYS),
         // The flags of clone and unshare.
@@ -64,13 +64,13 @@ pub(crate) fn filter() -> Vec<sock_filter> {
         statement(BPF_ALU | BPF_AND | BPF_K, NAMESPACES),
         jump(BPF_JEQ, 0, 1, 0),
         refuse(libc::EPERM),
-        give(SECCOMP_RET_ALLOW),
+        return_value(SECCOMP_RET_ALLOW),
         // TIOCSTI types into a terminal, TIOCLINUX into the console.
         load(SECOND_ARGUMENT),
         jump(BPF_JEQ, libc::TIOCSTI as u32, 1, 0),
         jump(BPF_JEQ, 0x541c, 0, 1),
         refuse(libc::EPERM),
-        give(SECCOMP_RET_ALLOW),
+        return_value(SECCOMP_RET_ALLOW),
         // Allow prlimit64 on all but pid 1 (the init), or as a query: both halves of the new-limit
         // pointer are 0.
         load(FIRST_ARGUMENT),
@@ -80,7 +80,7 @@ pub(crate) fn filter() -> Vec<sock_filter> {
         load(THIRD_ARGUMENT + 4),
         jump(BPF_JEQ, 0, 1, 0),
         refuse(libc::EPERM),
-        give(SECCOMP_RET_ALLOW),
+        return_value(SECCOMP_RET_ALLOW),
     ]);
     program
 }
@@ -115,9 +115,9 @@ fn search(program: &mut Vec<sock_filter>, segments: &[Segment], end: usize) {
     }
     let (below, above) = segments.split_at(segments.len() / 2);
     let next = program.len() + 1;
-    let distance = |part: &[Segment], place: usize| match part {
+    let distance = |part: &[Segment], index: usize| match part {
         [only] => (end + only.verdict as usize - next) as u8,
-        _ => (place - next) as u8,
+        _ => (index - next) as u8,
     };
     let yes = distance(above, next + below.len() - 1);
     let no = distance(below, next);
@@ -138,12 +138,12 @@ fn jump(test: u32, k: u32, yes: u8, no: u8) -> sock_filter {
     sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt: yes, jf: no, k }
 }
 
-fn give(result: u32) -> sock_filter {
+fn return_value(result: u32) -> sock_filter {
     statement(BPF_RET | BPF_K, result)
 }
 
 fn refuse(errno: i32) -> sock_filter {
-    give(SECCOMP_RET_ERRNO | errno as u32)
+    return_value(SECCOMP_RET_ERRNO | errno as u32)
 }
 
 #[cfg(test)]

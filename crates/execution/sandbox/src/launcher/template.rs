@@ -8,22 +8,21 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
 };
 
-use super::cgroupfs::MOUNTED;
-use super::covers;
+use super::cgroupfs::CGROUP_ROOT;
+use super::hiding;
 use super::identity::{self, Folder};
+use super::mount_paths::{inside, open_path, set_attributes};
 use crate::fault::{During, Fault, Step};
-use crate::hidden::Covers;
+use crate::hidden::HiddenPaths;
 use crate::message::Settings;
-use crate::sys;
 
 /// Where the node's folders are while an action is set up: `/.folders/0` and so on.
 pub(crate) const FOLDERS: &str = "/.folders";
@@ -93,14 +92,14 @@ impl Template {
     /// Builds the file system and makes it this process's root.
     pub(crate) fn enter(settings: &Settings) -> Result<Self, Fault> {
         // Enters new user and mount namespaces as the user that actions run as.
-        let assumed = identity::assume(&settings.folders)?;
+        let identity = identity::assume(&settings.folders)?;
         rustix::mount::mount_change(
             "/",
             MountPropagationFlags::REC | MountPropagationFlags::PRIVATE,
         )
         .during(Step::PrivateMounts)?;
-        settings.required_folders.iter().try_for_each(|path| covers::check_shown(path))?;
-        let sources = Sources::open(settings, assumed.folders)?;
+        settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
+        let sources = Sources::open(settings, identity.folders)?;
         let base = BASES
             .iter()
             .find(|base| fs::symlink_metadata(base).is_ok_and(|found| found.is_dir()))
@@ -114,23 +113,23 @@ impl Template {
         )
         .during(Step::MountRoot)?;
         let base = Path::new(base);
-        populate_root(base, &sources, &settings.covers, assumed.is_host_root)?;
+        populate_root(base, &sources, &settings.hidden_paths, identity.is_host_root)?;
         rustix::process::chdir(base).during(Step::PivotRoot)?;
         rustix::process::pivot_root(".", ".").during(Step::PivotRoot)?;
         rustix::mount::unmount(".", UnmountFlags::DETACH).during(Step::PivotRoot)?;
         rustix::process::chdir("/").during(Step::PivotRoot)?;
         // A later mount may have hidden one.
-        settings.required_folders.iter().try_for_each(|path| covers::check_shown(path))?;
+        settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let root = rustix::mount::open_tree(rustix::fs::CWD, "/", flags).during(Step::MountRoot)?;
         set_attributes(Path::new("/"), false, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
         Ok(Template {
             folders: settings.folders.clone(),
             root,
-            is_host_root: assumed.is_host_root,
-            notes: assumed.notes,
-            host_user: assumed.host_user,
-            input_owner: assumed.input_owner,
+            is_host_root: identity.is_host_root,
+            notes: identity.notes,
+            host_user: identity.host_user,
+            input_owner: identity.input_owner,
         })
     }
 
@@ -200,12 +199,6 @@ impl Sources {
     }
 }
 
-fn open_path(path: &Path, step: Step) -> Result<OwnedFd, Fault> {
-    rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        .during(step)
-        .map_err(|fault| fault.about(path.display()))
-}
-
 fn descriptor_path(fd: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
@@ -214,16 +207,16 @@ fn descriptor_path(fd: &OwnedFd) -> String {
 fn populate_root(
     base: &Path,
     sources: &Sources,
-    hidden: &Covers,
+    hidden: &HiddenPaths,
     is_host_root: bool,
 ) -> Result<(), Fault> {
-    for folder in ["dev", "proc", MOUNTED, "tmp", "build", "var", "run", FOLDERS] {
+    for folder in ["dev", "proc", CGROUP_ROOT, "tmp", "build", "var", "run", FOLDERS] {
         make_folder(&inside(base, Path::new(folder)))?;
     }
     for (path, source) in &sources.system {
         mount_system(&inside(base, path), source).map_err(|fault| fault.about(path.display()))?;
     }
-    covers::mount(base, hidden)?;
+    hiding::mount(base, hidden)?;
     // Absolute links are fine: they are followed in the finished root.
     let _ = symlink("/tmp", base.join("var/tmp"));
     populate_dev(&base.join("dev"))?;
@@ -345,18 +338,6 @@ fn cover_secrets(base: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Where `path` is while the new root is at `base`.
-pub(super) fn inside(base: &Path, path: &Path) -> PathBuf {
-    base.join(path.strip_prefix("/").unwrap_or(path))
-}
-
 fn make_folder(path: &Path) -> Result<(), Fault> {
     fs::create_dir_all(path).during(Step::MountRoot).map_err(|fault| fault.about(path.display()))
-}
-
-/// Adds attributes to the mount at `path`, and to all below it where `recursive`.
-pub(crate) fn set_attributes(path: &Path, recursive: bool, attributes: u64) -> Result<(), Fault> {
-    let fd = open_path(path, Step::MountAttributes)?;
-    sys::set_mount_attributes(fd.as_fd(), recursive, attributes, None)
-        .map_err(|fault| fault.about(path.display()))
 }

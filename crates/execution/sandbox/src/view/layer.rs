@@ -14,14 +14,14 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
-use super::Kind;
+use super::FileKind;
 
 /// The original modes of entries that the view made readable, by device and inode.
 pub(super) type OriginalModes = Mutex<HashMap<(u64, u64), u32>>;
 
 /// The result of `stat(2)` for one entry.
 pub(super) struct EntryStat {
-    pub(super) kind: Kind,
+    pub(super) kind: FileKind,
     pub(super) mode: u32,
     pub(super) size_bytes: u64,
     pub(super) modified: SystemTime,
@@ -43,13 +43,13 @@ pub(super) fn stat_entry(
         };
     let file_type = FileType::from_raw_mode(stat.st_mode);
     let kind = match file_type {
-        FileType::RegularFile => Kind::File,
-        FileType::Directory => Kind::Folder,
+        FileType::RegularFile => FileKind::File,
+        FileType::Directory => FileKind::Folder,
         FileType::Symlink => {
             let target = rustix::fs::readlinkat(folder, name, Vec::new())?;
-            Kind::Link(OsString::from_vec(target.into_bytes()))
+            FileKind::Link(OsString::from_vec(target.into_bytes()))
         }
-        _ => Kind::Special,
+        _ => FileKind::Special,
     };
     let original_modes = original_modes.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(Some(EntryStat {
@@ -63,11 +63,15 @@ pub(super) fn stat_entry(
 }
 
 /// Whether `name` is an overlay whiteout, which marks a removed entry.
-pub(super) fn is_whiteout(folder: &OwnedFd, name: &OsStr, seen: &EntryStat) -> io::Result<bool> {
-    if seen.is_null_device {
+pub(super) fn is_whiteout(
+    folder: &OwnedFd,
+    name: &OsStr,
+    entry_stat: &EntryStat,
+) -> io::Result<bool> {
+    if entry_stat.is_null_device {
         return Ok(true);
     }
-    if seen.kind != Kind::File || seen.size_bytes > 0 {
+    if entry_stat.kind != FileKind::File || entry_stat.size_bytes > 0 {
         return Ok(false);
     }
     // The other form: an empty file with an attribute (it can be made without privileges).

@@ -1,3 +1,5 @@
+//! Tests of `View` on overlay layers that are written by hand, without a mount.
+
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -9,15 +11,15 @@ use crate::remove_tree;
 use rustix::fs::FileType;
 
 /// Two lower layers and an upper one.
-struct Tree(tempfile::TempDir);
+struct Layers(tempfile::TempDir);
 
-impl Tree {
+impl Layers {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         for name in ["upper", "one", "two"] {
             fs::create_dir(folder.path().join(name)).unwrap();
         }
-        Tree(folder)
+        Layers(folder)
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -51,13 +53,13 @@ fn names(view: &View, path: &str) -> Vec<String> {
     entries.into_iter().map(|(name, _)| name.into_string().unwrap()).collect()
 }
 
-fn kind(view: &View, path: &str) -> Option<Kind> {
+fn kind(view: &View, path: &str) -> Option<FileKind> {
     view.look_up(Path::new(path)).unwrap().map(|entry| entry.kind)
 }
 
 #[test]
 fn upper_layers_hide_lower_ones() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     for layer in ["upper", "one", "two"] {
         tree.write(&format!("{layer}/{layer}"), layer);
         tree.write(&format!("{layer}/dir/all"), layer);
@@ -83,7 +85,7 @@ fn upper_layers_hide_lower_ones() {
 
 #[test]
 fn whiteouts_and_opaque_folders_hide() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     for path in ["one/gone", "one/dir/gone", "one/opaque/gone", "two/opaque/gone"] {
         tree.write(path, "hidden");
     }
@@ -118,7 +120,7 @@ fn whiteouts_and_opaque_folders_hide() {
 
 #[test]
 fn links_are_followed_inside_only() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     tree.write("one/dir/file", "inside");
     tree.write("secret/file", "secret");
     for (link, target) in [
@@ -142,7 +144,7 @@ fn links_are_followed_inside_only() {
     for outside in ["out", "out-absolute", "out-below", "loop", "around", "host"] {
         assert_eq!(kind(&view, &format!("{outside}/file")), None, "{outside}");
         assert_eq!(read(&view, &format!("{outside}/passwd")), None, "{outside}");
-        assert!(matches!(kind(&view, outside), Some(Kind::Link(_))), "{outside}");
+        assert!(matches!(kind(&view, outside), Some(FileKind::Link(_))), "{outside}");
         assert_eq!(view.list(Path::new(outside)).unwrap(), None, "{outside}");
     }
     for outside in
@@ -150,21 +152,21 @@ fn links_are_followed_inside_only() {
     {
         assert_eq!(kind(&view, outside), None, "{outside}");
     }
-    assert_eq!(kind(&view, ""), Some(Kind::Folder));
-    assert_eq!(kind(&view, "dir/.."), Some(Kind::Folder));
-    assert_eq!(kind(&view, "to-dir"), Some(Kind::Link("dir".into())));
+    assert_eq!(kind(&view, ""), Some(FileKind::Folder));
+    assert_eq!(kind(&view, "dir/.."), Some(FileKind::Folder));
+    assert_eq!(kind(&view, "to-dir"), Some(FileKind::Link("dir".into())));
     assert_eq!(kind(&view, &"x".repeat(300)), None);
 }
 
 #[test]
 fn special_files_are_never_opened() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     let fifo = tree.path("upper/fifo");
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, FileType::Fifo, rustix::fs::Mode::RWXU, 0).unwrap();
     let _listener = UnixListener::bind(tree.path("upper/socket")).unwrap();
     let view = tree.view();
     for path in ["fifo", "socket"] {
-        assert_eq!(kind(&view, path), Some(Kind::Special));
+        assert_eq!(kind(&view, path), Some(FileKind::Special));
         assert_eq!(read(&view, path), None);
         assert_eq!(kind(&view, &format!("{path}/x")), None);
     }
@@ -173,7 +175,7 @@ fn special_files_are_never_opened() {
 
 #[test]
 fn unreadable_entries_are_made_readable() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     tree.write("upper/closed/deep/file", "content");
     tree.write("upper/closed/unsearchable/file", "content");
     let mode = |path: &str, mode| {
@@ -195,7 +197,7 @@ fn unreadable_entries_are_made_readable() {
 
 #[test]
 fn unreadable_trees_are_removed() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     tree.write("upper/a/b/c", "");
     tree.write("secret/file", "kept");
     symlink(tree.path("secret"), tree.path("upper/a/link")).unwrap();
@@ -210,7 +212,7 @@ fn unreadable_trees_are_removed() {
 
 #[test]
 fn a_plain_root_that_is_gone_or_replaced_has_nothing_in_it() {
-    let tree = Tree::new();
+    let tree = Layers::new();
     tree.write("outside/o", "outside");
     symlink(tree.path("outside"), tree.path("link")).unwrap();
     tree.write("file", "");

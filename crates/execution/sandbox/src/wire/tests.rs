@@ -55,7 +55,7 @@ prop_compose! {
 proptest! {
     #[test]
     fn orders_round_trip(order in orders(), cut in any::<prop::sample::Index>()) {
-        let told = format!("{order:?}");
+        let expected = format!("{order:?}");
         let frame = to_frame(&Call::Run(Box::new(order))).unwrap();
         // The stream may be cut anywhere.
         let cut = cut.index(frame.len());
@@ -65,7 +65,7 @@ proptest! {
         let body = next_body(&mut received).unwrap().unwrap();
         prop_assert!(received.is_empty());
         let Call::Run(order) = from_body::<Call>(&body).unwrap() else { panic!("another call") };
-        prop_assert_eq!(format!("{order:?}"), told);
+        prop_assert_eq!(format!("{order:?}"), expected);
         // A truncated message is invalid.
         prop_assert!(from_body::<Call>(&body[..body.len() - 1]).is_err());
         // So is one with trailing bytes.

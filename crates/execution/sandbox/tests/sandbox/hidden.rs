@@ -9,9 +9,9 @@ use bbb_sandbox::{Config, Error, Mode, Sandbox, StartError};
 use crate::rig::{Rig, eventually};
 
 /// A folder of the host that actions see.
-struct Shown(tempfile::TempDir);
+struct VisibleFolder(tempfile::TempDir);
 
-impl Shown {
+impl VisibleFolder {
     fn new() -> Self {
         // Actions have a /tmp of their own.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
@@ -52,41 +52,42 @@ impl Shown {
 
 #[tokio::test]
 async fn hides_folders_files_and_their_backups_but_not_their_neighbours() {
-    let shown = Shown::new();
+    let visible = VisibleFolder::new();
     for secret in ["store/blob", "key", "key~", ".key.swp", "deep/token", "deep/bucket/object"] {
-        shown.write(secret, "secret\n");
+        visible.write(secret, "secret\n");
     }
-    shown.write("key.h", "header\n");
-    shown.write("deep/tools/cc", "tool\n");
-    symlink("deep/token", shown.at("link")).unwrap();
-    symlink("deep/tools/cc", shown.at("cc")).unwrap();
-    let rig = shown.rig(&["store", "key", "link", "deep/bucket", "absent"]).await;
-    assert_eq!(shown.read(&rig).await, "header\ntool\n");
+    visible.write("key.h", "header\n");
+    visible.write("deep/tools/cc", "tool\n");
+    symlink("deep/token", visible.at("link")).unwrap();
+    symlink("deep/tools/cc", visible.at("cc")).unwrap();
+    let rig = visible.rig(&["store", "key", "link", "deep/bucket", "absent"]).await;
+    assert_eq!(visible.read(&rig).await, "header\ntool\n");
     let script = format!(
         "cd {}; cat cc; for f in new key.h store/new deep/tools/new; do (echo >>$f) 2>/dev/null && echo $f; done",
-        shown.at("").display()
+        visible.at("").display()
     );
     assert_eq!(rig.script(&script).await.stdout, "tool\n");
 }
 
 #[tokio::test]
 async fn a_secret_that_is_replaced_stays_hidden_from_a_running_action() {
-    let shown = Shown::new();
-    shown.write("key", "secret\n");
-    shown.write("tool", "tool\n");
-    let rig = shown.rig(&["key"]).await;
+    let visible = VisibleFolder::new();
+    visible.write("key", "secret\n");
+    visible.write("tool", "tool\n");
+    let rig = visible.rig(&["key"]).await;
     let staged = rig.stage();
-    let script = format!("echo in; until test -e /tmp/go; do sleep 0.01; done; {}", shown.reader());
+    let script =
+        format!("echo in; until test -e /tmp/go; do sleep 0.01; done; {}", visible.reader());
     let rotation = async {
         eventually("the action's start", || !staged.stdout().is_empty()).await;
-        shown.write("next", "next secret\n");
-        shown.rename("next", "key");
+        visible.write("next", "next secret\n");
+        visible.rename("next", "key");
         // Another launcher takes over once the folder has settled, and the first keeps its action.
-        shown.write("added", "added\n");
+        visible.write("added", "added\n");
         for attempt in 0.. {
-            let seen = shown.read(&rig).await;
-            if seen != "tool\n" {
-                assert_eq!(seen, "added\ntool\n");
+            let content = visible.read(&rig).await;
+            if content != "tool\n" {
+                assert_eq!(content, "added\ntool\n");
                 break;
             }
             assert!(attempt < 600, "the new file is never shown");
@@ -94,30 +95,31 @@ async fn a_secret_that_is_replaced_stays_hidden_from_a_running_action() {
         }
         fs::write(staged.folder.join("tmp/go"), "").unwrap();
     };
-    let (left, ()) = tokio::join!(rig.run(&staged, staged.script(&rig.sandbox, &script)), rotation);
-    assert_eq!(left.stdout, "in\ntool\n", "{}", left.stderr);
+    let (finished, ()) =
+        tokio::join!(rig.run(&staged, staged.script(&rig.sandbox, &script)), rotation);
+    assert_eq!(finished.stdout, "in\ntool\n", "{}", finished.stderr);
 }
 
 #[tokio::test]
 async fn a_secret_stays_hidden_when_its_link_or_folder_is_replaced_or_it_appears_late() {
-    let shown = Shown::new();
-    shown.write("tool", "tool\n");
-    shown.write("swapped/key", "secret\n");
+    let visible = VisibleFolder::new();
+    visible.write("tool", "tool\n");
+    visible.write("swapped/key", "secret\n");
     // The layout of a Kubernetes secret.
-    shown.write("volume/..1/key", "secret\n");
-    symlink("..1", shown.at("volume/..data")).unwrap();
-    symlink("..data/key", shown.at("volume/key")).unwrap();
-    let rig = shown.rig(&["volume/key", "swapped/key", "late/key"]).await;
-    assert_eq!(shown.read(&rig).await, "tool\n");
-    shown.write("volume/..2/key", "secret\n");
-    symlink("..2", shown.at("volume/..next")).unwrap();
-    shown.rename("volume/..next", "volume/..data");
-    assert_eq!(shown.read(&rig).await, "tool\n");
-    fs::remove_dir_all(shown.at("swapped")).unwrap();
-    assert_eq!(shown.read(&rig).await, "tool\n");
+    visible.write("volume/..1/key", "secret\n");
+    symlink("..1", visible.at("volume/..data")).unwrap();
+    symlink("..data/key", visible.at("volume/key")).unwrap();
+    let rig = visible.rig(&["volume/key", "swapped/key", "late/key"]).await;
+    assert_eq!(visible.read(&rig).await, "tool\n");
+    visible.write("volume/..2/key", "secret\n");
+    symlink("..2", visible.at("volume/..next")).unwrap();
+    visible.rename("volume/..next", "volume/..data");
+    assert_eq!(visible.read(&rig).await, "tool\n");
+    fs::remove_dir_all(visible.at("swapped")).unwrap();
+    assert_eq!(visible.read(&rig).await, "tool\n");
     for secret in ["swapped/key", "late/key"] {
-        shown.write(secret, "secret\n");
-        assert_eq!(shown.read(&rig).await, "tool\n", "{secret}");
+        visible.write(secret, "secret\n");
+        assert_eq!(visible.read(&rig).await, "tool\n", "{secret}");
     }
 }
 
@@ -131,15 +133,15 @@ async fn start_auto(change: impl FnOnce(&mut Config)) -> Result<Mode, StartError
 
 #[tokio::test]
 async fn a_folder_that_cannot_be_shown_is_an_error_and_never_a_reason_to_drop_the_sandbox() {
-    let shown = Shown::new();
-    shown.write("closed/tools/cc", "");
-    shown.write("bucket/tools/cc", "");
+    let visible = VisibleFolder::new();
+    visible.write("closed/tools/cc", "");
+    visible.write("bucket/tools/cc", "");
     let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
-    set_mode(&shown.at("closed"), 0).unwrap();
+    set_mode(&visible.at("closed"), 0).unwrap();
     for folder in ["closed/tools", "closed", "absent", "bucket", "bucket/tools"] {
         let started = start_auto(|config| {
-            config.extra_system_folders = vec![shown.at(folder)];
-            config.hidden = vec![shown.at("bucket")];
+            config.extra_system_folders = vec![visible.at(folder)];
+            config.hidden = vec![visible.at("bucket")];
         });
         let error = started.await.unwrap_err();
         assert!(
@@ -147,7 +149,7 @@ async fn a_folder_that_cannot_be_shown_is_an_error_and_never_a_reason_to_drop_th
             "{error:?}"
         );
     }
-    set_mode(&shown.at("closed"), 0o755).unwrap();
+    set_mode(&visible.at("closed"), 0o755).unwrap();
 }
 
 #[tokio::test]

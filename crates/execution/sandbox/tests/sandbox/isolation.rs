@@ -8,13 +8,13 @@ use bbb_sandbox::{Actor, Error, Mode, Sandbox, Staging};
 
 use crate::rig::Rig;
 
-async fn walled() -> Rig {
+async fn with_namespaces() -> Rig {
     Rig::new(Mode::Namespaces).await
 }
 
 #[tokio::test]
 async fn probe_reports_mode_staging_and_identity() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let probe = rig.sandbox.probe();
     println!("{probe:?}");
     assert_eq!(probe.mode, Mode::Namespaces);
@@ -38,56 +38,59 @@ async fn probes_protected_hard_links_without_overlays() {
     let is_mapped = matches!(probe.actor, Actor::Unprivileged(_));
     assert_eq!(probe.input_owner.is_ok(), is_mapped, "{probe:?}");
     assert_eq!(rig.script("echo x >f; chmod 600 f; cat f").await.stdout, "x\n");
-    let left: Vec<_> =
+    let leftovers: Vec<_> =
         fs::read_dir(rig.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(!left.iter().any(|path| path.display().to_string().contains("trial")), "{left:?}");
+    assert!(
+        !leftovers.iter().any(|path| path.display().to_string().contains("trial")),
+        "{leftovers:?}"
+    );
 }
 
 #[tokio::test]
 async fn host_files_are_invisible() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let secret = rig.path().join("secret");
     fs::write(&secret, "secret").unwrap();
-    let left =
+    let finished =
         rig.script(&format!("cat {}; ls -A / /root /home /var /.folders", secret.display())).await;
-    assert!(!left.stdout.contains("secret"));
+    assert!(!finished.stdout.contains("secret"));
     for gone in ["root:", "home:"] {
-        assert!(!left.stdout.contains(gone), "{}", left.stdout);
+        assert!(!finished.stdout.contains(gone), "{}", finished.stdout);
     }
-    let left = rig.script("ls -A / | tr '\\n' ' '; ls -A /.folders/* /run /tmp; pwd").await;
-    println!("{}", left.stdout);
-    assert!(left.stdout.trim_end().ends_with("/build"), "{}", left.stdout);
-    // Mounts under the exec root tell no path of the host.
-    let left = rig.script("cat /proc/self/mounts /proc/self/mountinfo").await;
+    let finished = rig.script("ls -A / | tr '\\n' ' '; ls -A /.folders/* /run /tmp; pwd").await;
+    println!("{}", finished.stdout);
+    assert!(finished.stdout.trim_end().ends_with("/build"), "{}", finished.stdout);
+    // Mounts under the exec root reveal no path of the host.
+    let finished = rig.script("cat /proc/self/mounts /proc/self/mountinfo").await;
     assert!(
-        !left.stdout.contains(rig.path().file_name().unwrap().to_str().unwrap())
-            || left.stdout.contains("overlay")
+        !finished.stdout.contains(rig.path().file_name().unwrap().to_str().unwrap())
+            || finished.stdout.contains("overlay")
     );
 }
 
 #[tokio::test]
 async fn only_own_processes_are_visible() {
-    let rig = walled().await;
-    let left = rig.script("echo /proc/[0-9]*; hostname; id").await;
+    let rig = with_namespaces().await;
+    let finished = rig.script("echo /proc/[0-9]*; hostname; id").await;
     let id = "uid=1000(build) gid=1000(build)";
     assert!(
-        left.stdout.starts_with(&format!("/proc/1 /proc/2\nlocalhost\n{id}")),
+        finished.stdout.starts_with(&format!("/proc/1 /proc/2\nlocalhost\n{id}")),
         "{}",
-        left.stderr
+        finished.stderr
     );
 }
 
 #[tokio::test]
 async fn there_is_no_network_but_loopback() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let script = format!(
         "tail -n +3 /proc/net/dev | wc -l; (exec 3<>/dev/tcp/127.0.0.1/{port}) 2>/dev/null && echo reached || echo not"
     );
     let staged = rig.stage();
-    let left = rig.run(&staged, staged.program(&rig.sandbox, &["bash", "-c", &script])).await;
-    assert_eq!(left.stdout, "1\nnot\n");
+    let finished = rig.run(&staged, staged.program(&rig.sandbox, &["bash", "-c", &script])).await;
+    assert_eq!(finished.stdout, "1\nnot\n");
     let staged = rig.stage();
     let mut request = staged.program(&rig.sandbox, &["bash", "-c", &script]);
     request.network = true;
@@ -96,29 +99,29 @@ async fn there_is_no_network_but_loopback() {
 
 #[tokio::test]
 async fn devices_are_minimal_and_work() {
-    let rig = walled().await;
-    let left = rig.script("ls /dev | tr '\\n' ' '; echo x >/dev/null; head -c 3 /dev/zero | wc -c; head -c 3 /dev/urandom | wc -c; echo y >/dev/shm/y; cat /dev/shm/y; echo z >/dev/full || echo full").await;
+    let rig = with_namespaces().await;
+    let finished = rig.script("ls /dev | tr '\\n' ' '; echo x >/dev/null; head -c 3 /dev/zero | wc -c; head -c 3 /dev/urandom | wc -c; echo y >/dev/shm/y; cat /dev/shm/y; echo z >/dev/full || echo full").await;
     assert_eq!(
-        left.stdout,
+        finished.stdout,
         "fd full null ptmx pts random shm stderr stdin stdout tty urandom zero 3\n3\ny\nfull\n",
         "{}",
-        left.stderr
+        finished.stderr
     );
 }
 
 #[tokio::test]
 async fn dangerous_calls_are_refused() {
-    let rig = walled().await;
-    let left = rig
+    let rig = with_namespaces().await;
+    let finished = rig
         .script("unshare -U true && echo userns; unshare -m true && echo mountns; mount -t tmpfs x /tmp && echo mounted; umount /proc && echo unmounted; mknod b b 8 0 && echo device; dmesg | head -1; chroot . true && echo chroot; grep -h -e CapEff -e CapBnd -e NoNewPrivs -e Seccomp: /proc/self/status")
         .await;
-    assert!(left.stdout.starts_with("CapEff:\t0000000000000000\n"), "{}", left.stdout);
-    assert!(left.stdout.contains("NoNewPrivs:\t1\nSeccomp:\t2\n"), "{}", left.stdout);
+    assert!(finished.stdout.starts_with("CapEff:\t0000000000000000\n"), "{}", finished.stdout);
+    assert!(finished.stdout.contains("NoNewPrivs:\t1\nSeccomp:\t2\n"), "{}", finished.stdout);
 }
 
 #[tokio::test]
 async fn system_folders_and_kernel_settings_cannot_be_changed() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let script = "for f in /usr/x /etc/x /x /dev/x /proc/sys/kernel/core_pattern /proc/sysrq-trigger /etc/shadow; do (echo a >>$f) 2>/dev/null && echo \"wrote $f\"; done; cat /etc/shadow 2>/dev/null; echo done";
     assert_eq!(rig.script(script).await.stdout, "done\n");
 }
@@ -128,14 +131,14 @@ async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
     let rig =
         Rig::configured(|config| config.extra_system_folders = vec!["/var/lib/dpkg".into()]).await;
     let script = "ls /var/lib; (echo harm >>/var/lib/dpkg/status) 2>/dev/null || echo kept";
-    let left = rig.script(script).await;
-    assert_eq!(left.stdout, "dpkg\nkept\n", "{}", left.stderr);
+    let finished = rig.script(script).await;
+    assert_eq!(finished.stdout, "dpkg\nkept\n", "{}", finished.stderr);
 }
 
 #[tokio::test]
 async fn inputs_cannot_be_changed() {
-    let rig = walled().await;
-    if rig.sandbox.staging() == Staging::Plain {
+    let rig = with_namespaces().await;
+    if rig.sandbox.probe().staging == Staging::Plain {
         return bbb_skip::skip("needs overlays");
     }
     let staged = rig.stage();
@@ -146,8 +149,8 @@ async fn inputs_cannot_be_changed() {
         fs::set_permissions(lower.join(name), fs::Permissions::from_mode(0o444)).unwrap();
     }
     let script = "chmod -R 777 . ; echo harm >a; echo harm >>dir/d; ln b b2; echo harm >>b2; rm c; mv dir/e e; chmod 0 dir/d; rm -rf dir; mkdir dir; touch -d 1980-01-01 a; setfattr -n user.x -v y a; truncate -s 0 b; cat a b2; ls";
-    let left = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
-    assert_eq!(left.stdout, "harm\na\nb\nb2\ndir\ne\n", "{}", left.stderr);
+    let finished = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
+    assert_eq!(finished.stdout, "harm\na\nb\nb2\ndir\ne\n", "{}", finished.stderr);
     for name in ["a", "b", "c", "dir/d", "dir/e"] {
         let path = lower.join(name);
         assert_eq!(fs::read_to_string(&path).unwrap(), "input", "{name}");
@@ -159,7 +162,7 @@ async fn inputs_cannot_be_changed() {
 
 #[tokio::test]
 async fn exec_root_mounts_at_the_requested_path() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     for point in ["/build", "/home/x/y", "/opt", "/tmp/in/here", "/usr/local", "/var/tmp/in/here"] {
         let staged = rig.stage();
         fs::create_dir(staged.lower().join("sub")).unwrap();
@@ -167,15 +170,15 @@ async fn exec_root_mounts_at_the_requested_path() {
         let mut request = staged.script(&rig.sandbox, "pwd; cat in; echo o >out");
         request.mount_point = point.into();
         request.working_directory = "sub".into();
-        let left = rig.run(&staged, request).await;
+        let finished = rig.run(&staged, request).await;
         let real = point.replace("/var/tmp", "/tmp");
-        assert_eq!(left.stdout, format!("{real}/sub\ninput\n"), "{}", left.stderr);
+        assert_eq!(finished.stdout, format!("{real}/sub\ninput\n"), "{}", finished.stderr);
     }
 }
 
 #[tokio::test]
 async fn invalid_mount_points_are_rejected() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let long = format!("/{}", "x".repeat(256));
     let deep = "/x".repeat(2000);
     for point in ["/usr/none/x", "/etc/passwd", "/bin/none", "/a\0b", &long, &deep] {
@@ -190,7 +193,7 @@ async fn invalid_mount_points_are_rejected() {
 /// Clients choose mount points. Unused ones are removed; those of running actions stay.
 #[tokio::test]
 async fn mount_point_count_is_bounded() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let at = |point: String, script: &str| {
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, script);
@@ -219,13 +222,13 @@ async fn mount_point_count_is_bounded() {
         fs::write(staying.folder.join("tmp/end"), "").unwrap();
         seen
     };
-    let (left, seen) = tokio::join!(stays, others);
-    assert_eq!(left.stdout, "in\n/stays/a/b\n", "{} {seen}", left.stderr);
+    let (finished, seen) = tokio::join!(stays, others);
+    assert_eq!(finished.stdout, "in\n/stays/a/b\n", "{} {seen}", finished.stderr);
 }
 
 #[tokio::test]
 async fn the_exec_root_may_be_the_whole_root() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     let staged = rig.stage();
     for entry in ["bin", "lib", "lib64", "usr"] {
         let _ = std::os::unix::fs::symlink(format!("host/{entry}"), staged.lower().join(entry));
@@ -248,15 +251,23 @@ async fn the_exec_root_may_be_the_whole_root() {
         "echo /*; echo >/new; echo >/tmp/t; test -e /proc/self && test -c /dev/null && pwd",
     );
     request.mount_point = "/".into();
-    let left = rig.run(&staged, request).await;
-    assert_eq!(left.stdout, "/bin /dev /host /lib /lib64 /proc /tmp /usr\n/\n", "{}", left.stderr);
+    let finished = rig.run(&staged, request).await;
+    assert_eq!(
+        finished.stdout, "/bin /dev /host /lib /lib64 /proc /tmp /usr\n/\n",
+        "{}",
+        finished.stderr
+    );
     assert!(staged.upper().join("new").exists() || staged.lower().join("new").exists());
 }
 
 #[tokio::test]
 async fn actions_do_not_see_each_other() {
-    let rig = walled().await;
+    let rig = with_namespaces().await;
     rig.script("echo mine >/tmp/x; echo mine >/dev/shm/x; echo mine >/build/x; ipcmk -M 100 >/dev/null; hostname other").await;
-    let left = rig.script("ls -A /tmp /dev/shm /build; ipcs -m | grep -c 0x; hostname").await;
-    assert_eq!(left.stdout, "/build:\n\n/dev/shm:\n\n/tmp:\n0\nlocalhost\n", "{}", left.stderr);
+    let finished = rig.script("ls -A /tmp /dev/shm /build; ipcs -m | grep -c 0x; hostname").await;
+    assert_eq!(
+        finished.stdout, "/build:\n\n/dev/shm:\n\n/tmp:\n0\nlocalhost\n",
+        "{}",
+        finished.stderr
+    );
 }

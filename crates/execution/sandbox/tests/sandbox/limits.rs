@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bbb_sandbox::{Enforced, Error, Mode, Sandbox};
 
-use crate::rig::{Rig, lives};
+use crate::rig::{Rig, is_running};
 
 #[tokio::test]
 async fn a_fork_bomb_is_bounded_and_dies() {
@@ -24,10 +24,10 @@ async fn a_fork_bomb_is_bounded_and_dies() {
         );
         let mut request = staged.program(&rig.sandbox, &["perl", "-e", &script]);
         request.limits.processes = Some(20);
-        let left = rig.run(&staged, request).await;
-        let alive = left.stdout.lines().count();
-        assert!((5..20).contains(&alive), "{alive} of 60 {:?} {}", left.exit, left.stderr);
-        assert!(!lives(&marker));
+        let finished = rig.run(&staged, request).await;
+        let alive = finished.stdout.lines().count();
+        assert!((5..20).contains(&alive), "{alive} of 60 {:?} {}", finished.exit, finished.stderr);
+        assert!(!is_running(&marker));
         assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
     }
 }
@@ -43,9 +43,9 @@ async fn a_high_bound_on_processes_holds_too() {
         let script = "$n = 0; while ($n < 3000) { $p = fork; last unless defined $p; if (!$p) { sleep 1000; exit } $n++ } print $n";
         let mut request = staged.program(&rig.sandbox, &["perl", "-e", script]);
         request.limits.processes = Some(1200);
-        let left = rig.run(&staged, request).await;
-        let made: u32 = left.stdout.parse().unwrap();
-        assert!((1000..1600).contains(&made), "{made} of 3000 {}", left.stderr);
+        let finished = rig.run(&staged, request).await;
+        let made: u32 = finished.stdout.parse().unwrap();
+        assert!((1000..1600).contains(&made), "{made} of 3000 {}", finished.stderr);
         assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
     }
 }
@@ -53,8 +53,8 @@ async fn a_high_bound_on_processes_holds_too() {
 #[tokio::test]
 async fn actions_have_a_raised_oom_score() {
     for rig in Rig::all().await {
-        let left = rig.script("cat /proc/self/oom_score_adj").await;
-        assert!(left.stdout.trim().parse::<i32>().unwrap() >= 500, "{}", left.stdout);
+        let finished = rig.script("cat /proc/self/oom_score_adj").await;
+        assert!(finished.stdout.trim().parse::<i32>().unwrap() >= 500, "{}", finished.stdout);
     }
 }
 
@@ -78,19 +78,19 @@ async fn a_memory_hog_is_stopped() {
         let mut request =
             staged.program(&rig.sandbox, &["/bin/bash", "-o", "pipefail", "-c", script]);
         request.limits.memory_bytes = Some(50_000_000);
-        let left = rig.run(&staged, request).await;
-        assert_ne!(left.code(), 0);
+        let finished = rig.run(&staged, request).await;
+        assert_ne!(finished.code(), 0);
         if rig.sandbox.probe().limits.memory == Enforced::Action {
-            assert!(left.exit.out_of_memory, "{:?}", left.exit);
-            let peak = left.exit.usage.peak_memory_bytes.unwrap();
+            assert!(finished.exit.out_of_memory, "{:?}", finished.exit);
+            let peak = finished.exit.usage.peak_memory_bytes.unwrap();
             assert!((40_000_000..60_000_000).contains(&peak), "{peak}");
         }
         // The next action in the same control group starts with reset counters.
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, "echo fine");
         request.limits.memory_bytes = Some(60_000_000);
-        let left = rig.run(&staged, request).await;
-        assert_eq!((left.code(), left.exit.out_of_memory), (0, false));
+        let finished = rig.run(&staged, request).await;
+        assert_eq!((finished.code(), finished.exit.out_of_memory), (0, false));
     }
 }
 
@@ -111,10 +111,10 @@ async fn file_size_is_limited() {
         let script = "truncate -s 1000000 a || echo refused; truncate -s 1000001 b || echo refused; exec head -c 2000000 /dev/zero >c";
         let mut request = staged.script(&rig.sandbox, script);
         request.limits.file_bytes = Some(1_000_000);
-        let left = rig.run(&staged, request).await;
-        assert_eq!(left.stdout, "refused\n", "{}", left.stderr);
+        let finished = rig.run(&staged, request).await;
+        assert_eq!(finished.stdout, "refused\n", "{}", finished.stderr);
         assert_eq!(
-            left.exit.status,
+            finished.exit.status,
             bbb_sandbox::Status::Signaled(rustix::process::Signal::XFSZ.as_raw())
         );
     }
@@ -134,8 +134,9 @@ async fn freshly_written_programs_are_never_busy() {
                     file.write_all(&fs::read("/bin/true").unwrap()).unwrap();
                     file.set_permissions(fs::Permissions::from_mode(0o755)).unwrap();
                     drop(file);
-                    let left = rig.run(&staged, staged.program(&rig.sandbox, &["./program"])).await;
-                    assert_eq!(left.code(), 0, "{}", left.stderr);
+                    let finished =
+                        rig.run(&staged, staged.program(&rig.sandbox, &["./program"])).await;
+                    assert_eq!(finished.code(), 0, "{}", finished.stderr);
                 }
             }
         });
@@ -155,7 +156,7 @@ async fn an_action_that_kills_its_init_is_lost_and_leaves_nothing() {
     let script = format!("(setsid sleep {marker} &); kill -KILL $PPID; sleep {marker}");
     let error = rig.sandbox.run(staged.script(&rig.sandbox, &script)).await.unwrap_err();
     assert!(matches!(error, Error::Lost), "{error:?}");
-    crate::rig::eventually("the end of the strays", || !lives(&marker)).await;
+    crate::rig::eventually("the end of the strays", || !is_running(&marker)).await;
     assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
 }
 
@@ -165,10 +166,11 @@ async fn consecutive_actions_can_bind_the_same_port() {
     let serve = "import socket\ns=socket.socket(); s.bind(('127.0.0.1', 4000)); s.listen()\nc=socket.create_connection(('127.0.0.1', 4000)); a,_=s.accept(); a.close(); c.close(); print('served')";
     for _ in 0..3 {
         let staged = rig.stage();
-        let left = rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", serve])).await;
-        if left.code() == 127 {
+        let finished =
+            rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", serve])).await;
+        if finished.code() == 127 {
             return bbb_skip::skip("needs python3");
         }
-        assert_eq!(left.stdout, "served\n", "{}", left.stderr);
+        assert_eq!(finished.stdout, "served\n", "{}", finished.stderr);
     }
 }

@@ -44,7 +44,7 @@ async fn sys_shows_the_topology_read_only_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn the_limits_that_hold_are_shown_as_in_a_container() {
+async fn enforced_limits_are_visible_as_in_a_container() {
     let rig = Rig::new(Mode::Namespaces).await;
     let enforced = rig.sandbox.probe().limits;
     let script = "cd /sys/fs/cgroup; cat memory.max cpu.max memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us
@@ -55,16 +55,20 @@ async fn the_limits_that_hold_are_shown_as_in_a_container() {
         let mut request = staged.script(&rig.sandbox, script);
         request.limits.memory_bytes = Some(memory_bytes);
         request.limits.cpu_thousandths = Some(thousandths);
-        let left = rig.run(&staged, request).await;
-        let shows = |number: u64| left.stdout.split_whitespace().any(|it| it == number.to_string());
-        assert_eq!(shows(memory_bytes), enforced.memory == Enforced::Action, "{left:?}");
+        let finished = rig.run(&staged, request).await;
+        let shows =
+            |number: u64| finished.stdout.split_whitespace().any(|it| it == number.to_string());
+        assert_eq!(shows(memory_bytes), enforced.memory == Enforced::Action, "{finished:?}");
         assert_eq!(
             shows(u64::from(thousandths) * 100),
             enforced.cpu == Enforced::Action,
-            "{left:?}"
+            "{finished:?}"
         );
         // Runtimes append the path of their group to the mount point.
-        assert!(enforced.memory != Enforced::Action || left.stdout.ends_with("\n0\n"), "{left:?}");
+        assert!(
+            enforced.memory != Enforced::Action || finished.stdout.ends_with("\n0\n"),
+            "{finished:?}"
+        );
     }
 }
 
@@ -87,18 +91,19 @@ print('done')";
     // The second action reuses the network namespace.
     for _ in 0..2 {
         let staged = rig.stage();
-        let left = rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", script])).await;
-        assert_eq!(left.stdout, "done\n", "{}", left.stderr);
+        let finished =
+            rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", script])).await;
+        assert_eq!(finished.stdout, "done\n", "{}", finished.stderr);
     }
 }
 
 #[tokio::test]
 async fn shared_memory_has_the_requested_size_up_to_the_memory_limit() {
     let rig = Rig::new(Mode::Namespaces).await;
-    let size = async |asked, memory| {
+    let size = async |requested, memory| {
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, "echo $(($(stat -fc '%b * %S' /dev/shm)))");
-        request.limits.shared_memory_bytes = asked;
+        request.limits.shared_memory_bytes = requested;
         request.limits.memory_bytes = memory;
         rig.run(&staged, request).await.stdout.trim().parse::<u64>().unwrap()
     };
@@ -113,8 +118,9 @@ async fn a_command_has_default_signals_and_umask_and_may_set_its_process_group()
     let script = "printf '%o %s %s', umask, setpgrp(0, 0), $SIG{PIPE} // 'default'";
     for rig in Rig::all().await {
         let staged = rig.stage();
-        let left = rig.run(&staged, staged.program(&rig.sandbox, &["perl", "-e", script])).await;
-        assert_eq!(left.stdout, "22 1 default", "{}", left.stderr);
+        let finished =
+            rig.run(&staged, staged.program(&rig.sandbox, &["perl", "-e", script])).await;
+        assert_eq!(finished.stdout, "22 1 default", "{}", finished.stderr);
     }
 }
 
@@ -125,8 +131,8 @@ async fn the_compiler_links_without_a_declared_path() {
     fs::write(staged.lower().join("main.c"), "int main(void) { return 0; }\n").unwrap();
     let mut request = staged.program(&rig.sandbox, &["cc", "main.c"]);
     request.environment.clear();
-    let left = rig.run(&staged, request).await;
-    assert_eq!(left.code(), 0, "{}", left.stderr);
+    let finished = rig.run(&staged, request).await;
+    assert_eq!(finished.code(), 0, "{}", finished.stderr);
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -137,9 +143,9 @@ async fn a_32_bit_program_runs_behind_the_same_filter() {
     fs::write(staged.lower().join("i386.c"), include_str!("i386.c")).unwrap();
     // Preprocessed for the host, whose kernel headers are installed without any 32-bit package.
     let script = "cc -E i386.c >i386.i && cc -m32 -static -nostdlib -fno-pie -fno-stack-protector i386.i && ./a.out";
-    let left = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
-    if left.stderr.contains("Exec format error") {
+    let finished = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
+    if finished.stderr.contains("Exec format error") {
         return bbb_skip::skip(bbb_skip::NO_32_BIT_PROGRAMS);
     }
-    assert_eq!((left.code(), &*left.stdout), (0, "32\n"), "{}", left.stderr);
+    assert_eq!((finished.code(), &*finished.stdout), (0, "32\n"), "{}", finished.stderr);
 }

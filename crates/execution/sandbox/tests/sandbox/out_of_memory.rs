@@ -86,8 +86,8 @@ async fn a_kill_by_the_machine_is_an_error_for_its_victim_only() {
         let end = fs::File::options().read(true).write(true).open(bystander.folder.join("tmp/end"));
         std::io::Write::write_all(&mut end.unwrap(), b"\n").unwrap();
     };
-    let (left, ()) = tokio::join!(rig.run(&bystander, request), hogs);
-    assert_eq!((left.code(), left.exit.out_of_memory), (0, false));
+    let (finished, ()) = tokio::join!(rig.run(&bystander, request), hogs);
+    assert_eq!((finished.code(), finished.exit.out_of_memory), (0, false));
     assert_eq!(rig.script("kill -KILL $$").await.code(), 137, "not every SIGKILL is one");
     machine.stop().await;
 }
@@ -99,8 +99,8 @@ async fn a_kill_is_noticed_where_control_groups_are_read_only() {
     let ended = machine.run_hog(None).await;
     assert!(matches!(ended, Err(Error::PossiblyOutOfMemory(_))), "{ended:?}");
     // Actions share the limit of the node, and see it.
-    let left = machine.rig.script("cat /sys/fs/cgroup/memory/memory.limit_in_bytes").await;
-    assert_eq!(left.stdout, format!("{}\n", 64 << 20), "{}", left.stderr);
+    let finished = machine.rig.script("cat /sys/fs/cgroup/memory/memory.limit_in_bytes").await;
+    assert_eq!(finished.stdout, format!("{}\n", 64 << 20), "{}", finished.stderr);
     machine.stop().await;
 }
 

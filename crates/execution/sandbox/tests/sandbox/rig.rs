@@ -1,4 +1,4 @@
-//! A sandbox in a folder of its own, and commands for it.
+//! The test rig: a sandbox in a temporary folder, and builders of requests for it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,7 +49,7 @@ impl Staged {
     }
 
     pub(crate) fn program(&self, sandbox: &dyn Sandbox, arguments: &[&str]) -> Request {
-        let root = match sandbox.staging() {
+        let root = match sandbox.probe().staging {
             Staging::Overlay => ExecRoot::Overlay {
                 lowers: vec![self.lower()],
                 upper: self.upper(),
@@ -92,10 +92,14 @@ impl Rig {
         config.launcher = Some(launcher());
         change(&mut config);
         let sandbox = bbb_sandbox::start(config).await.unwrap();
-        // Set where control groups are known to work, so that no test of them is passed over.
+        // Set where control groups are known to work, so that no test of them is skipped.
         if std::env::var_os("BBB_ALL_LIMITS").is_some() {
-            let kept = sandbox.probe().limits;
-            assert_eq!([kept.memory, kept.processes, kept.cpu], [Enforced::Action; 3], "{kept:?}");
+            let enforced = sandbox.probe().limits;
+            assert_eq!(
+                [enforced.memory, enforced.processes, enforced.cpu],
+                [Enforced::Action; 3],
+                "{enforced:?}"
+            );
         }
         Rig { sandbox, folder, next: AtomicU32::new(0) }
     }
@@ -139,9 +143,9 @@ impl Rig {
             let mut request = staged.script(&self.sandbox, script);
             request.timeout = Some(Duration::from_millis(timeout_ms));
             request.grace = grace;
-            let left = self.run(&staged, request).await;
-            if !left.stdout.is_empty() {
-                return left;
+            let finished = self.run(&staged, request).await;
+            if !finished.stdout.is_empty() {
+                return finished;
             }
         }
         panic!("the script did not begin: {script}");
@@ -169,11 +173,11 @@ pub(crate) async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{what} did not come");
+    panic!("timed out waiting for {what}");
 }
 
 /// Whether any process on the machine has `marker` among its arguments.
-pub(crate) fn lives(marker: &str) -> bool {
+pub(crate) fn is_running(marker: &str) -> bool {
     fs::read_dir("/proc").unwrap().any(|entry| {
         let path = entry.unwrap().path().join("cmdline");
         fs::read(path).is_ok_and(|line| {

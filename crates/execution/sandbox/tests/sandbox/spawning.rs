@@ -6,7 +6,7 @@ use std::time::Duration;
 use bbb_sandbox::{Error, Mode, Sandbox, Spawned, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::rig::{Rig, eventually, lives, marker};
+use crate::rig::{Rig, eventually, is_running, marker};
 
 /// Evaluates each line of stdin in the same shell.
 const SERVER: &str = r#"while read -r line; do eval "$line"; done"#;
@@ -73,12 +73,12 @@ async fn dropping_the_handle_kills_all_processes() {
         request.hold = Some(hold.clone());
         let mut server = rig.sandbox.spawn(request).await.unwrap();
         call(&mut server, &format!("(setsid sleep {marker} &); echo")).await;
-        eventually("the daemon", || lives(&marker)).await;
+        eventually("the daemon", || is_running(&marker)).await;
         assert_eq!(Arc::strong_count(&hold), 2);
         // The pipes stay open, so the server has no reason of its own to exit.
         drop(server.process);
         eventually("the end of the hold", || Arc::strong_count(&hold) == 1).await;
-        assert!(!lives(&marker));
+        assert!(!is_running(&marker));
     }
 }
 
@@ -125,14 +125,14 @@ async fn wait_reports_a_lost_launcher() {
         let marker = marker(60 + index as u32);
         let mut server = spawn_server(&rig).await;
         call(&mut server, &format!("(setsid sleep {marker} &); echo")).await;
-        eventually("the daemon", || lives(&marker)).await;
+        eventually("the daemon", || is_running(&marker)).await;
         let launcher = rig.sandbox.launcher_process().await;
         let pid = rustix::process::Pid::from_raw(launcher as i32).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
         let error = server.process.wait().await.unwrap_err();
         assert!(matches!(error, Error::Lost), "{error:?}");
         assert_end_of_file(&mut server).await;
-        eventually("the end of the daemon", || !lives(&marker)).await;
+        eventually("the end of the daemon", || !is_running(&marker)).await;
         assert_eq!(call(&mut spawn_server(&rig).await, "echo again").await, "again");
     }
 }

@@ -12,8 +12,8 @@ use crate::unprivileged::{INSIDE, run_as_root_of_a_container};
 async fn reopening_a_stream_preserves_earlier_output() {
     for rig in Rig::all().await {
         let script = "echo one; echo two >/dev/stdout; echo 1 >&2; echo 2 | tee /dev/stderr; echo 3 >/proc/self/fd/2";
-        let left = rig.script(script).await;
-        assert_eq!((&*left.stdout, &*left.stderr), ("one\ntwo\n2\n", "1\n2\n3\n"));
+        let finished = rig.script(script).await;
+        assert_eq!((&*finished.stdout, &*finished.stderr), ("one\ntwo\n2\n", "1\n2\n3\n"));
     }
 }
 
@@ -21,9 +21,13 @@ async fn reopening_a_stream_preserves_earlier_output() {
 async fn long_output_arrives_whole_although_a_daemon_holds_the_pipes() {
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     for rig in Rig::all().await {
-        let left = rig.script("setsid sleep 1000 & seq 200000 | tee /dev/stderr").await;
-        assert!(!left.exit.timed_out);
-        assert!(left.stdout == expected && left.stderr == expected, "{}", left.stdout.len());
+        let finished = rig.script("setsid sleep 1000 & seq 200000 | tee /dev/stderr").await;
+        assert!(!finished.exit.timed_out);
+        assert!(
+            finished.stdout == expected && finished.stderr == expected,
+            "{}",
+            finished.stdout.len()
+        );
     }
 }
 
@@ -52,9 +56,9 @@ async fn output_is_readable_while_the_command_runs() {
 #[tokio::test]
 async fn an_endless_writer_times_out() {
     for rig in Rig::all().await {
-        let left =
+        let finished =
             rig.timed_out("trap '' TERM; while :; do echo; done", Duration::from_millis(20)).await;
-        assert!(left.exit.timed_out);
+        assert!(finished.exit.timed_out);
     }
 }
 
@@ -70,9 +74,13 @@ async fn a_stream_above_the_file_limit_fails_the_action() {
             let staged = rig.stage();
             let mut request = staged.script(&rig.sandbox, script);
             request.limits.file_bytes = Some(100_000);
-            let left = rig.run(&staged, request).await;
-            assert_eq!((left.exit.status, left.exit.timed_out), (status, false), "{script}");
-            assert_eq!(left.stdout.len(), 100_000, "{script}");
+            let finished = rig.run(&staged, request).await;
+            assert_eq!(
+                (finished.exit.status, finished.exit.timed_out),
+                (status, false),
+                "{script}"
+            );
+            assert_eq!(finished.stdout.len(), 100_000, "{script}");
         }
     }
 }
@@ -82,8 +90,8 @@ async fn a_program_name_longer_than_a_pipe_does_not_block_its_error_message() {
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     let run = rig.run(&staged, staged.program(&rig.sandbox, &[&"x".repeat(100_000)]));
-    let left = tokio::time::timeout(Duration::from_secs(60), run).await.unwrap();
-    assert!(left.code() == 126 && left.stderr.contains("too long"), "{left:?}");
+    let finished = tokio::time::timeout(Duration::from_secs(60), run).await.unwrap();
+    assert!(finished.code() == 126 && finished.stderr.contains("too long"), "{finished:?}");
 }
 
 #[tokio::test]

@@ -78,10 +78,10 @@ fn isolation_holds_for_container_root() {
 
 /// Container runtimes mask parts of /proc, and the kernel then refuses a new procfs mount.
 #[tokio::test]
-async fn where_a_container_has_no_proc_to_give_it_is_said() {
+async fn masked_proc_in_a_container_is_reported() {
     if std::env::var_os(INSIDE).is_none() {
         let cover = "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys";
-        let name = "where_a_container_has_no_proc_to_give_it_is_said";
+        let name = "masked_proc_in_a_container_is_reported";
         return run_as_root_of_a_container(&format!("{cover} && exec $0 $1"), name);
     }
     let rig = Rig::new(Mode::Auto).await;

@@ -1,4 +1,4 @@
-//! Hides the node's own folders and secrets in the `template`, as `crate::hidden` has planned.
+//! Hides the node's own folders and secrets in the `template` (the root file system of all actions), as `crate::hidden` has planned.
 //!
 //! A hidden folder gets an empty file system. The folder of a hidden file gets one with a mount for each of its other
 //! entries, so the file stays hidden from running actions when it is replaced.
@@ -16,9 +16,9 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 
-use super::template::{inside, set_attributes};
+use super::mount_paths::{inside, set_attributes};
 use crate::fault::{During, Fault, Step};
-use crate::hidden::Covers;
+use crate::hidden::HiddenPaths;
 
 /// The most entries of a folder with a hidden file. Each is a mount that every action copies.
 const MAX_ENTRIES: usize = 2000;
@@ -27,12 +27,12 @@ const MAX_ENTRIES: usize = 2000;
 const COPY_SUFFIXES: [&str; 11] =
     ["", "~", ".bak", ".old", ".orig", ".save", ".new", ".tmp", ".swp", ".dpkg-old", ".dpkg-dist"];
 
-/// Hides `covers` in the new root at `base`.
-pub(super) fn mount(base: &Path, covers: &Covers) -> Result<(), Fault> {
+/// Hides `hidden_paths` in the new root at `base`.
+pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Fault> {
     let fault = |path: &Path, error| Fault::new(Step::Hide, error).about(path.display());
     // Sorted, so parents come first.
     let mut by_folder = BTreeMap::<&Path, Vec<&OsStr>>::new();
-    for file in &covers.files {
+    for file in &hidden_paths.files {
         if let Some((folder, name)) = file.parent().zip(file.file_name()) {
             by_folder.entry(folder).or_default().push(name);
         }
@@ -41,7 +41,7 @@ pub(super) fn mount(base: &Path, covers: &Covers) -> Result<(), Fault> {
         leave_out(&inside(base, folder), &names)
             .map_err(|error| fault(&folder.join(names[0]), error))?;
     }
-    for folder in &covers.folders {
+    for folder in &hidden_paths.folders {
         empty(&inside(base, folder)).map_err(|error| fault(folder, error))?;
     }
     Ok(())
@@ -52,7 +52,7 @@ pub(super) fn mount(base: &Path, covers: &Covers) -> Result<(), Fault> {
 fn empty(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {
-            Ok(_) => return mount_empty(path).and_then(|()| seal(path)),
+            Ok(_) => return mount_empty(path).and_then(|()| make_read_only(path)),
             Err(Errno::ACCESS) => {}
             // It lies in a folder that is already hidden.
             Err(Errno::NOENT) => break,
@@ -87,7 +87,7 @@ fn leave_out(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
             shown => shown?,
         }
     }
-    seal(folder)
+    make_read_only(folder)
 }
 
 /// Makes the entry `name` of `original` appear at `target`. A new mount is read-only like the one that it comes from.
@@ -124,7 +124,7 @@ fn mount_empty(folder: &Path) -> io::Result<()> {
     Ok(rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755")?)
 }
 
-fn seal(folder: &Path) -> io::Result<()> {
+fn make_read_only(folder: &Path) -> io::Result<()> {
     set_attributes(folder, false, libc::MOUNT_ATTR_RDONLY)
         .map_err(|fault| io::Error::from_raw_os_error(fault.code()))
 }

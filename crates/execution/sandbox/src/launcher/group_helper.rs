@@ -1,7 +1,7 @@
-//! The steward: a helper process that creates and removes control groups on behalf of `groups`.
+//! The group helper: a process that creates and removes control groups on behalf of `groups`.
 //!
 //! A v2 group has either processes or child groups. If the node's group is delegated to it (see
-//! [`Base::find`]), the node moves into a leaf group, and the groups of actions are created beside
+//! [`GroupParents::find`]), the node moves into a leaf group, and the groups of actions are created beside
 //! that leaf.
 
 use std::fs::{self, File, OpenOptions};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
-use super::cgroupfs::{self, ControlFile, MAX_FILES, MOUNTED, V1_FILES, V2_FILES};
+use super::cgroupfs::{self, CGROUP_ROOT, ControlFile, MAX_FILES, V1_FILES, V2_FILES};
 
 /// The child group that receives the node and all other processes of the delegated group.
 const LEAF: &str = "buildbuildbuild-nodes";
@@ -22,34 +22,34 @@ const LEAF: &str = "buildbuildbuild-nodes";
 const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 
 /// The maximum number of passes to empty a group in which new processes keep starting.
-const MOVES: u32 = 100;
+const MAX_MOVE_PASSES: u32 = 100;
 
 /// The maximum number of attempts to remove a group whose processes are still exiting.
-const REMOVAL_TRIES: u32 = 100;
+const MAX_REMOVAL_ATTEMPTS: u32 = 100;
 
 /// The folders under which groups are made, one for each hierarchy.
-pub(super) struct Base {
+pub(super) struct GroupParents {
     folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>,
     pub(super) is_v2: bool,
 }
 
-impl Base {
+impl GroupParents {
     /// Finds where this process may make groups, and makes a folder for them there.
     pub(super) fn find() -> Option<Self> {
         let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-        Base::find_v2(&own).or_else(|| Base::find_v1(&own))
+        GroupParents::find_v2(&own).or_else(|| GroupParents::find_v1(&own))
     }
 
     /// Creates the v2 base below this process's group, or beside it.
     fn find_v2(own: &str) -> Option<Self> {
-        let top = Path::new(MOUNTED);
+        let top = Path::new(CGROUP_ROOT);
         let own = cgroupfs::v2_group(own)?;
-        // `empty` moves the group's processes into `LEAF`.
-        if is_root(&own) || (is_delegated(&own, top) && empty(&own).is_ok()) {
-            return Base::below(&own);
+        // `move_to_leaf` moves the group's processes into `LEAF`.
+        if is_root(&own) || (is_delegated(&own, top) && move_to_leaf(&own).is_ok()) {
+            return GroupParents::below(&own);
         }
         // Works if the parent group is delegated or the node is privileged.
-        Base::below(own.parent().filter(|parent| parent.starts_with(top))?)
+        GroupParents::below(own.parent().filter(|parent| parent.starts_with(top))?)
     }
 
     /// Enables the available controllers for the children of `folder`, and creates the base there.
@@ -76,7 +76,7 @@ impl Base {
             // A controller that fails here is absent from the groups; the startup probe reports it.
             enable(&name, &base);
         }
-        Some(Base { folders: vec![(base, V2_FILES.to_vec())], is_v2: true })
+        Some(GroupParents { folders: vec![(base, V2_FILES.to_vec())], is_v2: true })
     }
 
     /// Creates a v1 base below this process's group in each hierarchy.
@@ -91,10 +91,10 @@ impl Base {
                 folders.push((base, files.to_vec()));
             }
         }
-        if folders.is_empty() { None } else { Some(Base { folders, is_v2: false }) }
+        if folders.is_empty() { None } else { Some(GroupParents { folders, is_v2: false }) }
     }
 
-    /// The steward's main loop: creates and removes groups on request, and removes all when the
+    /// The group helper's main loop: creates and removes groups on request, and removes all when the
     /// socket closes.
     ///
     /// A request of one byte creates the next group. The reply passes the group's control files, with
@@ -116,17 +116,17 @@ impl Base {
             }
             let files = self.make(number);
             number += 1;
-            let uses: Vec<u8> = files.iter().map(|(of, _)| *of as u8).collect();
+            let purposes: Vec<u8> = files.iter().map(|(purpose, _)| *purpose as u8).collect();
             let fds: Vec<_> = files.iter().map(|(_, file)| file.as_fd()).collect();
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FILES))];
             let mut ancillary = SendAncillaryBuffer::new(&mut space);
             if !fds.is_empty() {
                 ancillary.push(SendAncillaryMessage::ScmRights(&fds));
             }
-            let uses = if uses.is_empty() { vec![u8::MAX] } else { uses };
+            let purposes = if purposes.is_empty() { vec![u8::MAX] } else { purposes };
             if rustix::net::sendmsg(
                 launcher,
-                &[IoSlice::new(&uses)],
+                &[IoSlice::new(&purposes)],
                 &mut ancillary,
                 SendFlags::NOSIGNAL,
             )
@@ -159,7 +159,7 @@ impl Base {
             if fs::create_dir(&folder).is_err() {
                 continue;
             }
-            for (of, name) in names {
+            for (purpose, name) in names {
                 let path = folder.join(name);
                 let file = OpenOptions::new()
                     .read(true)
@@ -167,7 +167,7 @@ impl Base {
                     .open(&path)
                     .or_else(|_| File::open(&path));
                 if let Ok(file) = file {
-                    files.push((*of, file));
+                    files.push((*purpose, file));
                 }
             }
         }
@@ -186,28 +186,28 @@ fn is_root(folder: &Path) -> bool {
 /// group that systemd marks (`Delegate=yes`), and the topmost group owned by a non-root node's
 /// user.
 fn is_delegated(folder: &Path, top: &Path) -> bool {
-    let says = |name| {
+    let has_flag = |name| {
         let mut value = [0; 8];
         rustix::fs::getxattr(folder, name, &mut value).is_ok_and(|length| value[..length] == *b"1")
     };
     let user = rustix::process::geteuid().as_raw();
     let owned = |folder: &Path| fs::metadata(folder).is_ok_and(|found| found.uid() == user);
     folder == top
-        || says("trusted.delegate")
-        || says("user.delegate")
+        || has_flag("trusted.delegate")
+        || has_flag("user.delegate")
         || (user != 0 && owned(folder) && !folder.parent().is_some_and(owned))
 }
 
 /// Moves all processes of a group into its child [`LEAF`], because v2 allows processes only in
 /// leaves.
-fn empty(folder: &Path) -> io::Result<()> {
+fn move_to_leaf(folder: &Path) -> io::Result<()> {
     let leaf = folder.join(LEAF);
     if let Err(error) = fs::create_dir(&leaf)
         && error.kind() != io::ErrorKind::AlreadyExists
     {
         return Err(error);
     }
-    for _ in 0..MOVES {
+    for _ in 0..MAX_MOVE_PASSES {
         let processes = fs::read_to_string(folder.join("cgroup.procs"))?;
         if processes.is_empty() {
             return Ok(());
@@ -227,7 +227,7 @@ fn name() -> String {
 }
 
 fn remove(folder: &Path) {
-    for _ in 0..REMOVAL_TRIES {
+    for _ in 0..MAX_REMOVAL_ATTEMPTS {
         match fs::remove_dir(folder) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 std::thread::sleep(std::time::Duration::from_millis(20));

@@ -26,7 +26,7 @@ impl PidLimit {
     /// Returns `None` if `pid_max` is global, in which case it must not be written.
     pub(crate) fn find() -> Option<Self> {
         let release = rustix::system::uname();
-        if !has_own(release.release().to_str().ok()?) {
+        if !has_namespaced_pid_max(release.release().to_str().ok()?) {
             return None;
         }
         let machine = std::fs::read_to_string("/proc/sys/kernel/pid_max").ok()?;
@@ -45,7 +45,7 @@ pub(crate) fn set_pid_max(id: u32, proc: &Path) -> Result<(), Fault> {
 }
 
 /// Whether this release of the kernel has a `pid_max` for each namespace.
-fn has_own(release: &str) -> bool {
+fn has_namespaced_pid_max(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
     match (numbers.next(), numbers.next()) {
         (Some(Ok(major)), Some(Ok(minor))) => (major, minor) >= (6, 14),
@@ -68,15 +68,15 @@ mod tests {
             ("linux", false),
             ("6", false),
         ] {
-            assert_eq!(has_own(release), has, "{release}");
+            assert_eq!(has_namespaced_pid_max(release), has, "{release}");
         }
     }
 
     #[test]
     fn pid_max_skips_low_limits_and_is_capped_by_the_machine() {
-        let ids = PidLimit { machine: 32768 };
-        assert_eq!(ids.highest(4096), Some(4396));
-        assert_eq!(ids.highest(u32::MAX), Some(32768));
-        assert_eq!(ids.highest(999), None);
+        let pid_limit = PidLimit { machine: 32768 };
+        assert_eq!(pid_limit.highest(4096), Some(4396));
+        assert_eq!(pid_limit.highest(u32::MAX), Some(32768));
+        assert_eq!(pid_limit.highest(999), None);
     }
 }

@@ -12,10 +12,10 @@ use super::streams::Streams;
 use crate::sys;
 
 /// The interval at which the kill is repeated, to catch processes forked meanwhile.
-const KILL_AGAIN: Duration = Duration::from_millis(5);
+const KILL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// All descendants of this process, which is the reaper of their orphans.
-pub(crate) struct Tree {
+pub(crate) struct ProcessTree {
     /// Whether this process is pid 1 of a namespace, so that `kill(-1)` reaches exactly its
     /// descendants.
     pub(crate) is_namespace: bool,
@@ -26,7 +26,7 @@ pub(crate) struct Tree {
     pub(crate) signals: OwnedFd,
 }
 
-impl Tree {
+impl ProcessTree {
     /// Reaps exited children. Returns whether any child is left.
     pub(crate) fn reap(&mut self) -> bool {
         loop {
@@ -57,7 +57,7 @@ impl Tree {
         while self.reap() {
             self.signal(Signal::KILL);
             if self.reap() {
-                sys::wait_signal(Some(KILL_AGAIN));
+                sys::wait_signal(Some(KILL_INTERVAL));
             }
         }
     }
@@ -68,22 +68,22 @@ impl Tree {
         streams: &mut Streams,
         until: Option<Instant>,
         done: impl Fn(&Self) -> bool,
-    ) -> Waited {
+    ) -> WaitOutcome {
         loop {
             if !self.reap() || done(self) {
-                return Waited::Done;
+                return WaitOutcome::Done;
             }
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            if left == Some(Duration::ZERO) {
-                return Waited::TimedOut;
+            let remaining = until.map(|until| until.saturating_duration_since(Instant::now()));
+            if remaining == Some(Duration::ZERO) {
+                return WaitOutcome::TimedOut;
             }
             // Inside a pid namespace the action itself can send SIGTERM, so the launcher cancels with SIGKILL there.
-            if self.next_event(streams, left) == Some(libc::SIGTERM) && !self.is_namespace {
-                return Waited::Stopped;
+            if self.next_event(streams, remaining) == Some(libc::SIGTERM) && !self.is_namespace {
+                return WaitOutcome::Stopped;
             }
             streams.copy();
             if streams.truncation().is_some() {
-                return Waited::Truncated;
+                return WaitOutcome::Truncated;
             }
         }
     }
@@ -98,9 +98,9 @@ impl Tree {
     }
 }
 
-/// Why [`Tree::wait`] returned.
+/// Why [`ProcessTree::wait`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waited {
+pub(crate) enum WaitOutcome {
     /// The condition holds, or no process is left.
     Done,
     /// The deadline has passed.
@@ -114,12 +114,12 @@ pub(crate) enum Waited {
 /// Sends `signal` to all descendants of `ancestor`, parents first. Before a SIGKILL, stops each
 /// process so that it cannot fork.
 pub(crate) fn signal_descendants(ancestor: Pid, signal: Signal) {
-    let mut open = children(ancestor);
-    while let Some(pid) = open.pop() {
+    let mut pending = children(ancestor);
+    while let Some(pid) = pending.pop() {
         if signal == Signal::KILL {
             let _ = rustix::process::kill_process(pid, Signal::STOP);
         }
-        open.extend(children(pid));
+        pending.extend(children(pid));
         let _ = rustix::process::kill_process(pid, signal);
     }
 }

@@ -1,0 +1,28 @@
+//! Operations on the paths of mounts, shared by the modules that build a sandbox's file system.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+
+use crate::fault::{During, Fault, Step};
+use crate::sys;
+
+/// Where `path` is while the new root is at `base`.
+pub(super) fn inside(base: &Path, path: &Path) -> PathBuf {
+    base.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// Adds attributes to the mount at `path`, and to all below it where `recursive`.
+pub(super) fn set_attributes(path: &Path, recursive: bool, attributes: u64) -> Result<(), Fault> {
+    let fd = open_path(path, Step::MountAttributes)?;
+    sys::set_mount_attributes(fd.as_fd(), recursive, attributes, None)
+        .map_err(|fault| fault.about(path.display()))
+}
+
+/// Opens `path` with `O_PATH`, as part of `step`.
+pub(super) fn open_path(path: &Path, step: Step) -> Result<OwnedFd, Fault> {
+    rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+        .during(step)
+        .map_err(|fault| fault.about(path.display()))
+}
