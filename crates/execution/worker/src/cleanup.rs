@@ -34,10 +34,10 @@ use bbb_sandbox::{
 use tokio::sync::mpsc;
 
 use crate::{
-    Report,
     bases::PinnedBase,
     block_groups::spread_subdirectories,
     error::Error,
+    executor::Report,
     place::DIRECTORY_MODE,
     renewal::{Part, Parts, renew},
     scratch::Claim,
@@ -335,18 +335,18 @@ impl Emptier {
             if used.may_be_renewed { self.spare.set_aside(path, &mut budget) } else { Ok(false) };
         let removed = match set_aside {
             Ok(true) => return,
-            Err(Incomplete::Over) => Err(Incomplete::Over),
+            Err(Incomplete::OverBudget) => Err(Incomplete::OverBudget),
             // An error that prevents reuse also fails the removal, which logs it.
-            Ok(false) | Err(Incomplete::Stuck(_)) => remove_tree_within(path, &mut budget),
+            Ok(false) | Err(Incomplete::Failed(_)) => remove_tree_within(path, &mut budget),
         };
         match removed {
             Ok(()) => {}
-            Err(Incomplete::Over) => {
+            Err(Incomplete::OverBudget) => {
                 if let Err(error) = self.large.try_send(used) {
                     remove(&error.into_inner());
                 }
             }
-            Err(Incomplete::Stuck(error)) => cannot_remove(path, &error),
+            Err(Incomplete::Failed(error)) => cannot_remove(path, &error),
         }
     }
 }

@@ -18,9 +18,9 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_reapi::{FileName, NodeProperties, Output, OutputPath, Outputs};
-use bbb_sandbox::{Entry, ExecRoot, Kind, Origin, View};
+use bbb_sandbox::{ExecRoot, FileKind, Origin, View, ViewEntry};
 
-use crate::{error::Error, fetch::LoadedAction, inputs::Node};
+use crate::{error::Error, inputs::Node, load::LoadedAction};
 
 /// How many nodes the outputs of one action may have.
 const MAX_NODES: usize = 1 << 20;
@@ -116,13 +116,13 @@ impl Survey {
             let at = Path::new(output.path.as_str());
             let Some(entry) = context.view.look_up(at).map_err(unreadable)? else { continue };
             let kind = match &entry.kind {
-                Kind::Link(target) => end_of_link(context, at, target),
+                FileKind::Link(target) => end_of_link(context, at, target),
                 kind => Some(kind.clone()),
             };
             survey.check_kind(&output.declared, declared, &entry, kind.as_ref());
             if let Some(found) = survey.node(context, at, &entry, 0)? {
                 let path = output.declared.clone();
-                let leads_to_directory = matches!(kind, Some(Kind::Folder));
+                let leads_to_directory = matches!(kind, Some(FileKind::Folder));
                 survey.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
             }
         }
@@ -135,11 +135,17 @@ impl Survey {
     }
 
     /// Records a problem if `kind`, which the output is or links to, is not the declared kind.
-    fn check_kind(&mut self, path: &str, declared: Declared, entry: &Entry, kind: Option<&Kind>) {
-        let is_link = matches!(entry.kind, Kind::Link(_));
+    fn check_kind(
+        &mut self,
+        path: &str,
+        declared: Declared,
+        entry: &ViewEntry,
+        kind: Option<&FileKind>,
+    ) {
+        let is_link = matches!(entry.kind, FileKind::Link(_));
         let (wrong, right) = match (declared, kind) {
-            (Declared::File, Some(Kind::Folder)) => ("a directory", "a file"),
-            (Declared::Directory, Some(Kind::File)) => ("a file", "a directory"),
+            (Declared::File, Some(FileKind::Folder)) => ("a directory", "a file"),
+            (Declared::Directory, Some(FileKind::File)) => ("a file", "a directory"),
             _ => return,
         };
         let link = if is_link { "a symlink to " } else { "" };
@@ -151,7 +157,7 @@ impl Survey {
         &mut self,
         context: &OutputContext<'_>,
         at: &Path,
-        entry: &Entry,
+        entry: &ViewEntry,
         depth: usize,
     ) -> Result<Option<Found>, Error> {
         self.nodes += 1;
@@ -163,19 +169,19 @@ impl Survey {
         }
         let properties = properties(context.loaded, entry);
         match &entry.kind {
-            Kind::File if entry.origin.path().as_os_str().len() >= MAX_PATH_LEN => {
+            FileKind::File if entry.origin.path().as_os_str().len() >= MAX_PATH_LEN => {
                 self.record_problem(format!("an output has a path of over {MAX_PATH_LEN} bytes"));
                 Ok(None)
             }
-            Kind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
-            Kind::File => {
+            FileKind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
+            FileKind::File => {
                 self.files.push(output_file(context, entry));
                 let index = self.files.len() - 1;
                 let is_executable = entry.mode & 0o111 != 0;
                 Ok(Some(Found::File { index, is_executable, properties }))
             }
-            Kind::Link(target) if !self.reserve_text(target) => Ok(None),
-            Kind::Link(target) => match target.to_str() {
+            FileKind::Link(target) if !self.reserve_text(target) => Ok(None),
+            FileKind::Link(target) => match target.to_str() {
                 Some(target) => Ok(Some(Found::Symlink { target: target.to_owned(), properties })),
                 None => {
                     self.record_problem(format!(
@@ -185,11 +191,11 @@ impl Survey {
                     Ok(None)
                 }
             },
-            Kind::Folder => {
+            FileKind::Folder => {
                 let entries = self.entries(context, at, depth)?;
                 Ok(Some(Found::Directory { entries, properties }))
             }
-            Kind::Special => {
+            FileKind::Special => {
                 let what = "is a socket, FIFO or device and was left out";
                 if self.notes.len() < MAX_NOTES {
                     self.notes.push(format!("output {} {what}", at.display()));
@@ -245,7 +251,7 @@ impl Survey {
 }
 
 /// The kind of a symlink's final target, if it exists inside the root.
-fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<Kind> {
+fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<FileKind> {
     // The same limit as the kernel's.
     const MAX_LINKS: usize = 40;
     let mut from = at.to_owned();
@@ -259,7 +265,7 @@ fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option
         };
         // A target that cannot be resolved (a loop, an overlong name) still makes a valid symlink.
         match context.view.look_up(&from).ok().flatten().map(|entry| entry.kind) {
-            Some(Kind::Link(next)) => target = next,
+            Some(FileKind::Link(next)) => target = next,
             kind => return kind,
         }
     }
@@ -270,9 +276,9 @@ fn unreadable(error: bbb_sandbox::ViewError) -> Error {
     Error::fault("scan the outputs", error)
 }
 
-fn properties(loaded: &LoadedAction, entry: &Entry) -> NodeProperties {
+fn properties(loaded: &LoadedAction, entry: &ViewEntry) -> NodeProperties {
     let command = &loaded.command;
-    let is_link = matches!(entry.kind, Kind::Link(_));
+    let is_link = matches!(entry.kind, FileKind::Link(_));
     let mtime = entry.modified.max(SystemTime::UNIX_EPOCH);
     NodeProperties {
         unix_mode: (command.wants_unix_mode && !is_link).then_some(entry.mode & 0o777),
@@ -281,7 +287,7 @@ fn properties(loaded: &LoadedAction, entry: &Entry) -> NodeProperties {
 }
 
 /// Classifies an output file. A file from a lower overlay layer is an unmodified input.
-fn output_file(context: &OutputContext<'_>, entry: &Entry) -> OutputFile {
+fn output_file(context: &OutputContext<'_>, entry: &ViewEntry) -> OutputFile {
     let path = entry.origin.path();
     match unchanged(context, &entry.origin) {
         Some(digest) => OutputFile::Unchanged(digest),

@@ -8,7 +8,7 @@ use bbb_sync::with_causes;
 
 /// Why an action produced no result, classified by whether and where a retry can help.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// The action can never be run as it is: its client must change it.
     #[error(transparent)]
     Invalid(#[from] Invalid),

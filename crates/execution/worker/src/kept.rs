@@ -15,7 +15,7 @@ use std::{
 
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
-use bbb_sandbox::{ExecRoot, Kind, View, remove_tree};
+use bbb_sandbox::{ExecRoot, FileKind, View, remove_tree};
 use bbb_store::Error as Storage;
 use bbb_sync::with_causes;
 
@@ -173,14 +173,14 @@ fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
             let path = at.join(name);
             let new = to.join(&path);
             match entry.kind {
-                Kind::File => fs::hard_link(entry.origin.path(), new)?,
-                Kind::Link(target) => symlink(target, new)?,
-                Kind::Folder => {
+                FileKind::File => fs::hard_link(entry.origin.path(), new)?,
+                FileKind::Link(target) => symlink(target, new)?,
+                FileKind::Folder => {
                     fs::create_dir(&new)?;
                     modes.push((new, entry.mode));
                     waiting.push(path);
                 }
-                Kind::Special => {}
+                FileKind::Special => {}
             }
         }
     }

@@ -1,8 +1,9 @@
 //! Fetches an action's inputs, runs it and stores its outputs.
 //!
 //! [`Slots`] receives tasks and passes them to an [`Executor`]; [`Local`] is the executor for this
-//! machine. Each stage of a task is a type that the next stage consumes: `LoadedAction` (`fetch`),
-//! `Prepared` (`stage`), `Ran` (`run`) and `Outcome` (`collect`, `upload`, `outcome`).
+//! machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`] (`load`),
+//! [`Prepared`] (from a [`Stager`]), [`Ran`] (from a [`Runner`]) and `Outcome` (`collect`, `upload`,
+//! `outcome`). Another way to stage or run is a wrapper with the same trait; see [`Local::wrap`].
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
@@ -28,6 +29,7 @@ mod inodes;
 mod inputs;
 mod kept;
 mod layer;
+mod load;
 mod local;
 mod lost_writes;
 mod outcome;
@@ -37,6 +39,7 @@ mod renewal;
 mod replicas;
 mod run;
 mod scratch;
+mod settings;
 mod slots;
 mod stage;
 mod staging_method;
@@ -47,8 +50,13 @@ mod upload;
 mod usage;
 mod whole_root;
 
+pub use error::Error;
 pub use executor::{Executor, Report, TaskUpdate};
 pub use inheritance::stop_inheritance;
-pub use local::{Keep, Local, Settings};
+pub use load::LoadedAction;
+pub use local::Local;
+pub use run::{Ran, Runner, SandboxRunner};
+pub use settings::{Keep, Settings};
 pub use slots::{Slots, default_prefetch};
+pub use stage::{InputStager, Prepared, Stager};
 pub use staging_method::{StagingChoice, StagingMethod};

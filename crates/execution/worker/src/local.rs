@@ -1,9 +1,7 @@
-use std::{
-    fmt, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+//! The executor that runs tasks on this machine. It takes each task through the stages in order, and sets their
+//! deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
+
+use std::{fmt, io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
@@ -11,142 +9,42 @@ use bbb_disk::{ExternalEntries, LocalFiles};
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::{ActionLogs, LocalLogs};
 use bbb_reapi::proto::reapi;
-use bbb_sandbox::{Limits, Mode, Sandbox};
-use bbb_scheduler::{Outcome, Progress, Task, steering::INPUT_ROOT};
+use bbb_sandbox::{Mode, Sandbox};
+use bbb_scheduler::{Outcome, Progress, Task};
 use bbb_store::Instances;
 use prost::Message as _;
 
 use crate::{
-    Executor, Report,
     bases::Bases,
-    cleanup::{Cleaner, KEPT, TREES},
+    cleanup::{KEPT, TREES},
     earlier_result,
     error::Error,
-    fetch::LoadedAction,
+    executor::{Executor, Report},
     free_space::DiskSample,
     kept::KeptRoots,
+    load::LoadedAction,
     reclaim::Reclaimer,
-    renewal::Part,
     replicas::Replicas,
-    run::SandboxPolicy,
-    scratch::Watch,
-    stage::{Prepared, Staging},
+    run::{Ran, Runner, SandboxRunner, check_input_root},
+    settings::Settings,
+    stage::{InputStager, Prepared, Stager},
     staging_method::StagingChoice,
     times::{Clock, Times},
 };
 
-/// How a worker runs actions.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The worker's name, as results show it.
-    pub worker: String,
-    /// The absolute path of a folder for this worker alone. Everything in it except `kept` is
-    /// removed at startup. It must be one of the sandbox's folders and should be on the store's
-    /// file system.
-    pub folder: PathBuf,
-    /// Concurrent downloads per action.
-    pub download_concurrency: usize,
-    /// Concurrent writes of outputs per action.
-    pub upload_concurrency: usize,
-    /// Small trees with up to this many files are copied instead of mounted as an overlay.
-    pub copied_files: usize,
-    /// The minimum node count for a staged tree to be shared with other actions.
-    pub shared_nodes: u64,
-    /// The memory limit for the metadata of staged trees.
-    pub staged_bytes: u64,
-    /// Whether inputs may be read-only hard links, instead of copies, where there are neither overlays nor reflinks.
-    pub hard_link_inputs: bool,
-    /// How many emptied folders are pooled for reuse. Requires namespaces.
-    pub spare_folders: usize,
-    /// Resource limits per action. The memory and CPUs that an action requests are limits too,
-    /// where cgroups can enforce them.
-    pub limits: Limits,
-    /// Whether all actions see the host's network; else those with the platform property `network=on`.
-    pub network: bool,
-    /// The mount point of the input root for actions without the platform property
-    /// `InputRootAbsolutePath`. Requires namespaces.
-    pub input_root: Option<PathBuf>,
-    /// Which exec roots are kept for debugging.
-    pub keep: Keep,
-    /// How long fetching and staging may take.
-    pub fetch_deadline: Duration,
-    /// How long hashing and storing of outputs may take.
-    pub upload_deadline: Duration,
-}
-
-/// Which exec roots are kept for debugging.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
-    /// None.
-    None,
-    /// Those of commands that failed or timed out.
-    Failed,
-    /// All.
-    All,
-}
-
-/// The default fetch and upload deadline: ten times what the largest actions need on a slow
-/// network.
-const DEADLINE: Duration = Duration::from_secs(30 * 60);
-
-/// The kernel usually creates more files than this to mount an overlay.
-const COPIED_FILES: usize = 8;
-
-/// Staging a smaller tree costs about as much as looking for a base.
-const SHARED_NODES: u64 = 64;
-
-/// Enough for 50 trees of 10,000 files.
-const STAGED_BYTES: u64 = 64 << 20;
-
-/// Roughly the number of concurrent actions on most machines.
-const SPARE_FOLDERS: usize = 64;
-
-/// The limit on processes and threads per action: several times what the largest tests start, but
-/// safe for the machine.
-const PROCESSES: u32 = 4096;
-
-impl Settings {
-    /// The default settings.
-    pub fn new(worker: impl Into<String>, folder: impl Into<PathBuf>) -> Self {
-        Self {
-            worker: worker.into(),
-            folder: folder.into(),
-            download_concurrency: 10,
-            upload_concurrency: 10,
-            copied_files: COPIED_FILES,
-            shared_nodes: SHARED_NODES,
-            staged_bytes: STAGED_BYTES,
-            hard_link_inputs: false,
-            spare_folders: SPARE_FOLDERS,
-            limits: Limits { processes: Some(PROCESSES), ..Limits::default() },
-            network: false,
-            input_root: None,
-            keep: Keep::None,
-            fetch_deadline: DEADLINE,
-            upload_deadline: DEADLINE,
-        }
-    }
-}
-
-/// Runs tasks on this machine, in a sandbox.
-pub struct Local {
+/// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
+pub struct Local<S = InputStager, R = SandboxRunner> {
     settings: Settings,
     instances: Arc<Instances>,
-    sandbox: Arc<dyn Sandbox>,
-    staging_choice: StagingChoice,
-    cleaner: Cleaner,
+    /// How the sandbox isolates commands.
+    mode: Mode,
     reclaimer: Arc<Reclaimer>,
-    watch: Watch,
+    stager: S,
+    runner: R,
     kept: Option<Arc<KeptRoots>>,
-    links: Option<LinksOf>,
-    bases: Option<Arc<Bases>>,
-    replicas: Option<Arc<Replicas>>,
     /// Serves the stdout and stderr of running commands.
     logs: Option<Arc<LocalLogs>>,
 }
-
-/// Returns the local blob files of an instance.
-type LinksOf = Box<dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync>;
 
 impl Local {
     /// Creates an executor. Cleanup runs in `tasks`, which must outlive the executor's work.
@@ -160,33 +58,14 @@ impl Local {
         sandbox: Arc<dyn Sandbox>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
+        let mode = sandbox.probe().mode;
         if let Some(point) = &settings.input_root {
-            check_input_root(point, sandbox.probe().mode)?;
+            check_input_root(point, mode)?;
         }
-        let spare = match sandbox.probe().mode {
-            // Reuse is safe because an action can only reach the parts mounted for it.
-            Mode::Namespaces => settings.spare_folders,
-            Mode::None | Mode::Auto => 0,
-        };
-        let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
-        let watch = Watch::start(settings.folder.clone(), Arc::clone(&reclaimer), tasks);
-        let staging_choice =
-            StagingChoice::find(&settings.folder, sandbox.probe(), settings.hard_link_inputs);
-        Ok(Self {
-            settings,
-            instances,
-            sandbox,
-            staging_choice,
-            cleaner,
-            reclaimer,
-            watch,
-            kept: None,
-            links: None,
-            bases: None,
-            replicas: None,
-            logs: None,
-        })
+        let stager = InputStager::start(&settings, sandbox.probe(), tasks)?;
+        let runner = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
+        Ok(Self { settings, instances, mode, reclaimer, stager, runner, kept: None, logs: None })
     }
 
     /// Counts the writes of running actions and kept exec roots against the store's limit, which
@@ -198,9 +77,8 @@ impl Local {
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Self {
-        let file_bytes = external_entries.limit_bytes();
-        let limit = &mut self.settings.limits.file_bytes;
-        *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
+        self.runner.limit_file_size(external_entries.limit_bytes());
+        self.stager.store = Some(Arc::clone(&external_entries));
         let kept = self.settings.folder.join(KEPT);
         self.kept = Some(KeptRoots::start(kept, Arc::clone(&external_entries), tasks));
         self.reclaimer.set_store(external_entries);
@@ -209,7 +87,7 @@ impl Local {
 
     /// The available staging methods.
     pub fn staging_choice(&self) -> &StagingChoice {
-        &self.staging_choice
+        &self.stager.staging_choice
     }
 
     /// Stages inputs as links to files of a store where no action can change these. The worker's folder has to be on the store's file system.
@@ -218,7 +96,7 @@ impl Local {
         mut self,
         links: impl Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync + 'static,
     ) -> Self {
-        self.links = Some(Box::new(links));
+        self.stager.links = Some(Box::new(links));
         self
     }
 
@@ -235,8 +113,10 @@ impl Local {
         let folder = self.settings.folder.join(TREES);
         let min_nodes = self.settings.shared_nodes;
         let memory_bytes = self.settings.staged_bytes;
-        self.replicas = Some(Replicas::new(&self.settings.folder, Arc::clone(&external_entries)));
-        self.bases = Some(Bases::start(folder, external_entries, min_nodes, memory_bytes, tasks)?);
+        self.stager.replicas =
+            Some(Replicas::new(&self.settings.folder, Arc::clone(&external_entries)));
+        self.stager.bases =
+            Some(Bases::start(folder, external_entries, min_nodes, memory_bytes, tasks)?);
         Ok(self)
     }
 
@@ -247,12 +127,31 @@ impl Local {
         self
     }
 
+    /// Replaces the stager and the runner by wrappers around them.
+    pub fn wrap<S: Stager, R: Runner>(
+        self,
+        stager: impl FnOnce(InputStager) -> S,
+        runner: impl FnOnce(SandboxRunner) -> R,
+    ) -> Local<S, R> {
+        Local {
+            settings: self.settings,
+            instances: self.instances,
+            mode: self.mode,
+            reclaimer: self.reclaimer,
+            stager: stager(self.stager),
+            runner: runner(self.runner),
+            kept: self.kept,
+            logs: self.logs,
+        }
+    }
+}
+
+impl<S: Stager, R: Runner> Local<S, R> {
     /// Registers a command's stdout and stderr as live logs.
     fn show(&self, prepared: &Prepared) -> Option<ActionLogs> {
         let task = &prepared.loaded.task;
-        let folder = &prepared.folder;
-        let stdout = folder.part(Part::Stdout);
-        let stderr = folder.part(Part::Stderr);
+        let stdout = prepared.stdout();
+        let stderr = prepared.stderr();
         let instance = &task.submission.key.instance;
         Some(self.logs.as_ref()?.begin(instance, task.attempt_id.0, stdout, stderr))
     }
@@ -276,24 +175,10 @@ impl Local {
     async fn stages(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
         let settings = &self.settings;
         let clock = Clock::start();
-        let mode = self.sandbox.probe().mode;
         report.progress(Progress::Fetching);
         let prepared = within("fetching inputs", settings.fetch_deadline, async {
             let stores = self.instances.get(&task.submission.key.instance);
-            let links = self.links.as_ref().map(|links| links(&task.submission.key.instance));
-            let folder_name = format!("{}-{}", task.operation, task.attempt);
-            let loaded = LoadedAction::read(task, stores).await?;
-            let folder = Arc::new(self.cleaner.folder(&folder_name, report).await?);
-            let staging = Staging {
-                staging_choice: &self.staging_choice,
-                copied_files: settings.copied_files,
-                concurrency: settings.download_concurrency,
-                links: links.as_deref(),
-                bases: self.bases.as_ref(),
-                replicas: self.replicas.as_ref(),
-                store: self.reclaimer.store(),
-            };
-            Prepared::stage(loaded, folder, staging).await
+            self.stager.stage(LoadedAction::read(task, stores).await?, report).await
         })
         .await?;
         let fetched = clock.now();
@@ -303,38 +188,24 @@ impl Local {
         // Register the logs before reporting Running, because clients may read them immediately.
         let shown = self.show(&prepared);
         report.progress(Progress::Running);
-        let policy = SandboxPolicy {
-            limits: settings.limits,
-            network: settings.network,
-            input_root: settings.input_root.as_deref(),
-        };
-        let ran = prepared.run(&*self.sandbox, policy, &self.watch).await?;
+        let ran = self.runner.run(prepared).await?;
+        self.check_space_after_failure(&ran)?;
+        let times = Times { fetched, ran: clock.now() };
+        report.progress(Progress::Uploading);
+        let settled = ran.settle(settings, self.mode, clock, times, shown, self.kept.as_ref());
+        within("storing outputs", settings.upload_deadline, settled).await
+    }
+
+    /// Fails if the command failed while the disk was almost full, because a retry may then succeed.
+    fn check_space_after_failure(&self, ran: &Ran) -> Result<(), Error> {
         if ran.exit.status.code() != 0
             && ran.excess.is_none()
-            && !DiskSample::of(&settings.folder)?.shortfall(0).is_zero()
+            && !DiskSample::of(&self.settings.folder)?.shortfall(0).is_zero()
         {
             let reason = "the command failed while the worker's disk was almost full";
             return Err(Error::RanOutOfSpace(reason.to_owned()));
         }
-        let times = Times { fetched, ran: clock.now() };
-        report.progress(Progress::Uploading);
-        let settled = ran.settle(settings, mode, clock, times, shown, self.kept.as_ref());
-        within("storing outputs", settings.upload_deadline, settled).await
-    }
-}
-
-/// Rejects a default input root that would fail every action using it.
-fn check_input_root(point: &Path, mode: Mode) -> io::Result<()> {
-    let refused = |reason: &str| {
-        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
-        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
-    };
-    match mode {
-        Mode::None => refused("needs namespaces, which this sandbox does not use"),
-        _ if !bbb_sandbox::is_mount_point(point) => {
-            refused("an input root cannot be mounted there")
-        }
-        _ => Ok(()),
+        Ok(())
     }
 }
 
@@ -350,7 +221,7 @@ async fn within<T>(
 }
 
 #[async_trait]
-impl Executor for Local {
+impl<S: Stager, R: Runner> Executor for Local<S, R> {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
         let operation = task.operation;
         let action = task.submission.key.action;
@@ -373,13 +244,13 @@ impl Executor for Local {
     }
 }
 
-impl fmt::Display for Local {
+impl<S, R> fmt::Display for Local<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "local({})", self.settings.worker)
     }
 }
 
-impl fmt::Debug for Local {
+impl<S, R> fmt::Debug for Local<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Local").field("settings", &self.settings).finish_non_exhaustive()
     }

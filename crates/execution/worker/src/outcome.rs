@@ -29,9 +29,9 @@ use crate::{
     collect::{OutputContext, OutputFile, Survey},
     error::{Error, blocking},
     kept::KeptRoots,
-    local::{Keep, Settings},
     renewal::Part,
     run::{Ran, is_too_large},
+    settings::Settings,
     times::{Clock, Times},
     upload::{Hashing, OutputBlobs, PartlyHashed, assemble},
     usage,
@@ -309,17 +309,6 @@ fn metadata(
         output_upload_completed_timestamp: at(now),
         worker_completed_timestamp: at(now),
         auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, source)],
-    }
-}
-
-impl Keep {
-    /// Whether to keep the exec root of an action with this outcome.
-    pub(crate) fn keeps(self, ended_well: bool) -> bool {
-        match self {
-            Self::None => false,
-            Self::Failed => !ended_well,
-            Self::All => true,
-        }
     }
 }
 

@@ -1,11 +1,14 @@
-//! The third stage: runs the command in the sandbox.
+//! The third stage: runs the command of a staged action. [`Runner`] is its interface.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use async_trait::async_trait;
+use bbb_lifecycle::TaskGroup;
 use bbb_platform::{Options, names::INPUT_ROOT};
 use bbb_reapi::Invalid;
 use bbb_sandbox::{
@@ -20,8 +23,10 @@ use tokio::sync::oneshot;
 use crate::{
     cleanup::SharedFolder,
     error::Error,
+    reclaim::Reclaimer,
     renewal::Part,
     scratch::{Excess, Watch, Watched},
+    settings::Settings,
     stage::Prepared,
     whole_root,
 };
@@ -29,9 +34,23 @@ use crate::{
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
 const SLACK: Duration = Duration::from_secs(60);
 
+/// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
+#[async_trait]
+pub trait Runner: Send + Sync + 'static {
+    /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
+    ///
+    /// On success the outputs are in [`Prepared::root`], and no process can still write there. Dropping the future
+    /// stops the command.
+    ///
+    /// # Errors
+    /// If the command could not be run, or a fault of the machine may have changed its result. A command that fails
+    /// is no error.
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error>;
+}
+
 /// A finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub struct Ran {
     pub(crate) prepared: Prepared,
     /// The path at which the command saw the exec root.
     pub(crate) mount_point: PathBuf,
@@ -43,61 +62,95 @@ pub(crate) struct Ran {
     pub(crate) memory_fault: Option<String>,
 }
 
-/// The sandbox settings for all commands of a worker.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SandboxPolicy<'a> {
-    /// Resource limits per command.
-    pub(crate) limits: Limits,
-    /// Whether commands get the host's network by default.
-    pub(crate) network: bool,
-    /// The default mount point of the input root.
-    pub(crate) input_root: Option<&'a Path>,
+impl Ran {
+    /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
+    pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
+        Self { prepared, mount_point, exit, excess: None, memory_fault: None }
+    }
 }
 
-impl Prepared {
-    /// Runs the command until it exits or writes too much.
-    pub(crate) async fn run(
-        self,
-        sandbox: &dyn Sandbox,
-        policy: SandboxPolicy<'_>,
-        watch: &Watch,
-    ) -> Result<Ran, Error> {
-        let probe = sandbox.probe();
-        let options = &self.loaded.options;
-        let mount_point = mount_point(options, policy.input_root, probe.mode)?;
-        let limits = bounded(policy.limits, options, probe.limits);
-        let (alive, gone) = oneshot::channel();
-        let network = network(options, policy.network, probe)?;
-        let mut request = self.request(network, limits, mount_point.clone(), alive);
-        if mount_point == Path::new("/") {
-            request.uncovered = whole_root::plan(&self.loaded.inputs, &self.loaded.command)?;
+/// The innermost runner: runs each command in a new sandbox, and kills it if it writes too much.
+pub struct SandboxRunner {
+    sandbox: Arc<dyn Sandbox>,
+    watch: Watch,
+    /// Resource limits per command.
+    limits: Limits,
+    /// Whether commands get the host's network by default.
+    network: bool,
+    /// The default mount point of the input root.
+    input_root: Option<PathBuf>,
+}
+
+impl SandboxRunner {
+    /// Creates a runner whose disk monitoring runs in `tasks`.
+    pub(crate) fn start(
+        settings: &Settings,
+        sandbox: Arc<dyn Sandbox>,
+        reclaimer: Arc<Reclaimer>,
+        tasks: &TaskGroup,
+    ) -> Self {
+        Self {
+            sandbox,
+            watch: Watch::start(settings.folder.clone(), reclaimer, tasks),
+            limits: settings.limits,
+            network: settings.network,
+            input_root: settings.input_root.clone(),
         }
-        let limit =
-            self.loaded.task.submission.timeout.saturating_add(request.grace).saturating_add(SLACK);
-        let mut watched = watch.begin(self.folder.path(), Arc::clone(self.folder.claim()));
+    }
+
+    /// Lowers the size limit of each file that a command writes to at most `file_bytes`.
+    pub(crate) fn limit_file_size(&mut self, file_bytes: u64) {
+        let limit = &mut self.limits.file_bytes;
+        *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
+    }
+}
+
+#[async_trait]
+impl Runner for SandboxRunner {
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+        let probe = self.sandbox.probe();
+        let options = &prepared.loaded.options;
+        let mount_point = mount_point(options, self.input_root.as_deref(), probe.mode)?;
+        let limits = bounded(self.limits, options, probe.limits);
+        let (alive, gone) = oneshot::channel();
+        let network = network(options, self.network, probe)?;
+        let mut request = prepared.request(network, limits, mount_point.clone(), alive);
+        if mount_point == Path::new("/") {
+            request.uncovered =
+                whole_root::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
+        }
+        let limit = prepared
+            .loaded
+            .task
+            .submission
+            .timeout
+            .saturating_add(request.grace)
+            .saturating_add(SLACK);
+        let mut watched =
+            self.watch.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive the run.
-        self.folder.set_reusable(false);
+        prepared.folder.set_reusable(false);
         let ran = tokio::select! {
             biased;
-            ran = tokio::time::timeout(limit, sandbox.run(request)) => ran,
+            ran = tokio::time::timeout(limit, self.sandbox.run(request)) => ran,
             // Dropping the sandbox's future kills the command.
-            excess = watched.exceeded() => return self.ended(excess, gone, started, mount_point).await,
+            excess = watched.exceeded() => return prepared.ended(excess, gone, started, mount_point).await,
         };
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
                 // On the host network, the action could have passed open files to other processes.
-                self.folder.set_reusable(!network);
+                prepared.folder.set_reusable(!network);
                 let excess = blame(&exit, &watched).await?;
-                Ok(Ran { prepared: self, mount_point, exit, excess, memory_fault: None })
+                Ok(Ran { prepared, mount_point, exit, excess, memory_fault: None })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
-                if self.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
+                if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
-                Ok(Ran { prepared: self, mount_point, exit, excess: None, memory_fault })
+                Ok(Ran { prepared, mount_point, exit, excess: None, memory_fault })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 let peak_bytes =
@@ -110,7 +163,9 @@ impl Prepared {
             Ok(Err(error)) => Err(Error::fault("run the command", error)),
         }
     }
+}
 
+impl Prepared {
     fn request(
         &self,
         network: bool,
@@ -133,8 +188,8 @@ impl Prepared {
                 command.arguments.iter().map(Into::into).collect(),
                 self.root.clone(),
                 self.folder.part(Part::Temporary),
-                self.folder.part(Part::Stdout),
-                self.folder.part(Part::Stderr),
+                self.stdout(),
+                self.stderr(),
             )
         }
     }
@@ -241,5 +296,20 @@ fn mount_point(options: &Options, default: Option<&Path>, mode: Mode) -> Result<
             "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}"
         ))),
         Some(path) => Ok(path.into()),
+    }
+}
+
+/// Rejects a default input root that would fail every action using it.
+pub(crate) fn check_input_root(point: &Path, mode: Mode) -> io::Result<()> {
+    let refused = |reason: &str| {
+        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
+        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+    };
+    match mode {
+        Mode::None => refused("needs namespaces, which this sandbox does not use"),
+        _ if !bbb_sandbox::is_mount_point(point) => {
+            refused("an input root cannot be mounted there")
+        }
+        _ => Ok(()),
     }
 }

@@ -1,75 +1,143 @@
-//! The second stage: builds the exec root for a validated task.
+//! The second stage: builds the exec root for a validated task. [`Stager`] is its interface.
 //!
 //! A small tree is copied into a plain folder, because mounting an overlay makes the kernel create
 //! about ten files and directories. Actions can also request a plain folder (see `staging_method`).
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
+use async_trait::async_trait;
+use bbb_digest::InstanceName;
 use bbb_disk::{ExternalEntries, LocalFiles};
+use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{NodeProperties, OutputPath};
-use bbb_sandbox::ExecRoot;
+use bbb_sandbox::{ExecRoot, Mode, Probe};
 use bbb_scheduler::Staged;
 
 use crate::{
     bases::Bases,
-    cleanup::SharedFolder,
+    cleanup::{Cleaner, SharedFolder},
     error::{Error, blocking},
-    fetch::LoadedAction,
+    executor::Report,
     fill::{Filling, Sources, lay_out},
     inputs::Node,
     layer::Layer,
+    load::LoadedAction,
     lost_writes::LostWrites,
     place::TreeWriter,
     renewal::Part,
     replicas::Replicas,
+    settings::Settings,
     staging_method::{StagingChoice, StagingMethod},
 };
 
 /// Laying out a tree of this many nodes is too quick to need a blocking thread.
 const INLINE_NODES: u64 = 1000;
 
-/// A task whose exec root is complete.
+/// Builds exec roots, either directly or by wrapping another stager to add to its work.
+#[async_trait]
+pub trait Stager: Send + Sync + 'static {
+    /// Builds the exec root of `loaded`. Runs before the task has a slot, within [`Settings::fetch_deadline`].
+    ///
+    /// Dropping the future cancels the staging. Work that outlives the future must hold a clone of `report`.
+    ///
+    /// # Errors
+    /// The variant decides whether the client gets the error or the task is retried.
+    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error>;
+}
+
+/// A task whose exec root is complete. Dropping it releases the action's folder.
 #[derive(Debug)]
-pub(crate) struct Prepared {
-    pub(crate) loaded: Arc<LoadedAction>,
+pub struct Prepared {
+    /// The action that was staged.
+    pub loaded: Arc<LoadedAction>,
+    /// The files that the command gets, and in which its outputs are looked for.
+    pub root: ExecRoot,
+    /// How many bytes the action needs and how many were fetched, for the scheduler.
+    pub staged: Staged,
     pub(crate) folder: SharedFolder,
-    pub(crate) root: ExecRoot,
-    /// Staging statistics.
-    pub(crate) staged: Staged,
     pub(crate) lost_writes: LostWrites,
 }
 
-/// How exec roots are staged.
-pub(crate) struct Staging<'a> {
-    /// The available staging methods.
-    pub(crate) staging_choice: &'a StagingChoice,
-    /// Small trees with up to this many files are copied instead of mounted as an overlay.
-    pub(crate) copied_files: usize,
-    /// How many blobs are transferred at once.
-    pub(crate) concurrency: usize,
-    /// The store's files to link to.
-    pub(crate) links: Option<&'a dyn LocalFiles>,
-    /// The trees that are staged already.
-    pub(crate) bases: Option<&'a Arc<Bases>>,
-    /// Cached copies of large blobs that trees have at several paths.
-    pub(crate) replicas: Option<&'a Arc<Replicas>>,
-    /// The store on the file system of the exec root.
-    pub(crate) store: Option<&'a Arc<dyn ExternalEntries>>,
+impl Prepared {
+    /// The empty file to which the runner appends the command's stdout.
+    pub fn stdout(&self) -> PathBuf {
+        self.folder.part(Part::Stdout)
+    }
+
+    /// The empty file to which the runner appends the command's stderr.
+    pub fn stderr(&self) -> PathBuf {
+        self.folder.part(Part::Stderr)
+    }
 }
 
-impl Prepared {
+/// The innermost stager: gives each action a folder, and stages the input tree there.
+pub struct InputStager {
+    /// The available staging methods.
+    pub(crate) staging_choice: StagingChoice,
+    cleaner: Cleaner,
+    /// Small trees with up to this many files are copied instead of mounted as an overlay.
+    copied_files: usize,
+    /// How many blobs are transferred at once.
+    concurrency: usize,
+    /// The store's files to link to.
+    pub(crate) links: Option<LinksOf>,
+    /// The trees that are staged already.
+    pub(crate) bases: Option<Arc<Bases>>,
+    /// Cached copies of large blobs that trees have at several paths.
+    pub(crate) replicas: Option<Arc<Replicas>>,
+    /// The store on the file system of the exec root.
+    pub(crate) store: Option<Arc<dyn ExternalEntries>>,
+}
+
+/// Returns the local blob files of an instance.
+type LinksOf = Box<dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync>;
+
+#[async_trait]
+impl Stager for InputStager {
+    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+        let task = &loaded.task;
+        let links = self.links.as_ref().map(|links| links(&task.submission.key.instance));
+        let folder_name = format!("{}-{}", task.operation, task.attempt);
+        let folder = Arc::new(self.cleaner.folder(&folder_name, report).await?);
+        self.stage_in(folder, loaded, links.as_deref()).await
+    }
+}
+
+impl InputStager {
+    /// Takes over the worker's folder and probes the staging methods. Cleanup runs in `tasks`.
+    pub(crate) fn start(settings: &Settings, probe: &Probe, tasks: &TaskGroup) -> io::Result<Self> {
+        let spare = match probe.mode {
+            // Reuse is safe because an action can only reach the parts mounted for it.
+            Mode::Namespaces => settings.spare_folders,
+            Mode::None | Mode::Auto => 0,
+        };
+        // The cleaner creates the folder in which the staging methods are probed.
+        let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
+        Ok(Self {
+            staging_choice: StagingChoice::find(&settings.folder, probe, settings.hard_link_inputs),
+            cleaner,
+            copied_files: settings.copied_files,
+            concurrency: settings.download_concurrency,
+            links: None,
+            bases: None,
+            replicas: None,
+            store: None,
+        })
+    }
+
     /// Stages the inputs of a task in `folder`.
-    pub(crate) async fn stage(
-        loaded: LoadedAction,
+    async fn stage_in(
+        &self,
         folder: SharedFolder,
-        staging: Staging<'_>,
-    ) -> Result<Self, Error> {
-        let lost_writes = LostWrites::from_now(staging.store);
+        loaded: LoadedAction,
+        links: Option<&dyn LocalFiles>,
+    ) -> Result<Prepared, Error> {
+        let lost_writes = LostWrites::from_now(self.store.as_ref());
         let loaded = Arc::new(loaded);
         let totals = loaded.inputs.totals();
-        let method = staging.staging_choice.choose(&loaded.options, totals, staging.copied_files);
-        let sources = staging.sources(&loaded, method);
-        let overlay_plan = match (method, staging.bases, sources.links) {
+        let method = self.staging_choice.choose(&loaded.options, totals, self.copied_files);
+        let sources = self.sources(&loaded, method, links);
+        let overlay_plan = match (method, &self.bases, sources.links) {
             (StagingMethod::Overlays, Some(bases), Some(_)) => {
                 bases.overlay_plan(&loaded.inputs, sources).await
             }
@@ -117,7 +185,24 @@ impl Prepared {
         let filled = or_all_missing(&loaded, filling.fill(prepare).await).await?;
         fetched_bytes += filled.fetched_bytes;
         let staged = Staged { needed_bytes: totals.bytes, fetched_bytes };
-        Ok(Self { loaded, folder, root, staged, lost_writes })
+        Ok(Prepared { loaded, root, staged, folder, lost_writes })
+    }
+
+    fn sources<'a>(
+        &'a self,
+        loaded: &'a LoadedAction,
+        method: StagingMethod,
+        links: Option<&'a dyn LocalFiles>,
+    ) -> Sources<'a> {
+        let may_link = matches!(method, StagingMethod::Overlays | StagingMethod::HardLinks);
+        Sources {
+            instance: &loaded.task.submission.key.instance,
+            stores: &loaded.stores,
+            links: links.filter(|_| may_link),
+            replicas: self.replicas.as_ref(),
+            means: self.staging_choice.means(),
+            concurrency: self.concurrency,
+        }
     }
 }
 
@@ -200,19 +285,4 @@ fn make_command_directories(loaded: &LoadedAction, root: &ExecRoot) -> Result<()
         set.map_err(|error| Error::fault("set the properties of a directory", error))?;
     }
     Ok(())
-}
-
-impl<'a> Staging<'a> {
-    fn sources(&self, loaded: &'a LoadedAction, method: StagingMethod) -> Sources<'a> {
-        Sources {
-            instance: &loaded.task.submission.key.instance,
-            stores: &loaded.stores,
-            links: self
-                .links
-                .filter(|_| matches!(method, StagingMethod::Overlays | StagingMethod::HardLinks)),
-            replicas: self.replicas,
-            means: self.staging_choice.means(),
-            concurrency: self.concurrency,
-        }
-    }
 }

@@ -22,3 +22,4 @@ mod scratch;
 mod slots;
 mod unprivileged;
 mod whole_root;
+mod wrappers;

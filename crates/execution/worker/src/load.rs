@@ -1,0 +1,78 @@
+//! The first stage: loads and validates a task's action, command and input tree.
+
+use bbb_digest::Digest;
+use bbb_platform::Options;
+use bbb_reapi::{Action, Command, OutputPath};
+use bbb_scheduler::Task;
+use bbb_store::{CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Stores, TreeError};
+use bytes::Bytes;
+
+use crate::{error::Error, inputs::InputTree};
+
+/// A task with its loaded and validated action, before staging.
+#[derive(Debug)]
+pub struct LoadedAction {
+    pub(crate) task: Task,
+    pub(crate) stores: Stores,
+    pub(crate) action: Action,
+    /// The arguments, environment and declared outputs.
+    pub command: Command,
+    /// What the platform properties ask for.
+    pub options: Options,
+    pub(crate) inputs: InputTree,
+    /// Directories that the command needs, parents first, relative to the input root.
+    pub(crate) directories: Vec<OutputPath>,
+}
+
+impl LoadedAction {
+    /// Loads the task's action and rejects it if it is invalid.
+    pub(crate) async fn read(task: Task, stores: Stores) -> Result<Self, Error> {
+        let digest = task.submission.key.action;
+        let bytes = message(&task, &stores, digest).await;
+        let bytes = bytes.map_err(|error| Error::storage("read the action", error))?;
+        let action = Action::decode(digest.function(), &bytes)?;
+        let (command, tree) = tokio::join!(
+            message(&task, &stores, action.command),
+            stores.trees.subtree(action.input_root),
+        );
+        let (command, tree) = match (command, tree) {
+            (Ok(command), Ok(tree)) => (Command::decode(&command)?, tree),
+            (_, Err(TreeError::Storage(Storage::Missing(_))))
+            | (Err(Storage::Missing(_)), Ok(_)) => {
+                return Err(all_missing(&stores, &action).await?);
+            }
+            (_, Err(error)) => return Err(Error::tree("action.input_root_digest", error)),
+            (Err(error), _) => return Err(Error::storage("read the command", error)),
+        };
+        let inputs = InputTree::new(tree)?;
+        let directories =
+            inputs.directories_to_make(&command.working_directory, &command.outputs)?;
+        let options = action.properties(&command).options()?;
+        Ok(Self { task, stores, action, command, options, inputs, directories })
+    }
+
+    /// Extends `found` to all missing blobs of the action.
+    pub(crate) async fn missing(&self, found: &[Digest]) -> Result<Error, Error> {
+        let mut missing = found.to_vec();
+        if let Error::Missing(all) = all_missing(&self.stores, &self.action).await? {
+            missing.extend(all);
+        }
+        Ok(Error::Missing(missing))
+    }
+}
+
+/// An encoded message: from the task if it came with it, otherwise from the CAS.
+async fn message(task: &Task, stores: &Stores, digest: Digest) -> Result<Bytes, Storage> {
+    match task.submission.blobs.get(digest) {
+        Some(bytes) => Ok(bytes),
+        None => stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await,
+    }
+}
+
+async fn all_missing(stores: &Stores, action: &Action) -> Result<Error, Error> {
+    let tree = stores.trees.missing(action.input_root).await;
+    let mut missing = tree.map_err(|error| Error::tree("action.input_root_digest", error))?;
+    let command = stores.cas.find_missing(&[action.command]).await;
+    missing.extend(command.map_err(|error| Error::storage("look for the command", error))?);
+    Ok(Error::Missing(missing))
+}

@@ -1,0 +1,109 @@
+//! The settings of [`crate::Local`] and its stages, with their defaults. The node fills them from its flags.
+
+use std::{path::PathBuf, time::Duration};
+
+use bbb_sandbox::Limits;
+
+/// How a worker runs actions.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The worker's name, as results show it.
+    pub worker: String,
+    /// The absolute path of a folder for this worker alone. Everything in it except `kept` is
+    /// removed at startup. It must be one of the sandbox's folders and should be on the store's
+    /// file system.
+    pub folder: PathBuf,
+    /// Concurrent downloads per action.
+    pub download_concurrency: usize,
+    /// Concurrent writes of outputs per action.
+    pub upload_concurrency: usize,
+    /// Small trees with up to this many files are copied instead of mounted as an overlay.
+    pub copied_files: usize,
+    /// The minimum node count for a staged tree to be shared with other actions.
+    pub shared_nodes: u64,
+    /// The memory limit for the metadata of staged trees.
+    pub staged_bytes: u64,
+    /// Whether inputs may be read-only hard links, instead of copies, where there are neither overlays nor reflinks.
+    pub hard_link_inputs: bool,
+    /// How many emptied folders are pooled for reuse. Requires namespaces.
+    pub spare_folders: usize,
+    /// Resource limits per action. The memory and CPUs that an action requests are limits too,
+    /// where cgroups can enforce them.
+    pub limits: Limits,
+    /// Whether all actions see the host's network; else those with the platform property `network=on`.
+    pub network: bool,
+    /// The mount point of the input root for actions without the platform property
+    /// `InputRootAbsolutePath`. Requires namespaces.
+    pub input_root: Option<PathBuf>,
+    /// Which exec roots are kept for debugging.
+    pub keep: Keep,
+    /// How long fetching and staging may take.
+    pub fetch_deadline: Duration,
+    /// How long hashing and storing of outputs may take.
+    pub upload_deadline: Duration,
+}
+
+/// Which exec roots are kept for debugging.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keep {
+    /// No exec root is kept.
+    None,
+    /// Those of commands that failed or timed out.
+    Failed,
+    /// Every exec root is kept.
+    All,
+}
+
+/// The default fetch and upload deadline: ten times what the largest actions need on a slow
+/// network.
+const DEADLINE: Duration = Duration::from_secs(30 * 60);
+
+/// The kernel usually creates more files than this to mount an overlay.
+const COPIED_FILES: usize = 8;
+
+/// Staging a smaller tree costs about as much as looking for a base.
+const SHARED_NODES: u64 = 64;
+
+/// Enough for 50 trees of 10,000 files.
+const STAGED_BYTES: u64 = 64 << 20;
+
+/// Roughly the number of concurrent actions on most machines.
+const SPARE_FOLDERS: usize = 64;
+
+/// The limit on processes and threads per action: several times what the largest tests start, but
+/// safe for the machine.
+const PROCESSES: u32 = 4096;
+
+impl Settings {
+    /// The default settings.
+    pub fn new(worker: impl Into<String>, folder: impl Into<PathBuf>) -> Self {
+        Self {
+            worker: worker.into(),
+            folder: folder.into(),
+            download_concurrency: 10,
+            upload_concurrency: 10,
+            copied_files: COPIED_FILES,
+            shared_nodes: SHARED_NODES,
+            staged_bytes: STAGED_BYTES,
+            hard_link_inputs: false,
+            spare_folders: SPARE_FOLDERS,
+            limits: Limits { processes: Some(PROCESSES), ..Limits::default() },
+            network: false,
+            input_root: None,
+            keep: Keep::None,
+            fetch_deadline: DEADLINE,
+            upload_deadline: DEADLINE,
+        }
+    }
+}
+
+impl Keep {
+    /// Whether to keep the exec root of an action with this outcome.
+    pub(crate) fn keeps(self, ended_well: bool) -> bool {
+        match self {
+            Self::None => false,
+            Self::Failed => !ended_well,
+            Self::All => true,
+        }
+    }
+}
