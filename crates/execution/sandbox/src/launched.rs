@@ -203,13 +203,13 @@ impl Launched {
                 format!("exec root cannot be at {point}: the system's own folders are read-only");
             return Err(Error::Invalid(reason));
         }
-        let hold = request.hold.take();
+        let guard = request.guard.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, pipes.is_some()))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after the check above. Nothing ran, and the next run restarts it.
-        let receiver = link.send(id, frame, pipes, hold).ok_or(StartError::Ended)?;
+        let receiver = link.send(id, frame, pipes, guard).ok_or(StartError::Ended)?;
         Ok(Process::new(link, id, receiver))
     }
 

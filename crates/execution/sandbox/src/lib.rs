@@ -74,7 +74,7 @@ pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
 pub trait Sandbox: Send + Sync {
     /// Runs one command and returns after all its processes have exited.
     ///
-    /// Dropping the future kills the action in the background; [`Request::hold`] is dropped when
+    /// Dropping the future kills the action in the background; [`Request::guard`] is dropped when
     /// that is done.
     ///
     /// # Errors

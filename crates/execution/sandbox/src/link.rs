@@ -40,7 +40,7 @@ pub(crate) enum RunOutcome {
 
 struct PendingRun {
     outcome: Option<oneshot::Sender<RunOutcome>>,
-    _hold: Option<Arc<dyn Any + Send + Sync>>,
+    _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// Unfinished orders by id. `None` once the launcher has exited.
@@ -126,21 +126,21 @@ impl Link {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Sends the encoded order `id`, and retains `hold` until all processes of the action have
+    /// Sends the encoded order `id`, and retains `guard` until all processes of the action have
     /// exited. Returns `None` without sending if the launcher has exited.
     pub(crate) fn send(
         &self,
         id: u64,
         frame: Vec<u8>,
         pipes: Option<Pipes>,
-        hold: Option<Arc<dyn Any + Send + Sync>>,
+        guard: Option<Arc<dyn Any + Send + Sync>>,
     ) -> Option<oneshot::Receiver<RunOutcome>> {
         let (outcome, receiver) = oneshot::channel();
         self.pending
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .as_mut()?
-            .insert(id, PendingRun { outcome: Some(outcome), _hold: hold });
+            .insert(id, PendingRun { outcome: Some(outcome), _guard: guard });
         // If the writer has exited, the reader will soon report the launcher as lost.
         let _ = self.frames.send((frame, pipes));
         Some(receiver)

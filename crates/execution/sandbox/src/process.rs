@@ -27,7 +27,7 @@ pub struct Spawned {
     pub process: Process,
 }
 
-/// A command and its descendants. Dropping the handle kills them all in the background; [`crate::Request::hold`] is
+/// A command and its descendants. Dropping the handle kills them all in the background; [`crate::Request::guard`] is
 /// dropped when that is done.
 pub struct Process {
     /// Keeps the launcher alive, even after a newer one has replaced it.

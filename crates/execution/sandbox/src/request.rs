@@ -56,7 +56,7 @@ pub struct Request {
     pub limits: Limits,
     /// A guard that is dropped after all processes of the action have exited, even if the run is
     /// cancelled. Use it to keep the action's folders from being removed early.
-    pub hold: Option<Arc<dyn Any + Send + Sync>>,
+    pub guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Request {
@@ -83,7 +83,7 @@ impl Request {
             timeout: None,
             grace: DEFAULT_GRACE,
             limits: Limits::default(),
-            hold: None,
+            guard: None,
         }
     }
 }

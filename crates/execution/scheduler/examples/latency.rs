@@ -27,10 +27,10 @@ async fn main() -> Result<(), DispatchError> {
     group.spawn("worker", work(scheduler.attach(offer, Vec::new()).await?));
     for clients in [1, 64] {
         let start = cpu_time();
-        let (tell, mut told) = mpsc::channel(64);
+        let (sender, mut receiver) = mpsc::channel(64);
         for client in 0..clients {
             let scheduler = Arc::clone(&scheduler);
-            let tell = tell.clone();
+            let sender = sender.clone();
             group.spawn("client", async move {
                 let mut spans = Vec::new();
                 for action in 0..ACTIONS / clients {
@@ -38,12 +38,12 @@ async fn main() -> Result<(), DispatchError> {
                     run(&*scheduler, client << 32 | action).await;
                     spans.push(began.elapsed());
                 }
-                let _ = tell.send(spans).await;
+                let _ = sender.send(spans).await;
             });
         }
-        drop(tell);
+        drop(sender);
         let mut spans = Vec::new();
-        while let Some(more) = told.recv().await {
+        while let Some(more) = receiver.recv().await {
             spans.extend(more);
         }
         let each = (cpu_time() - start) / ACTIONS as u32;

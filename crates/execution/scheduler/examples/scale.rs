@@ -38,7 +38,7 @@ fn run(workers: u64, actions: u64, builds: u64) {
     let began = Instant::now();
     let now = || Now { since_start: began.elapsed(), wall: SystemTime::now() };
     let mut core = Core::new(Limits::default());
-    let mut held = VecDeque::new();
+    let mut leases = VecDeque::new();
 
     let before = resident_bytes();
     let start = cpu_time();
@@ -65,7 +65,7 @@ fn run(workers: u64, actions: u64, builds: u64) {
         if let Err(full) = core.join_worker(now(), WorkerId(worker), offer, Vec::new()) {
             println!("refused: {full:?}");
         }
-        take(&mut core, &mut held);
+        take(&mut core, &mut leases);
     }
     let slots = workers * u64::from(SLOTS);
     println!("attach: {:?} for {workers} workers with {slots} slots", cpu_time() - start);
@@ -73,21 +73,21 @@ fn run(workers: u64, actions: u64, builds: u64) {
     // Covers both a full queue and the tail, where the queue is empty and tasks are recalled.
     let mut spans = Vec::with_capacity(actions as usize);
     let start = cpu_time();
-    while let Some((worker, lease)) = held.pop_front() {
+    while let Some((worker, lease)) = leases.pop_front() {
         let one = Instant::now();
         core.on_report(now(), worker, FromWorker::Progress(lease, Progress::Running));
         let staged = Staged { needed_bytes: 1 << 20, fetched_bytes: 0 };
         core.on_report(now(), worker, FromWorker::Staged(lease, staged));
         let outcome = Outcome::Decided(Bytes::from_static(b"done"));
         core.on_report(now(), worker, FromWorker::Done(lease, outcome));
-        take(&mut core, &mut held);
+        take(&mut core, &mut leases);
         spans.push(one.elapsed());
         if spans.len() % 100_000 == 0 {
             for worker in 0..workers {
                 core.on_report(now(), WorkerId(worker), FromWorker::Alive);
             }
             core.tick(now());
-            take(&mut core, &mut held);
+            take(&mut core, &mut leases);
         }
     }
     let rate = spans.len() as f64 / (cpu_time() - start).as_secs_f64();
@@ -98,13 +98,13 @@ fn run(workers: u64, actions: u64, builds: u64) {
     println!("one: p50 {:?}, p99 {:?}, p99.99 {:?}", at(0.5), at(0.99), at(0.9999));
     println!("left: {:?}", core.counts());
 
-    placed(&mut core, now, workers);
+    measure_placement(&mut core, now, workers);
 }
 
 /// Measures placement by input locality while slots are free.
-fn placed(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
+fn measure_placement(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
     let actions = 20 * workers;
-    let mut held = VecDeque::new();
+    let mut leases = VecDeque::new();
     let start = cpu_time();
     for action in 0..actions {
         let id = OperationId(u128::from(action) + (1 << 64));
@@ -112,9 +112,9 @@ fn placed(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
         if let Err(full) = core.submit(now(), id, submission) {
             println!("refused: {full:?}");
         }
-        take(core, &mut held);
+        take(core, &mut leases);
         if action >= 2 * workers
-            && let Some((worker, lease)) = held.pop_front()
+            && let Some((worker, lease)) = leases.pop_front()
         {
             let outcome = Outcome::Decided(Bytes::from_static(b"done"));
             core.on_report(now(), worker, FromWorker::Done(lease, outcome));
@@ -130,10 +130,10 @@ fn placed(core: &mut Core, now: impl Fn() -> Now, workers: u64) {
 }
 
 /// Consumes the core's effects and records the leases that it granted.
-fn take(core: &mut Core, held: &mut VecDeque<(WorkerId, Lease)>) {
+fn take(core: &mut Core, leases: &mut VecDeque<(WorkerId, Lease)>) {
     for effect in core.take_effects() {
         if let Effect::Send(worker, ToWorker::Run(lease, _)) = effect {
-            held.push_back((worker, lease));
+            leases.push_back((worker, lease));
         }
     }
 }

@@ -11,6 +11,13 @@
 //! at least every second so that the core can distinguish a pause of this process from silent
 //! workers.
 //!
+//! # Terms
+//! - *Operation*: one action from submission to result. `Seq` numbers operations in order of admission.
+//! - *Task*: an operation as it is sent to a worker. A *lease*, or *grant*, assigns one task to one worker.
+//! - *Pool*: the operations with the same requirement (platform properties) and demand (CPUs and memory).
+//! - *Prefetched* task: one that a worker has beyond its slots. A *recall* asks the worker to return it.
+//! - *Holding*: a task that a worker still has from an earlier connection.
+//!
 //! # Which lookups cannot fail
 //! These use `or_bug`, so the property tests and the simulation check them.
 //! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
@@ -28,9 +35,8 @@ mod hints;
 mod intake;
 mod limits;
 mod locality;
-mod names;
 mod operation;
-mod operations;
+mod operation_ids;
 mod out_of_memory;
 mod placement;
 mod pool;
@@ -39,12 +45,13 @@ mod queue;
 mod reservation;
 mod restarts;
 mod retry;
+mod snapshot;
 mod takeover;
 mod timers;
+mod transitions;
 mod urgency;
-mod view;
 mod worker;
-mod workers;
+mod worker_events;
 
 #[cfg(test)]
 mod tests;
@@ -63,7 +70,7 @@ use operation::Operation;
 use pool::Pool;
 use queue::Seq;
 use restarts::Restarts;
-use timers::{Subject, Timers};
+use timers::{TimerOwner, Timers};
 use worker::Worker;
 
 use crate::{ActionKey, Demand, Lease, OperationId, OperationState, Platform, ToWorker};
@@ -191,11 +198,11 @@ impl Core {
     /// Handles all expired timers.
     pub fn tick(&mut self, now: Now) {
         self.begin_event(now);
-        while let Some(subject) = self.timers.expired(now.since_start) {
-            match subject {
-                Subject::Operation(seq) => self.operation_due(now, seq),
-                Subject::Worker(id) => self.worker_due(now, id),
-                Subject::Pool(id) => self.pool_due(now, id),
+        while let Some(owner) = self.timers.expired(now.since_start) {
+            match owner {
+                TimerOwner::Operation(seq) => self.on_operation_timer(now, seq),
+                TimerOwner::Worker(id) => self.on_worker_timer(now, id),
+                TimerOwner::Pool(id) => self.on_pool_timer(now, id),
             }
         }
     }

@@ -108,7 +108,7 @@ pub struct Page {
 /// One page of operations. It may be short or empty even if more pages follow.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
-    /// The operations.
+    /// The matching operations, ordered by id.
     pub operations: Vec<Arc<OperationState>>,
     /// The `after` value for the next page; `None` on the last page.
     pub next: Option<OperationId>,

@@ -73,33 +73,33 @@ impl Scheduler {
         Arc::new(Self { inbox })
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DispatchError> {
-        let (reply, answer) = oneshot::channel();
+    async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DispatchError> {
+        let (reply, response) = oneshot::channel();
         self.inbox.send(request(reply)).await.map_err(|_| DispatchError::Stopped)?;
-        answer.await.map_err(|_| DispatchError::Stopped)
+        response.await.map_err(|_| DispatchError::Stopped)
     }
 }
 
 #[async_trait]
 impl Dispatch for Scheduler {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
-        self.ask(|reply| Request::Submit(submission, reply)).await?
+        self.call(|reply| Request::Submit(submission, reply)).await?
     }
 
     async fn find(&self, id: OperationId) -> Result<Option<Watch>, DispatchError> {
-        self.ask(|reply| Request::Find(id, reply)).await
+        self.call(|reply| Request::Find(id, reply)).await
     }
 
     async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
-        self.ask(|reply| Request::List(filter, page, reply)).await
+        self.call(|reply| Request::List(filter, page, reply)).await
     }
 
     async fn cancel(&self, id: OperationId) -> Result<(), DispatchError> {
-        self.ask(|reply| Request::Cancel(id, reply)).await
+        self.call(|reply| Request::Cancel(id, reply)).await
     }
 
     async fn forget(&self, id: OperationId) -> Result<(), DispatchError> {
-        self.ask(|reply| Request::Forget(id, reply)).await
+        self.call(|reply| Request::Forget(id, reply)).await
     }
 
     async fn attach(
@@ -107,11 +107,11 @@ impl Dispatch for Scheduler {
         offer: WorkerOffer,
         holdings: Vec<Holding>,
     ) -> Result<WorkerLink, DispatchError> {
-        self.ask(|reply| Request::Attach(offer, holdings, reply)).await?
+        self.call(|reply| Request::Attach(offer, holdings, reply)).await?
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
-        self.ask(Request::Snapshot).await
+        self.call(Request::Snapshot).await
     }
 }
 
@@ -313,12 +313,17 @@ impl Driver {
         offer: WorkerOffer,
         holdings: Vec<Holding>,
     ) -> Result<WorkerLink, DispatchError> {
-        let held = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
-        let places = offer.slots.saturating_add(offer.prefetch).saturating_add(held);
-        let (link, end) = WorkerLink::pair(places);
+        let holding_count = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
+        let max_leases = offer.slots.saturating_add(offer.prefetch).saturating_add(holding_count);
+        let (link, end) = WorkerLink::pair(max_leases);
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
-        tracing::info!(worker = offer.name, slots = offer.slots, holds = held, "Worker attached");
+        tracing::info!(
+            worker = offer.name,
+            slots = offer.slots,
+            holds = holding_count,
+            "Worker attached"
+        );
         self.core
             .join_worker(now, id, offer, holdings)
             .map_err(|full| DispatchError::Full(full.0))?;
@@ -334,9 +339,9 @@ impl Driver {
             let mut disconnected = Vec::new();
             for effect in self.core.take_effects() {
                 match effect {
-                    Effect::Send(id, what) => {
+                    Effect::Send(id, order) => {
                         let orders = self.orders.get(&id);
-                        if orders.is_none_or(|orders| orders.try_send(what).is_err()) {
+                        if orders.is_none_or(|orders| orders.try_send(order).is_err()) {
                             disconnected.push(id);
                         }
                     }

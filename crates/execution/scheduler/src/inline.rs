@@ -43,7 +43,7 @@ impl InlineBlobs {
         same_size.find(|blob| Digest::of(digest.function(), blob) == digest).cloned()
     }
 
-    /// All blobs.
+    /// The contents, without digests, for sending them to another node.
     pub fn all(&self) -> &[Bytes] {
         &self.0
     }
@@ -66,14 +66,14 @@ mod tests {
 
     #[test]
     fn blobs_beyond_the_bounds_are_left_out() {
-        let kept = |sizes: &[usize]| -> Vec<usize> {
+        let retained_sizes = |sizes: &[usize]| -> Vec<usize> {
             let blobs: Vec<Bytes> = sizes.iter().map(|size| vec![0; *size].into()).collect();
             InlineBlobs::new(&blobs).all().iter().map(Bytes::len).collect()
         };
-        assert_eq!(kept(&[1, MAX_BYTES - 1]), [1, MAX_BYTES - 1]);
-        assert_eq!(kept(&[1, MAX_BYTES]), [1]);
-        assert_eq!(kept(&[MAX_BYTES + 1, 2]), [2]);
-        assert_eq!(kept(&[1, 2, 3]), [1, 2]);
+        assert_eq!(retained_sizes(&[1, MAX_BYTES - 1]), [1, MAX_BYTES - 1]);
+        assert_eq!(retained_sizes(&[1, MAX_BYTES]), [1]);
+        assert_eq!(retained_sizes(&[MAX_BYTES + 1, 2]), [2]);
+        assert_eq!(retained_sizes(&[1, 2, 3]), [1, 2]);
         let blobs = InlineBlobs::new(&["one".into()]);
         assert_eq!(blobs.clone().kept_behind(MAX_OPERATIONS - 1), blobs);
         assert!(blobs.kept_behind(MAX_OPERATIONS).all().is_empty());

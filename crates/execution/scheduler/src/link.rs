@@ -31,7 +31,7 @@ const ORDERS_PER_LEASE: usize = 3;
 
 /// Maximum number of leases that a link is sized for, covering slots, prefetched tasks and
 /// holdings.
-const MAX_PLACES: u32 = 4 * MAX_SLOTS;
+const MAX_LEASES: u32 = 4 * MAX_SLOTS;
 
 /// Channel capacity for orders that concern no lease.
 const SPARE_ORDERS: usize = 8;
@@ -57,12 +57,12 @@ pub struct SchedulerEnd {
 }
 
 impl WorkerLink {
-    /// Creates a link for up to `places` concurrent leases: the sum of slots, prefetched tasks and
+    /// Creates a link for up to `max_leases` concurrent leases: the sum of slots, prefetched tasks and
     /// holdings. Must be called within a runtime.
-    pub fn pair(places: u32) -> (Self, SchedulerEnd) {
-        let places = places.min(MAX_PLACES) as usize;
-        let (order, orders) = mpsc::channel(ORDERS_PER_LEASE * places + SPARE_ORDERS);
-        let (report, reports) = mpsc::channel(REPORTS_PER_LEASE * places + SPARE_REPORTS);
+    pub fn pair(max_leases: u32) -> (Self, SchedulerEnd) {
+        let max_leases = max_leases.min(MAX_LEASES) as usize;
+        let (order, orders) = mpsc::channel(ORDERS_PER_LEASE * max_leases + SPARE_ORDERS);
+        let (report, reports) = mpsc::channel(REPORTS_PER_LEASE * max_leases + SPARE_REPORTS);
         let mut heartbeat = time::interval(HEARTBEAT_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let link = Self { orders, reports: report, heartbeat, silence: 0 };
@@ -160,13 +160,13 @@ mod tests {
     async fn polled_link_sends_heartbeats() {
         let (mut link, mut end) = WorkerLink::pair(1);
         let poll = async { link.order().await.is_some() };
-        let hear = async {
+        let receive = async {
             for _ in 0..3 {
                 assert_eq!(end.reports.recv().await, Some(FromWorker::Alive));
             }
             drop(end);
         };
-        assert!(!tokio::join!(poll, hear).0);
+        assert!(!tokio::join!(poll, receive).0);
     }
 
     #[tokio::test(start_paused = true)]

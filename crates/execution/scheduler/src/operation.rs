@@ -9,7 +9,7 @@ use crate::{ActionKey, AttemptId, Description, OperationId, Progress};
 /// An operation at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperationState {
-    /// The operation's id.
+    /// The id under which this state is published. A merged operation has several.
     pub id: OperationId,
     /// The action that it executes.
     pub key: Arc<ActionKey>,
@@ -23,7 +23,7 @@ pub struct OperationState {
     pub queued_at: SystemTime,
     /// How often a draining worker stopped the command. A drain is not an attempt.
     pub drains: u32,
-    /// The current stage.
+    /// Where the operation is queued or runs, or how it ended.
     pub stage: Stage,
 }
 
@@ -34,7 +34,7 @@ pub enum Stage {
     Queued(QueuePosition),
     /// Assigned to a worker.
     Executing {
-        /// The worker's name.
+        /// The name in the worker's [`crate::WorkerOffer`].
         worker: Arc<str>,
         /// The phase of the task.
         progress: Progress,

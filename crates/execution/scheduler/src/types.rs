@@ -73,7 +73,7 @@ impl fmt::Debug for AttemptId {
 pub struct ActionKey {
     /// The instance whose stores hold the action.
     pub instance: InstanceName,
-    /// The action.
+    /// The digest of the `Action` message.
     pub action: Digest,
 }
 
@@ -200,7 +200,7 @@ impl Submission {
 /// The submitter's record of an operation that it submits or resubmits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
-    /// The operation's id.
+    /// Chosen by the submitter, and the same in every resubmission.
     pub id: OperationId,
     /// When it was queued first.
     pub queued_at: SystemTime,
@@ -358,7 +358,7 @@ pub struct Task {
     pub queued_at: SystemTime,
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// The attempt's id.
+    /// Names the attempt's live logs.
     pub attempt_id: AttemptId,
 }
 
@@ -366,7 +366,7 @@ pub struct Task {
 /// another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// The task.
+    /// The task as the earlier scheduler sent it.
     pub task: Task,
     /// The task's progress or outcome.
     pub state: HoldingState,

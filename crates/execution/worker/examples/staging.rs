@@ -107,7 +107,7 @@ async fn measure(folder: &Path, files: usize, distinct: usize) -> Result<String,
             let begin = Instant::now();
             let used = cpu(None)?;
             fill(&folder.join(format!("plain-{copies}-{round}")), files, |file, path| {
-                let from = source.join(place(file));
+                let from = source.join(relative_path(file));
                 if copies {
                     std::fs::copy(from, path).map(drop)
                 } else {
@@ -179,7 +179,7 @@ fn summary(mut samples: Vec<(Duration, Duration)>) -> String {
     format!("{:>20}", format!("{:.2} ({:.1})", ms(samples[samples.len() / 2].0), ms(cpu)))
 }
 
-fn place(file: usize) -> String {
+fn relative_path(file: usize) -> String {
     format!("{}/{file}", file / FANOUT)
 }
 
@@ -189,7 +189,7 @@ fn fill(
     make: impl Fn(usize, &Path) -> std::io::Result<()>,
 ) -> Result<(), Failure> {
     for file in 0..files {
-        let path = folder.join(place(file));
+        let path = folder.join(relative_path(file));
         if file % FANOUT == 0 {
             std::fs::create_dir_all(folder.join((file / FANOUT).to_string()))?;
         }

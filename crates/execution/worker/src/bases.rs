@@ -35,11 +35,11 @@ use crate::{
     fill::{Filling, Sources, lay_out},
     inodes::{Inode, UsedInodes},
     layer::Layer,
-    place::TreeWriter,
+    tree_writer::TreeWriter,
 };
 pub(crate) use base::PinnedBase;
 use base::{Base, BasePins, Removals};
-use index::{BaseIndex, Key, MAX_BASES};
+use index::{BaseIndex, BaseKey, MAX_BASES};
 use similarity::TreeSummary;
 
 /// A layer may have at most 1/N of its tree's entries. A tree that differs more gets its own base,
@@ -62,7 +62,7 @@ pub(crate) struct Bases {
     next: AtomicU64,
     external_entries: Arc<dyn ExternalEntries>,
     removals: Removals,
-    base_index: Mutex<BaseIndex<Shared>>,
+    base_index: Mutex<BaseIndex<LazyBase>>,
     /// The node counts of trees that qualify for a base.
     sizes: RangeInclusive<u64>,
     /// Whether layers can hide what is below them.
@@ -70,7 +70,7 @@ pub(crate) struct Bases {
 }
 
 /// A lazily staged base. If the first caller fails or is cancelled, the next one stages it.
-type Shared = Arc<OnceCell<Arc<Base>>>;
+type LazyBase = Arc<OnceCell<Arc<Base>>>;
 
 /// The lower overlay layers of an exec root.
 #[derive(Debug)]
@@ -145,21 +145,21 @@ impl Bases {
                 None => {
                     let tree_summary = TreeSummary::of(tree);
                     if let Some(overlay_plan) =
-                        self.above_another(tree, &tree_summary, sources).await
+                        self.plan_above_similar(tree, &tree_summary, sources).await
                     {
                         return Ok(Some(overlay_plan));
                     }
-                    let (base, gone) = self.base_index().add(
+                    let (base, removed) = self.base_index().add(
                         sources.instance,
                         tree,
                         tree_summary,
-                        Shared::default(),
+                        LazyBase::default(),
                     );
-                    drop(gone);
+                    drop(removed);
                     base
                 }
             };
-            match self.held(&base, tree, sources).await {
+            match self.pin_or_stage(&base, tree, sources).await {
                 Ok((Some(base), fetched_bytes)) => {
                     let layer = Layer::default();
                     return Ok(Some(OverlayPlan { base, layer, fetched_bytes }));
@@ -173,29 +173,29 @@ impl Bases {
     }
 
     /// Plans a layer above the most similar cached base, if the layer is small enough.
-    async fn above_another(
+    async fn plan_above_similar(
         self: &Arc<Self>,
         new: &Arc<Subtree>,
         tree_summary: &TreeSummary,
         sources: Sources<'_>,
     ) -> Option<OverlayPlan> {
-        let alike = self.base_index().like(sources.instance, tree_summary);
-        if alike.is_empty() {
+        let candidates = self.base_index().most_similar(sources.instance, tree_summary);
+        if candidates.is_empty() {
             return None;
         }
         let tree = Arc::clone(new);
         let has_whiteouts = self.has_whiteouts;
-        let compare = move || Ok(nearest(alike, &tree, has_whiteouts));
+        let compare = move || Ok(closest_base(candidates, &tree, has_whiteouts));
         let (of, base, layer) = blocking("compare trees", compare).await.ok()??;
         let entries = layer.entries();
         if !self.base_index().prefers_layer(sources.instance, &of, new, entries) {
             return None;
         }
-        match self.held(&base, &of, sources).await {
-            Ok((held, fetched_bytes)) => {
+        match self.pin_or_stage(&base, &of, sources).await {
+            Ok((pinned, fetched_bytes)) => {
                 // Touch the base's tree so that it stays in the tree cache longer.
                 drop(sources.stores.trees.subtree(of.digest()).await);
-                Some(OverlayPlan { base: held?, layer, fetched_bytes })
+                Some(OverlayPlan { base: pinned?, layer, fetched_bytes })
             }
             // The cause may be a blob that only the other tree needs.
             Err(error) => {
@@ -207,9 +207,9 @@ impl Bases {
 
     /// Pins the base of `tree`, staging it if needed. Returns the pin (`None` if the base is being
     /// evicted or may be damaged) and the bytes fetched.
-    async fn held(
+    async fn pin_or_stage(
         self: &Arc<Self>,
-        base: &Shared,
+        base: &LazyBase,
         tree: &Arc<Subtree>,
         sources: Sources<'_>,
     ) -> Result<(Option<PinnedBase>, u64), BaseError> {
@@ -221,16 +221,16 @@ impl Bases {
                 Ok(base)
             })
             .await;
-        let held = made.as_ref().ok().and_then(|made| made.hold());
-        if held.is_none() {
+        let pinned = made.as_ref().ok().and_then(|made| made.pin());
+        if pinned.is_none() {
             let key = (sources.instance.clone(), tree.digest());
-            let gone = self.base_index().remove(&key, |there| {
+            let removed = self.base_index().remove(&key, |current| {
                 // After a failure, leave the entry if other callers may still retry it.
-                Arc::ptr_eq(there, base) && (made.is_ok() || Arc::strong_count(there) <= 2)
+                Arc::ptr_eq(current, base) && (made.is_ok() || Arc::strong_count(current) <= 2)
             });
-            drop(gone);
+            drop(removed);
         }
-        made.map(|_| (held, fetched_bytes.into_inner()))
+        made.map(|_| (pinned, fetched_bytes.into_inner()))
     }
 
     /// Stages a tree. Partial work is removed on failure or cancellation.
@@ -239,7 +239,7 @@ impl Bases {
         tree: &Arc<Subtree>,
         sources: Sources<'_>,
     ) -> Result<(Arc<Base>, u64), BaseError> {
-        let place = self.removals.reserve().ok_or(BaseError::NoSpace)?;
+        let removal_permit = self.removals.reserve().ok_or(BaseError::NoSpace)?;
         let (layer, inodes, copied_bytes) = {
             let tree = Arc::clone(tree);
             blocking("plan a tree's layout", move || {
@@ -255,8 +255,8 @@ impl Bases {
         let path = self.folder.join(self.name());
         let size_bytes = directories_bytes(&layer).saturating_add(copied_bytes);
         let on_eviction = self.on_eviction(key, path.clone());
-        let (_kept, external_entry) = self.reserve_space(size_bytes, on_eviction).await?;
-        let base = Arc::new(Base::new(path, inodes, external_entry, place));
+        let (_pin, external_entry) = self.reserve_space(size_bytes, on_eviction).await?;
+        let base = Arc::new(Base::new(path, inodes, external_entry, removal_permit));
         let prepare = {
             let base = Arc::clone(&base);
             let layer = Arc::clone(&layer);
@@ -273,7 +273,7 @@ impl Bases {
             below: &UsedInodes::default(),
             to: base.tree(),
             blobs: base.blobs(),
-            hold: Arc::clone(&base) as _,
+            guard: Arc::clone(&base) as _,
             parent_exists: false,
             keep_pins: true,
         };
@@ -303,13 +303,14 @@ impl Bases {
     }
 
     /// The eviction callback for the base at `path`. It runs only while the base is unpinned.
-    fn on_eviction(self: &Arc<Self>, key: Key, path: PathBuf) -> Box<dyn FnOnce() + Send> {
+    fn on_eviction(self: &Arc<Self>, key: BaseKey, path: PathBuf) -> Box<dyn FnOnce() + Send> {
         let bases = Arc::downgrade(self);
         Box::new(move || {
             let Some(bases) = Weak::upgrade(&bases) else { return };
-            let is_it = |there: &Shared| there.get().is_some_and(|base| base.path() == path);
-            let gone = bases.base_index().remove(&key, is_it);
-            if let Some(base) = gone.and_then(|shared| shared.get().map(Arc::clone)) {
+            let is_this_base =
+                |current: &LazyBase| current.get().is_some_and(|base| base.path() == path);
+            let removed = bases.base_index().remove(&key, is_this_base);
+            if let Some(base) = removed.and_then(|shared| shared.get().map(Arc::clone)) {
                 base.remove();
             }
         })
@@ -319,13 +320,13 @@ impl Bases {
         format!("{:x}", self.next.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn base_index(&self) -> MutexGuard<'_, BaseIndex<Shared>> {
+    fn base_index(&self) -> MutexGuard<'_, BaseIndex<LazyBase>> {
         self.base_index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Picks the base that needs the smallest layer, if any layer is small enough.
-fn nearest<B>(
+fn closest_base<B>(
     bases: Vec<(Arc<Subtree>, B)>,
     tree: &Arc<Subtree>,
     has_whiteouts: bool,
@@ -350,7 +351,7 @@ fn directories_bytes(layer: &Layer) -> u64 {
 /// Whether this system lets us make whiteouts (Linux 5.8 and newer do).
 fn makes_whiteouts(folder: &Path, name: &str) -> bool {
     let made = TreeWriter::open(folder.to_owned())
-        .and_then(|mut place| place.make_whiteout("", name, None))
+        .and_then(|mut writer| writer.make_whiteout("", name, None))
         .and_then(|()| std::fs::remove_file(folder.join(name)));
     if let Err(error) = &made {
         tracing::info!(%error, "Whiteouts are unavailable; fewer trees can share a base");

@@ -11,12 +11,12 @@ use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 /// Other file systems lack the flag, which is harmless. Do not use it for long-lived files: they
 /// are cheaper to create when groups fill one after another (docs/adr/0009).
 pub(crate) fn spread_subdirectories(parent: &Path) {
-    let put_apart = || -> io::Result<()> {
+    let set_topdir = || -> io::Result<()> {
         let folder = File::open(parent)?;
         let flags = ioctl_getflags(&folder)?;
         Ok(ioctl_setflags(&folder, flags | IFlags::TOPDIR)?)
     };
-    if let Err(error) = put_apart() {
+    if let Err(error) = set_topdir() {
         tracing::debug!(path = %parent.display(), %error, "Could not set the ext4 TOPDIR flag; continuing without it");
     }
 }
@@ -33,9 +33,9 @@ mod tests {
         let folder = TempDir::new().unwrap();
         spread_subdirectories(folder.path());
         let flags = ioctl_getflags(File::open(folder.path()).unwrap());
-        let is_apart = flags.is_ok_and(|flags| flags.contains(IFlags::TOPDIR));
+        let has_topdir = flags.is_ok_and(|flags| flags.contains(IFlags::TOPDIR));
         let is_ext4 = rustix::fs::statfs(folder.path()).unwrap().f_type as u64 == EXT4;
-        assert_eq!(is_apart, is_ext4);
+        assert_eq!(has_topdir, is_ext4);
         spread_subdirectories(&folder.path().join("absent"));
     }
 }

@@ -6,13 +6,13 @@
 //! they do not delay the reuse of small ones.
 //!
 //! # Why a reused folder carries nothing over
-//! 1. No code of the node still uses it. Only `Folder::drop` queues it, and blocking work holds a
+//! 1. No code of the node still uses it. Only `ActionFolder::drop` queues it, and blocking work holds a
 //!    reference.
 //! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it only
 //!    after the sandbox reports the exit of a command that had no host network.
 //! 3. The action could change only the parts mounted for it. Without namespaces the pool has size 0.
-//! 4. `renew` empties or removes each part, and the folder enters the pool only if that succeeds.
-//! 5. One action gets it, because `Spare::take` removes it from the pool. The pool starts empty.
+//! 4. `reset` empties or removes each part, and the folder enters the pool only if that succeeds.
+//! 5. One action gets it, because `SparePool::take` removes it from the pool. The pool starts empty.
 
 use std::{
     ffi::OsStr,
@@ -38,9 +38,9 @@ use crate::{
     block_groups::spread_subdirectories,
     error::Error,
     executor::Report,
-    place::DIRECTORY_MODE,
-    renewal::{Part, Parts, renew},
-    scratch::Claim,
+    folder_parts::{FolderPart, FolderParts, reset},
+    scratch::SpaceClaim,
+    tree_writer::DIRECTORY_MODE,
 };
 
 /// The limit on folders in use or queued for cleanup, not counting the current batch and large
@@ -51,7 +51,7 @@ const MAX_FOLDERS: usize = 1024;
 const BATCH: usize = 64;
 
 /// Folders with more entries count as large. Removing this many takes a few milliseconds.
-const FEW_NAMES: u64 = 2000;
+const MAX_SMALL_ENTRIES: u64 = 2000;
 
 /// The queue length for large folders. When the queue is full, they are removed inline.
 const MAX_LARGE: usize = 64;
@@ -67,43 +67,43 @@ pub(crate) const TREES: &str = "trees";
 pub(crate) struct Cleaner {
     base: PathBuf,
     next: AtomicU64,
-    queue: mpsc::Sender<Used>,
-    spare: Arc<Spare>,
+    queue: mpsc::Sender<UsedFolder>,
+    spare: Arc<SparePool>,
 }
 
 /// The pool of emptied folders.
 #[derive(Debug)]
-struct Spare {
+struct SparePool {
     /// Each folder with the parts that exist in it.
-    folders: Mutex<Vec<(PathBuf, Parts)>>,
+    folders: Mutex<Vec<(PathBuf, FolderParts)>>,
     limit: usize,
 }
 
 /// A folder whose action is over.
 #[derive(Debug)]
-struct Used {
+struct UsedFolder {
     path: PathBuf,
     /// Whether another action may get it.
-    may_be_renewed: bool,
+    is_reusable: bool,
     /// Keeps the folder's space reserved until cleanup is done.
-    _claim: Arc<Claim>,
+    _claim: Arc<SpaceClaim>,
 }
 
 /// The folder of one action. It is cleaned up when this is dropped, unless it is to be kept.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct ActionFolder {
     path: PathBuf,
     /// The parts that already exist. `None` if the folder itself has to be created.
-    parts: Option<Parts>,
-    kept: PathBuf,
+    parts: Option<FolderParts>,
+    kept_path: PathBuf,
     is_kept: AtomicBool,
-    /// Prevents eviction of a kept folder until it has been moved to `kept`.
+    /// Prevents eviction of a kept folder until it has been moved to `kept_path`.
     kept_space: OnceLock<ExternalPin>,
-    may_be_renewed: AtomicBool,
+    is_reusable: AtomicBool,
     /// A slot in the cleanup queue, reserved at creation and used on drop.
-    place: Option<mpsc::OwnedPermit<Used>>,
+    cleanup_permit: Option<mpsc::OwnedPermit<UsedFolder>>,
     /// The folder's space in the store.
-    claim: Arc<Claim>,
+    claim: Arc<SpaceClaim>,
     /// Pins the exec root's base for the lifetime of the folder.
     pinned_base: OnceLock<PinnedBase>,
     /// Holds the action's slot while any remaining work still references the folder.
@@ -120,24 +120,24 @@ impl Cleaner {
     pub(crate) fn start(base: PathBuf, spare: usize, tasks: &TaskGroup) -> io::Result<Self> {
         fs::create_dir_all(&base)?;
         spread_subdirectories(&base);
-        let mut left = Vec::new();
+        let mut leftovers = Vec::new();
         for entry in fs::read_dir(&base)? {
             let entry = entry?;
             if ![KEPT, TREES].map(OsStr::new).contains(&&*entry.file_name()) {
-                left.push(Used {
+                leftovers.push(UsedFolder {
                     path: entry.path(),
-                    may_be_renewed: false,
+                    is_reusable: false,
                     _claim: Arc::default(),
                 });
             }
         }
         let (queue, folders) = mpsc::channel(MAX_FOLDERS);
         let (large, large_folders) = mpsc::channel(MAX_LARGE);
-        let spare = Arc::new(Spare { folders: Mutex::default(), limit: spare });
+        let spare = Arc::new(SparePool { folders: Mutex::default(), limit: spare });
         let emptier = Emptier { spare: Arc::clone(&spare), large };
         let stop = tasks.stop();
         tasks.spawn("cleanup", async move {
-            emptier.empty(left).await;
+            emptier.empty(leftovers).await;
             emptier.run(folders, stop).await;
         });
         tasks.spawn("cleanup of large folders", remove_all(large_folders));
@@ -151,23 +151,24 @@ impl Cleaner {
     ///
     /// # Errors
     /// If the worker is shutting down.
-    pub(crate) async fn folder(&self, name: &str, report: &Report) -> Result<Folder, Error> {
-        let place = self.queue.clone().reserve_owned().await;
-        let place = place.map_err(|error| Error::fault("create a folder", error))?;
+    pub(crate) async fn folder(&self, name: &str, report: &Report) -> Result<ActionFolder, Error> {
+        let cleanup_permit = self.queue.clone().reserve_owned().await;
+        let cleanup_permit =
+            cleanup_permit.map_err(|error| Error::fault("create a folder", error))?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let kept = self.base.join(KEPT).join(format!("{name}-{number:x}"));
+        let kept_path = self.base.join(KEPT).join(format!("{name}-{number:x}"));
         let (path, parts) = match self.spare.take() {
             Some((path, parts)) => (path, Some(parts)),
             None => (self.base.join(format!("{number:x}")), None),
         };
-        Ok(Folder {
+        Ok(ActionFolder {
             path,
             parts,
-            kept,
+            kept_path,
             is_kept: AtomicBool::new(false),
             kept_space: OnceLock::new(),
-            may_be_renewed: AtomicBool::new(true),
-            place: Some(place),
+            is_reusable: AtomicBool::new(true),
+            cleanup_permit: Some(cleanup_permit),
             claim: Arc::default(),
             pinned_base: OnceLock::new(),
             _slot: report.clone(),
@@ -175,39 +176,39 @@ impl Cleaner {
     }
 }
 
-impl Spare {
-    fn take(&self) -> Option<(PathBuf, Parts)> {
+impl SparePool {
+    fn take(&self) -> Option<(PathBuf, FolderParts)> {
         self.folders.lock().unwrap_or_else(PoisonError::into_inner).pop()
     }
 
     /// Empties a folder and adds it to the pool. Returns false if the pool is full. Blocks.
-    fn set_aside(&self, folder: &Path, budget: &mut Budget) -> Result<bool, Incomplete> {
+    fn recycle(&self, folder: &Path, budget: &mut Budget) -> Result<bool, Incomplete> {
         let lock = || self.folders.lock().unwrap_or_else(PoisonError::into_inner);
         // Only this task adds folders, so the pool cannot fill up after the check.
         if lock().len() >= self.limit {
             return Ok(false);
         }
-        let parts = renew(folder, budget)?;
+        let parts = reset(folder, budget)?;
         lock().push((folder.to_owned(), parts));
         Ok(true)
     }
 }
 
-impl Folder {
+impl ActionFolder {
     /// Creates the folder and `parts`, where they do not exist yet. Blocks.
-    pub(crate) fn make(&self, parts: &[Part]) -> io::Result<()> {
+    pub(crate) fn make(&self, parts: &[FolderPart]) -> io::Result<()> {
         if self.parts.is_none() {
             fs::create_dir(&self.path)?;
         }
-        let there = self.parts.unwrap_or_default();
-        for part in parts.iter().filter(|part| !there.has(**part)) {
+        let existing = self.parts.unwrap_or_default();
+        for part in parts.iter().filter(|part| !existing.has(**part)) {
             let path = self.part(*part);
             if part.is_file() {
                 drop(fs::File::create_new(path)?);
             } else {
                 fs::create_dir(&path)?;
                 // The action sees this mode, which the node's umask must not change. Staging sets the others.
-                if *part == Part::Temporary {
+                if *part == FolderPart::Temporary {
                     fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
                 }
             }
@@ -227,7 +228,7 @@ impl Folder {
     }
 
     /// The folder's space in the store.
-    pub(crate) fn claim(&self) -> &Arc<Claim> {
+    pub(crate) fn claim(&self) -> &Arc<SpaceClaim> {
         &self.claim
     }
 
@@ -235,7 +236,7 @@ impl Folder {
         &self.path
     }
 
-    pub(crate) fn part(&self, part: Part) -> PathBuf {
+    pub(crate) fn part(&self, part: FolderPart) -> PathBuf {
         self.path.join(part.name())
     }
 
@@ -246,42 +247,42 @@ impl Folder {
 
     /// The path that a kept folder is moved to.
     pub(crate) fn kept_path(&self) -> &Path {
-        &self.kept
+        &self.kept_path
     }
 
-    /// Keeps the folder for debugging; `room` pins its space in the store. Returns the path that
+    /// Keeps the folder for debugging; `space_pin` pins its space in the store. Returns the path that
     /// the folder is moved to on drop.
-    pub(crate) fn keep(&self, room: Option<ExternalPin>) -> &Path {
-        if let Some(room) = room {
+    pub(crate) fn keep(&self, space_pin: Option<ExternalPin>) -> &Path {
+        if let Some(space_pin) = space_pin {
             // An action ends once.
-            let _ = self.kept_space.set(room);
+            let _ = self.kept_space.set(space_pin);
         }
         self.is_kept.store(true, Ordering::Relaxed);
-        &self.kept
+        &self.kept_path
     }
 
     /// Sets whether another action may get the folder.
     pub(crate) fn set_reusable(&self, is_reusable: bool) {
-        self.may_be_renewed.store(is_reusable, Ordering::Relaxed);
+        self.is_reusable.store(is_reusable, Ordering::Relaxed);
     }
 }
 
-impl Drop for Folder {
+impl Drop for ActionFolder {
     fn drop(&mut self) {
         if self.is_kept.load(Ordering::Relaxed) {
-            let moved = self.kept.parent().map_or(Ok(()), fs::create_dir_all);
-            match moved.and_then(|()| fs::rename(&self.path, &self.kept)) {
+            let moved = self.kept_path.parent().map_or(Ok(()), fs::create_dir_all);
+            match moved.and_then(|()| fs::rename(&self.path, &self.kept_path)) {
                 Ok(()) => return,
                 Err(error) => {
                     tracing::warn!(path = %self.path.display(), %error, "Failed to keep an action's folder; removing it");
                 }
             }
         }
-        if let Some(place) = self.place.take() {
-            let may_be_renewed = self.may_be_renewed.load(Ordering::Relaxed);
+        if let Some(cleanup_permit) = self.cleanup_permit.take() {
+            let is_reusable = self.is_reusable.load(Ordering::Relaxed);
             let path = std::mem::take(&mut self.path);
             let claim = Arc::clone(&self.claim);
-            place.send(Used { path, may_be_renewed, _claim: claim });
+            cleanup_permit.send(UsedFolder { path, is_reusable, _claim: claim });
         }
     }
 }
@@ -289,13 +290,13 @@ impl Drop for Folder {
 /// Empties folders in order, and passes large ones to a separate task.
 #[derive(Clone)]
 struct Emptier {
-    spare: Arc<Spare>,
-    large: mpsc::Sender<Used>,
+    spare: Arc<SparePool>,
+    large: mpsc::Sender<UsedFolder>,
 }
 
 impl Emptier {
     /// Empties folders until shutdown, then removes those still queued.
-    async fn run(self, mut folders: mpsc::Receiver<Used>, stop: bbb_lifecycle::Stop) {
+    async fn run(self, mut folders: mpsc::Receiver<UsedFolder>, stop: bbb_lifecycle::Stop) {
         let mut batch = Vec::new();
         loop {
             let count = tokio::select! {
@@ -310,11 +311,11 @@ impl Emptier {
         while let Ok(folder) = folders.try_recv() {
             batch.push(folder);
         }
-        batch.iter_mut().for_each(|used| used.may_be_renewed = false);
+        batch.iter_mut().for_each(|used| used.is_reusable = false);
         self.empty(batch).await;
     }
 
-    async fn empty(&self, folders: Vec<Used>) {
+    async fn empty(&self, folders: Vec<UsedFolder>) {
         if folders.is_empty() {
             return;
         }
@@ -328,12 +329,12 @@ impl Emptier {
     }
 
     /// Pools a folder, removes it, or queues it as large. Blocks.
-    fn empty_one(&self, used: Used) {
+    fn empty_one(&self, used: UsedFolder) {
         let path = &used.path;
-        let mut budget = Budget::of(FEW_NAMES);
-        let set_aside =
-            if used.may_be_renewed { self.spare.set_aside(path, &mut budget) } else { Ok(false) };
-        let removed = match set_aside {
+        let mut budget = Budget::of(MAX_SMALL_ENTRIES);
+        let recycled =
+            if used.is_reusable { self.spare.recycle(path, &mut budget) } else { Ok(false) };
+        let removed = match recycled {
             Ok(true) => return,
             Err(Incomplete::OverBudget) => Err(Incomplete::OverBudget),
             // An error that prevents reuse also fails the removal, which logs it.
@@ -352,7 +353,7 @@ impl Emptier {
 }
 
 /// Removes large folders until the channel closes.
-async fn remove_all(mut folders: mpsc::Receiver<Used>) {
+async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>) {
     while let Some(used) = folders.recv().await {
         if bbb_sync::spawn_blocking(move || remove(&used)).await.is_err() {
             tracing::error!("Removal of a large folder panicked; please report this bug");
@@ -360,7 +361,7 @@ async fn remove_all(mut folders: mpsc::Receiver<Used>) {
     }
 }
 
-fn remove(used: &Used) {
+fn remove(used: &UsedFolder) {
     if let Err(error) = remove_tree(&used.path) {
         cannot_remove(&used.path, &error);
     }
@@ -371,15 +372,15 @@ fn cannot_remove(path: &Path, error: &io::Error) {
 }
 
 /// A reference that keeps a folder from being cleaned up.
-pub(crate) type SharedFolder = Arc<Folder>;
+pub(crate) type SharedFolder = Arc<ActionFolder>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    impl Used {
-        fn test(path: &Path, may_be_renewed: bool) -> Self {
-            Self { path: path.to_owned(), may_be_renewed, _claim: Arc::default() }
+    impl UsedFolder {
+        fn test(path: &Path, is_reusable: bool) -> Self {
+            Self { path: path.to_owned(), is_reusable, _claim: Arc::default() }
         }
     }
 
@@ -396,27 +397,27 @@ mod tests {
     #[tokio::test]
     async fn large_folders_do_not_delay_small_ones() {
         let folder = tempfile::tempdir().unwrap();
-        let (large, mut apart) = mpsc::channel(1);
-        let spare = Arc::new(Spare { folders: Mutex::default(), limit: 1 });
+        let (large, mut large_queue) = mpsc::channel(1);
+        let spare = Arc::new(SparePool { folders: Mutex::default(), limit: 1 });
         let emptier = Emptier { spare: Arc::clone(&spare), large };
-        let paths = [("large", FEW_NAMES + 10), ("small", 10), ("more", 10)]
+        let paths = [("large", MAX_SMALL_ENTRIES + 10), ("small", 10), ("more", 10)]
             .map(|(name, files)| used(folder.path(), name, files));
         let [large, small, more] = &paths;
-        let all = paths.iter().map(|path| Used::test(path, true));
+        let all = paths.iter().map(|path| UsedFolder::test(path, true));
         emptier.empty(all.collect()).await;
         // This test has not started the remover of large folders.
         assert!(large.exists() && !more.exists());
-        let (set_aside, _) = spare.take().unwrap();
-        assert_eq!(&set_aside, small);
+        let (pooled, _) = spare.take().unwrap();
+        assert_eq!(&pooled, small);
         assert_eq!(fs::read_dir(small.join("tmp")).unwrap().count(), 0);
-        assert_eq!(apart.try_recv().unwrap().path, *large);
+        assert_eq!(large_queue.try_recv().unwrap().path, *large);
         // When the queue is full, large folders are removed inline.
-        let again = ["a", "b"].map(|name| used(folder.path(), name, FEW_NAMES + 10));
-        let all = again.iter().map(|path| Used::test(path, false));
+        let again = ["a", "b"].map(|name| used(folder.path(), name, MAX_SMALL_ENTRIES + 10));
+        let all = again.iter().map(|path| UsedFolder::test(path, false));
         emptier.empty(all.collect()).await;
         assert!(again[0].exists() && !again[1].exists());
         drop(emptier);
-        remove_all(apart).await;
+        remove_all(large_queue).await;
         assert!(!again[0].exists());
     }
 }

@@ -50,10 +50,10 @@ pub(crate) struct OutputContext<'a> {
 
 /// The outputs found in an exec root.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct OutputScan {
     /// The outputs that exist, in declaration order.
     pub(crate) outputs: Vec<FoundOutput>,
-    /// All output files, indexed by [`Found::File`].
+    /// All output files, indexed by [`OutputNode::File`].
     pub(crate) files: Vec<OutputFile>,
     /// Messages about omitted outputs.
     pub(crate) notes: Vec<String>,
@@ -70,15 +70,15 @@ pub(crate) struct Survey {
 pub(crate) struct FoundOutput {
     /// As the command spells it.
     pub(crate) path: Box<str>,
-    pub(crate) declared: Declared,
+    pub(crate) declared: DeclaredKind,
     /// Whether it is a directory, or a symlink to one inside the exec root.
     pub(crate) leads_to_directory: bool,
-    pub(crate) found: Found,
+    pub(crate) found: OutputNode,
 }
 
 /// The kind that the command declared for an output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Declared {
+pub(crate) enum DeclaredKind {
     Path,
     File,
     Directory,
@@ -86,9 +86,9 @@ pub(crate) enum Declared {
 
 /// An output, or a node inside an output directory.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum OutputNode {
     File { index: usize, is_executable: bool, properties: NodeProperties },
-    Directory { entries: Vec<(FileName, Found)>, properties: NodeProperties },
+    Directory { entries: Vec<(FileName, OutputNode)>, properties: NodeProperties },
     Symlink { target: String, properties: NodeProperties },
 }
 
@@ -98,18 +98,18 @@ pub(crate) enum OutputFile {
     /// An unmodified input, which needs neither hashing nor copying.
     Unchanged(Digest),
     /// Made by the action.
-    Made(PathBuf),
+    Created(PathBuf),
 }
 
-impl Survey {
+impl OutputScan {
     /// Looks up all outputs that the command declares.
-    pub(crate) fn take(context: &OutputContext<'_>) -> Result<Self, Error> {
-        let mut survey = Self::default();
-        let declared: Vec<(&Output, Declared)> = match &context.loaded.command.outputs {
-            Outputs::Paths(paths) => paths.iter().map(|path| (path, Declared::Path)).collect(),
+    pub(crate) fn of(context: &OutputContext<'_>) -> Result<Self, Error> {
+        let mut scan = Self::default();
+        let declared: Vec<(&Output, DeclaredKind)> = match &context.loaded.command.outputs {
+            Outputs::Paths(paths) => paths.iter().map(|path| (path, DeclaredKind::Path)).collect(),
             Outputs::Legacy { files, directories } => (files.iter())
-                .map(|path| (path, Declared::File))
-                .chain(directories.iter().map(|path| (path, Declared::Directory)))
+                .map(|path| (path, DeclaredKind::File))
+                .chain(directories.iter().map(|path| (path, DeclaredKind::Directory)))
                 .collect(),
         };
         for (output, declared) in declared {
@@ -119,33 +119,33 @@ impl Survey {
                 FileKind::Link(target) => end_of_link(context, at, target),
                 kind => Some(kind.clone()),
             };
-            survey.check_kind(&output.declared, declared, &entry, kind.as_ref());
-            if let Some(found) = survey.node(context, at, &entry, 0)? {
+            scan.check_kind(&output.declared, declared, &entry, kind.as_ref());
+            if let Some(found) = scan.node(context, at, &entry, 0)? {
                 let path = output.declared.clone();
                 let leads_to_directory = matches!(kind, Some(FileKind::Folder));
-                survey.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
+                scan.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
             }
         }
-        Ok(survey)
+        Ok(scan)
     }
 
     /// Whether a directory is among the outputs.
     pub(crate) fn has_directories(&self) -> bool {
-        self.outputs.iter().any(|output| matches!(output.found, Found::Directory { .. }))
+        self.outputs.iter().any(|output| matches!(output.found, OutputNode::Directory { .. }))
     }
 
     /// Records a problem if `kind`, which the output is or links to, is not the declared kind.
     fn check_kind(
         &mut self,
         path: &str,
-        declared: Declared,
+        declared: DeclaredKind,
         entry: &ViewEntry,
         kind: Option<&FileKind>,
     ) {
         let is_link = matches!(entry.kind, FileKind::Link(_));
         let (wrong, right) = match (declared, kind) {
-            (Declared::File, Some(FileKind::Folder)) => ("a directory", "a file"),
-            (Declared::Directory, Some(FileKind::File)) => ("a file", "a directory"),
+            (DeclaredKind::File, Some(FileKind::Folder)) => ("a directory", "a file"),
+            (DeclaredKind::Directory, Some(FileKind::File)) => ("a file", "a directory"),
             _ => return,
         };
         let link = if is_link { "a symlink to " } else { "" };
@@ -159,7 +159,7 @@ impl Survey {
         at: &Path,
         entry: &ViewEntry,
         depth: usize,
-    ) -> Result<Option<Found>, Error> {
+    ) -> Result<Option<OutputNode>, Error> {
         self.nodes += 1;
         if self.nodes > MAX_NODES || depth > MAX_DEPTH {
             self.record_problem(format!(
@@ -178,11 +178,13 @@ impl Survey {
                 self.files.push(output_file(context, entry));
                 let index = self.files.len() - 1;
                 let is_executable = entry.mode & 0o111 != 0;
-                Ok(Some(Found::File { index, is_executable, properties }))
+                Ok(Some(OutputNode::File { index, is_executable, properties }))
             }
             FileKind::Link(target) if !self.reserve_text(target) => Ok(None),
             FileKind::Link(target) => match target.to_str() {
-                Some(target) => Ok(Some(Found::Symlink { target: target.to_owned(), properties })),
+                Some(target) => {
+                    Ok(Some(OutputNode::Symlink { target: target.to_owned(), properties }))
+                }
                 None => {
                     self.record_problem(format!(
                         "the target of symlink {} is not UTF-8",
@@ -193,7 +195,7 @@ impl Survey {
             },
             FileKind::Folder => {
                 let entries = self.entries(context, at, depth)?;
-                Ok(Some(Found::Directory { entries, properties }))
+                Ok(Some(OutputNode::Directory { entries, properties }))
             }
             FileKind::Special => {
                 let what = "is a socket, FIFO or device and was left out";
@@ -212,7 +214,7 @@ impl Survey {
         context: &OutputContext<'_>,
         at: &Path,
         depth: usize,
-    ) -> Result<Vec<(FileName, Found)>, Error> {
+    ) -> Result<Vec<(FileName, OutputNode)>, Error> {
         let mut entries = Vec::new();
         for (name, entry) in context.view.list(at).map_err(unreadable)?.unwrap_or_default() {
             let at = at.join(&name);
@@ -235,13 +237,13 @@ impl Survey {
     /// Counts `text` against `MAX_TEXT_BYTES` and returns whether it fits.
     fn reserve_text(&mut self, text: &OsStr) -> bool {
         self.text_bytes = self.text_bytes.saturating_add(text.len());
-        let reserve_text = self.text_bytes <= MAX_TEXT_BYTES;
-        if !reserve_text {
+        let fits = self.text_bytes <= MAX_TEXT_BYTES;
+        if !fits {
             self.record_problem(format!(
                 "names, paths and targets of outputs have more than {MAX_TEXT_BYTES} bytes"
             ));
         }
-        reserve_text
+        fits
     }
 
     /// Records `problem` unless one is already recorded.
@@ -291,7 +293,7 @@ fn output_file(context: &OutputContext<'_>, entry: &ViewEntry) -> OutputFile {
     let path = entry.origin.path();
     match unchanged(context, &entry.origin) {
         Some(digest) => OutputFile::Unchanged(digest),
-        None => OutputFile::Made(path.to_owned()),
+        None => OutputFile::Created(path.to_owned()),
     }
 }
 
@@ -313,11 +315,11 @@ mod tests {
 
     #[test]
     fn output_text_size_is_bounded() {
-        let mut survey = Survey::default();
+        let mut scan = OutputScan::default();
         let half = "x".repeat(MAX_TEXT_BYTES / 2);
-        assert!(survey.reserve_text(half.as_ref()) && survey.reserve_text(half.as_ref()));
-        assert_eq!(survey.problem, None);
-        assert!(!survey.reserve_text("x".as_ref()) && !survey.reserve_text(half.as_ref()));
-        assert!(survey.problem.unwrap().contains("targets"));
+        assert!(scan.reserve_text(half.as_ref()) && scan.reserve_text(half.as_ref()));
+        assert_eq!(scan.problem, None);
+        assert!(!scan.reserve_text("x".as_ref()) && !scan.reserve_text(half.as_ref()));
+        assert!(scan.problem.unwrap().contains("targets"));
     }
 }

@@ -1,3 +1,5 @@
+//! The error of every stage of a task, and its conversion to the task's outcome for the scheduler.
+
 use std::{error, io, iter, time::Duration};
 
 use bbb_digest::Digest;
@@ -18,9 +20,9 @@ pub enum Error {
     /// An infrastructure failure on this worker. A retry may succeed.
     #[error("cannot {what}")]
     Fault {
-        /// What was tried.
+        /// The step that failed, worded to follow "cannot".
         what: String,
-        /// Why it failed.
+        /// The error of the store, the sandbox or the OS.
         source: Box<dyn error::Error + Send + Sync>,
     },
     /// This worker cannot do it, though another may.
@@ -43,9 +45,9 @@ pub enum Error {
     /// A phase exceeded its deadline. A retry may succeed.
     #[error("{phase} took longer than {limit:?}")]
     Late {
-        /// The phase.
+        /// What the worker was doing, such as "fetching inputs".
         phase: &'static str,
-        /// Its deadline.
+        /// The longest time that the phase may take.
         limit: Duration,
     },
 }

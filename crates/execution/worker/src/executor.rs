@@ -1,3 +1,8 @@
+//! The interface between the worker loop (`slots`) and the code that runs one task.
+//!
+//! A *task* is one attempt at an action. A *slot* is the permit to run one command; a task fetches its inputs before
+//! it has one.
+
 use std::{fmt, future, sync::Arc};
 
 use async_trait::async_trait;
@@ -23,7 +28,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 #[derive(Clone)]
 pub struct Report {
     notify: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
-    turn: Option<watch::Receiver<bool>>,
+    has_slot: Option<watch::Receiver<bool>>,
 }
 
 /// An executor's update about a task.
@@ -40,19 +45,19 @@ pub enum TaskUpdate {
 impl Report {
     /// Reports progress to `notify`, which must not block. The task never waits for a slot.
     pub fn to(notify: impl Fn(Progress) + Send + Sync + 'static) -> Self {
-        let notify = move |said| match said {
+        let notify = move |update| match update {
             TaskUpdate::Progress(progress) => notify(progress),
             TaskUpdate::Staged(_) | TaskUpdate::Ready => {}
         };
-        Self { notify: Arc::new(notify), turn: None }
+        Self { notify: Arc::new(notify), has_slot: None }
     }
 
-    /// Reports to `notify`, which must not block. The task has a slot once `turn` becomes true.
+    /// Reports to `notify`, which must not block. The task has a slot once `has_slot` becomes true.
     pub fn with_slot_signal(
         notify: impl Fn(TaskUpdate) + Send + Sync + 'static,
-        turn: watch::Receiver<bool>,
+        has_slot: watch::Receiver<bool>,
     ) -> Self {
-        Self { notify: Arc::new(notify), turn: Some(turn) }
+        Self { notify: Arc::new(notify), has_slot: Some(has_slot) }
     }
 
     /// Reports that the task reached a phase.
@@ -68,9 +73,9 @@ impl Report {
     /// Waits for a slot to run the command in. The slot is released when the executor reports
     /// [`Progress::Uploading`] or the task ends.
     pub async fn wait_for_slot(&self) {
-        let Some(mut turn) = self.turn.clone() else { return };
+        let Some(mut has_slot) = self.has_slot.clone() else { return };
         (self.notify)(TaskUpdate::Ready);
-        if turn.wait_for(|has_come| *has_come).await.is_err() {
+        if has_slot.wait_for(|is_granted| *is_granted).await.is_err() {
             // The worker loop has exited, so this task is about to be cancelled.
             future::pending::<()>().await;
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::{error::Error, place::FileContent};
+use crate::{error::Error, tree_writer::FileContent};
 
 /// Pins a file to link to. Returns `None` if the store lacks the blob or the space for it, in which
 /// case the caller copies it.

@@ -1,5 +1,7 @@
 //! Writes a layer of inputs into an empty folder, for `stage` and `bases`.
 //!
+//! A *layer* (see `layer`) is a whole input tree, or its differences from a tree that is already staged.
+//!
 //! Directories, symlinks and whiteouts come first, then files as their blobs arrive, then directory
 //! properties. Unless the caller asks for the pins, a blob is pinned only until it is linked or
 //! copied, so a layer of any size needs few open files.
@@ -22,9 +24,9 @@ use crate::{
     free_space::ByteSize,
     inodes::{Inode, UsedInodes},
     layer::Layer,
-    place::{FileContent, TreeWriter},
     replicas::{ReplicaKey, Replicas},
     staging_method::FileOptions,
+    tree_writer::{FileContent, TreeWriter},
 };
 
 /// Blobs staged per blocking task.
@@ -40,7 +42,7 @@ pub(crate) struct Sources<'a> {
     /// Files to link to. `None` if the action could write through a link; then all files are copies.
     pub(crate) links: Option<&'a dyn LocalFiles>,
     pub(crate) replicas: Option<&'a Arc<Replicas>>,
-    pub(crate) means: FileOptions,
+    pub(crate) file_options: FileOptions,
     /// How many blobs are transferred at once.
     pub(crate) concurrency: usize,
 }
@@ -58,7 +60,7 @@ pub(crate) struct Filling<'a> {
     /// Whether the parent of both exists already, so that blobs can be fetched before the layer is laid out.
     pub(crate) parent_exists: bool,
     /// Keeps both folders from being removed.
-    pub(crate) hold: Arc<dyn Any + Send + Sync>,
+    pub(crate) guard: Arc<dyn Any + Send + Sync>,
     /// Whether to return the pins of linked files.
     pub(crate) keep_pins: bool,
 }
@@ -85,26 +87,26 @@ pub(crate) fn lay_out(layer: &Layer, to: &Path, whiteout: Option<&Path>) -> Resu
     if layer.is_empty() {
         return Ok(());
     }
-    let mut place = open(to)?;
+    let mut writer = open(to)?;
     for planned in &layer.directories {
         let path = planned.path.as_str();
         let fault = |error| Error::fault(format!("stage the input {path:?}"), error);
         if !path.is_empty() {
-            place.make_directory(path).map_err(fault)?;
+            writer.make_directory(path).map_err(fault)?;
         }
         for symlink in planned.symlinks() {
             let name = symlink.name.as_str();
             let target = symlink.target.as_str();
-            place.make_symlink(path, name, target, symlink.properties).map_err(fault)?;
+            writer.make_symlink(path, name, target, symlink.properties).map_err(fault)?;
         }
         for name in &planned.whiteouts {
-            place.make_whiteout(path, name.as_str(), whiteout).map_err(fault)?;
+            writer.make_whiteout(path, name.as_str(), whiteout).map_err(fault)?;
         }
     }
     Ok(())
 }
 
-/// A blob that is ready to be staged at some of its places.
+/// A blob that is ready to be staged at some of its positions.
 #[derive(Default)]
 struct Fetched {
     /// The index of the blob in the layer.
@@ -115,15 +117,15 @@ struct Fetched {
     was_downloaded: bool,
 }
 
-/// One place of a blob, and the file to link there.
+/// One position of a blob, and the file to link there.
 struct Target {
-    place: (usize, usize),
+    position: (usize, usize),
     link: Option<Arc<dyn LocalFile>>,
 }
 
 /// The result of staging a batch of blobs.
 #[derive(Default)]
-struct Placed {
+struct WrittenBatch {
     filled: Filled,
     /// Blobs to fetch and copy because linking failed, as it does across file systems.
     unlinked: Vec<Fetched>,
@@ -149,34 +151,35 @@ impl Filling<'_> {
             .buffered(self.sources.concurrency.max(1));
         // Most layers are small, and switching to a blocking thread is a large part of their cost: do that once.
         if count == 0 || (count <= BATCH && self.parent_exists) {
-            let placed = self.place(prepare, fetched.try_collect().await?, true).await?;
-            return self.finish(placed).await;
+            let written = self.write_batch(prepare, fetched.try_collect().await?, true).await?;
+            return self.finish(written).await;
         }
         blocking("stage directories", prepare).await?;
         let mut batches = (fetched.ready_chunks(BATCH))
             .map(|batch| async move {
                 let is_last = batch.len() == count;
-                self.place(|| Ok(()), batch.into_iter().collect::<Result<_, _>>()?, is_last).await
+                self.write_batch(|| Ok(()), batch.into_iter().collect::<Result<_, _>>()?, is_last)
+                    .await
             })
             .buffer_unordered(CONCURRENT_BATCHES);
-        let mut all = Placed::default();
-        while let Some(placed) = batches.try_next().await? {
-            all.filled.add(placed.filled);
-            all.unlinked.extend(placed.unlinked);
-            all.is_complete = placed.is_complete;
+        let mut all = WrittenBatch::default();
+        while let Some(written) = batches.try_next().await? {
+            all.filled.add(written.filled);
+            all.unlinked.extend(written.unlinked);
+            all.is_complete = written.is_complete;
         }
         self.finish(all).await
     }
 
     /// Copies the blobs that could not be linked, and finishes the directories if no batch has.
-    async fn finish(&self, placed: Placed) -> Result<Filled, Error> {
-        let Placed { mut filled, unlinked, is_complete } = placed;
+    async fn finish(&self, written: WrittenBatch) -> Result<Filled, Error> {
+        let WrittenBatch { mut filled, unlinked, is_complete } = written;
         for mut blob in unlinked {
             blob.content = Some(self.content(blob.index).await?.0);
-            filled.add(self.place(|| Ok(()), vec![blob], false).await?.filled);
+            filled.add(self.write_batch(|| Ok(()), vec![blob], false).await?.filled);
         }
         if !is_complete {
-            self.place(|| Ok(()), Vec::new(), true).await?;
+            self.write_batch(|| Ok(()), Vec::new(), true).await?;
         }
         Ok(filled)
     }
@@ -197,15 +200,15 @@ impl Filling<'_> {
         )))
     }
 
-    /// Gets a file to link to, or else the content, for each place of a blob.
+    /// Gets a file to link to, or else the content, for each position of a blob.
     async fn fetch(&self, index: usize) -> Result<Fetched, Error> {
         let Sources { instance, links, replicas, .. } = self.sources;
         let blob = &self.layer.blobs[index];
         let digest = blob.digest;
         let mut fetched = Fetched { index, ..Fetched::default() };
         let inodes: Vec<_> = self.below.assign(&self.layer, blob).collect();
-        for (inode, &place) in inodes.into_iter().zip(&blob.places) {
-            let is_executable = self.layer.at(place).1.is_executable;
+        for (inode, &position) in inodes.into_iter().zip(&blob.positions) {
+            let is_executable = self.layer.at(position).1.is_executable;
             let mut link = match (inode, links) {
                 (Inode::Stored, Some(links)) => pin(links, digest, is_executable).await?,
                 _ => None,
@@ -223,7 +226,7 @@ impl Filling<'_> {
                 let key = ReplicaKey { instance: instance.clone(), digest, is_executable, number };
                 link = replicas.pin(key, content).await?;
             }
-            fetched.targets.push(Target { place, link });
+            fetched.targets.push(Target { position, link });
         }
         Ok(fetched)
     }
@@ -234,52 +237,52 @@ impl Filling<'_> {
     }
 
     /// Runs `prepare` and stages a batch. The last batch also finishes the directories, unless a link failed.
-    async fn place(
+    async fn write_batch(
         &self,
         prepare: impl BlockingStep,
         batch: Vec<Fetched>,
         is_last: bool,
-    ) -> Result<Placed, Error> {
+    ) -> Result<WrittenBatch, Error> {
         let layer = Arc::clone(&self.layer);
         let to = self.to.clone();
-        let hold = self.hold.clone();
+        let guard = self.guard.clone();
         let keep_pins = self.keep_pins;
-        let means = self.sources.means;
+        let file_options = self.sources.file_options;
         blocking("stage files", move || {
-            let _hold = hold;
+            let _guard = guard;
             prepare()?;
             let mut folder = open(&to)?;
-            let mut placed = Placed::default();
+            let mut written = WrittenBatch::default();
             for fetched in batch {
-                placed.stage(&layer, &mut folder, fetched, means)?;
+                written.stage(&layer, &mut folder, fetched, file_options)?;
             }
             if !keep_pins {
-                placed.filled.pins.clear();
+                written.filled.pins.clear();
             }
-            placed.is_complete = is_last && placed.unlinked.is_empty();
-            if placed.is_complete {
+            written.is_complete = is_last && written.unlinked.is_empty();
+            if written.is_complete {
                 finish_directories(&layer, &mut folder)?;
             }
-            Ok(placed)
+            Ok(written)
         })
         .await
     }
 }
 
-impl Placed {
+impl WrittenBatch {
     /// Links or copies a blob to each of its targets.
     fn stage(
         &mut self,
         layer: &Layer,
         folder: &mut TreeWriter,
         fetched: Fetched,
-        means: FileOptions,
+        file_options: FileOptions,
     ) -> Result<(), Error> {
         let Fetched { index, targets, content, was_downloaded } = fetched;
         let blob = &layer.blobs[index];
         let mut unlinked = Vec::new();
-        for Target { place, link } in targets {
-            let (directory, file) = layer.at(place);
+        for Target { position, link } in targets {
+            let (directory, file) = layer.at(position);
             let path = directory.path.as_str();
             let name = file.name.as_str();
             let fault = |error| {
@@ -290,7 +293,7 @@ impl Placed {
                 self.filled.fetched_bytes += blob.digest.size_bytes();
             }
             if let Some(link) = link
-                && link_file(folder, path, name, &*link, means).map_err(fault)?
+                && link_file(folder, path, name, &*link, file_options).map_err(fault)?
             {
                 self.filled.pins.push(link);
             } else if let Some(content) = &content {
@@ -299,7 +302,7 @@ impl Placed {
                 made.map_err(fault)?;
                 self.filled.copied_bytes += blob.disk_bytes();
             } else {
-                unlinked.push(Target { place, link: None });
+                unlinked.push(Target { position, link: None });
             }
         }
         if !unlinked.is_empty() {
@@ -315,13 +318,13 @@ fn link_file(
     directory: &str,
     name: &str,
     link: &dyn LocalFile,
-    means: FileOptions,
+    file_options: FileOptions,
 ) -> io::Result<bool> {
     if link.link(&folder.name(directory, name)?).is_err() {
         return Ok(false);
     }
-    match means.owner {
-        Some(owner) => folder.give(directory, name, owner),
+    match file_options.owner {
+        Some(owner) => folder.set_owner(directory, name, owner),
         None => Ok(true),
     }
 }

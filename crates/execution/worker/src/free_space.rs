@@ -36,16 +36,16 @@ impl DiskSample {
     /// # Errors
     /// If `statvfs` fails.
     pub(crate) fn of(folder: &Path) -> Result<Self, Error> {
-        let seen = rustix::fs::statvfs(folder);
-        let seen =
-            seen.map_err(|error| Error::fault("check free space in the worker's folder", error))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(seen.f_frsize);
+        let disk = rustix::fs::statvfs(folder);
+        let disk =
+            disk.map_err(|error| Error::fault("check free space in the worker's folder", error))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         Ok(Self {
-            all_bytes: bytes(seen.f_blocks),
-            free_bytes: bytes(seen.f_bavail),
-            used_bytes: bytes(seen.f_blocks.saturating_sub(seen.f_bfree)),
-            all_files: (seen.f_files > 0).then_some(seen.f_files),
-            free_files: seen.f_favail,
+            all_bytes: bytes(disk.f_blocks),
+            free_bytes: bytes(disk.f_bavail),
+            used_bytes: bytes(disk.f_blocks.saturating_sub(disk.f_bfree)),
+            all_files: (disk.f_files > 0).then_some(disk.f_files),
+            free_files: disk.f_favail,
         })
     }
 
@@ -104,7 +104,7 @@ impl fmt::Display for ByteSize {
 mod tests {
     use super::*;
 
-    fn seen(free_bytes: u64, files: Option<u64>) -> DiskSample {
+    fn disk(free_bytes: u64, files: Option<u64>) -> DiskSample {
         let free_files = files.unwrap_or(0);
         let all_bytes = 100 << 30;
         let used_bytes = all_bytes - free_bytes;
@@ -119,25 +119,25 @@ mod tests {
 
     #[test]
     fn shortfall_covers_bytes_and_inodes() {
-        assert!(seen(RESERVE_BYTES, Some(RESERVE_INODES)).shortfall(0).is_zero());
+        assert!(disk(RESERVE_BYTES, Some(RESERVE_INODES)).shortfall(0).is_zero());
         assert_eq!(
-            seen(RESERVE_BYTES - 1, Some(RESERVE_INODES)).shortfall(0),
+            disk(RESERVE_BYTES - 1, Some(RESERVE_INODES)).shortfall(0),
             Shortfall { bytes: 1, files: 0 }
         );
         assert_eq!(
-            seen(RESERVE_BYTES, Some(0)).shortfall(5),
+            disk(RESERVE_BYTES, Some(0)).shortfall(5),
             Shortfall { bytes: 5, files: RESERVE_INODES }
         );
         // Some file systems have no inode limit.
-        assert!(seen(RESERVE_BYTES, None).shortfall(0).is_zero());
+        assert!(disk(RESERVE_BYTES, None).shortfall(0).is_zero());
     }
 
     #[test]
     fn a_file_system_is_full_before_nothing_is_left() {
-        assert!(!seen(RESERVE_BYTES, Some(FULL_BELOW_FILES)).is_full());
-        assert!(seen(RESERVE_BYTES - 1, None).is_full());
-        assert!(seen(1 << 30, Some(FULL_BELOW_FILES - 1)).is_full());
-        let small = DiskSample { all_bytes: 64 << 20, ..seen(1 << 20, None) };
+        assert!(!disk(RESERVE_BYTES, Some(FULL_BELOW_FILES)).is_full());
+        assert!(disk(RESERVE_BYTES - 1, None).is_full());
+        assert!(disk(1 << 30, Some(FULL_BELOW_FILES - 1)).is_full());
+        let small = DiskSample { all_bytes: 64 << 20, ..disk(1 << 20, None) };
         assert!(!small.is_full(), "a small one keeps less free");
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Programs such as clang, tar and rsync identify files by device and inode, so two paths of one input root must never
 //! share an inode. The paths of a blob are numbered, first in the base and then in the layer above it. Path 0 links to
-//! the store's file; every other path gets a different file.
+//! the store's file; every other path gets a different file. A *base* is a staged tree that actions share, and a *layer*
+//! holds one action's differences from it.
 
 use bbb_digest::Digest;
 use bbb_reapi::NodeProperties;
@@ -34,9 +35,9 @@ impl UsedInodes {
     pub(crate) fn of(layer: &Layer) -> Self {
         let mut used = Vec::with_capacity(layer.blobs.len());
         for blob in &layer.blobs {
-            for (inode, place) in Self::default().assign(layer, blob).zip(&blob.places) {
+            for (inode, position) in Self::default().assign(layer, blob).zip(&blob.positions) {
                 if inode != Inode::Copy {
-                    used.push(fingerprint(blob.digest, layer.at(*place).1.is_executable));
+                    used.push(fingerprint(blob.digest, layer.at(*position).1.is_executable));
                 }
             }
         }
@@ -44,7 +45,7 @@ impl UsedInodes {
         Self(used.into())
     }
 
-    /// An inode for each place of `blob`, different from each other and from the used ones.
+    /// An inode for each position of `blob`, different from each other and from the used ones.
     pub(crate) fn assign<'a>(
         &self,
         layer: &'a Layer,
@@ -52,8 +53,8 @@ impl UsedInodes {
     ) -> impl Iterator<Item = Inode> + use<'a> {
         // The store has separate files for the plain and the executable form of a blob.
         let mut counts = [false, true].map(|is_executable| self.count(blob.digest, is_executable));
-        blob.places.iter().map(move |place| {
-            let (_, file) = layer.at(*place);
+        blob.positions.iter().map(move |position| {
+            let (_, file) = layer.at(*position);
             // A link cannot have its own mode or time.
             if file.properties != NodeProperties::default() {
                 return Inode::Copy;

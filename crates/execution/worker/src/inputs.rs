@@ -123,21 +123,21 @@ mod tests {
     use bbb_reapi::{Output, OutputPath};
 
     use super::*;
-    use crate::test_trees::Seed;
+    use crate::test_trees::NodeSpec;
 
     fn path(path: &str) -> OutputPath {
         OutputPath::new(path).unwrap()
     }
 
     async fn tree() -> InputTree {
-        let below = || Seed::directory([("f", Seed::file("x"))]);
-        let root = Seed::directory([
-            ("f", Seed::file("x")),
+        let below = || NodeSpec::directory([("f", NodeSpec::file("x"))]);
+        let root = NodeSpec::directory([
+            ("f", NodeSpec::file("x")),
             ("a", below()),
             ("b", below()),
-            ("link", Seed::symlink("a")),
+            ("link", NodeSpec::symlink("a")),
         ]);
-        InputTree::new(root.grow().await).unwrap()
+        InputTree::new(root.build().await).unwrap()
     }
 
     #[tokio::test]
@@ -168,10 +168,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_that_is_too_long_is_refused() {
-        let mut deep = Seed::file("x");
+        let mut deep = NodeSpec::file("x");
         for _ in 0..17 {
-            deep = Seed::directory([("n".repeat(250).as_str(), deep)]);
+            deep = NodeSpec::directory([("n".repeat(250).as_str(), deep)]);
         }
-        assert!(InputTree::new(deep.grow().await).is_err());
+        assert!(InputTree::new(deep.build().await).is_err());
     }
 }

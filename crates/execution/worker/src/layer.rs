@@ -1,5 +1,7 @@
 //! Plans the entries that staging must create: a whole tree, or its differences from a base. Pure.
 //!
+//! A *base* is another tree that is already staged. A *position* names one file of the layer by two indices.
+//!
 //! Overlaying the layer on the base yields exactly the tree. Directories with equal digests are not
 //! traversed. The entry count is known before staging and never exceeds the given limit.
 
@@ -40,16 +42,16 @@ pub(crate) struct LayerDirectory {
     pub(crate) whiteouts: Vec<FileName>,
 }
 
-/// A blob and all of its places.
+/// A blob and all of its positions.
 #[derive(Debug)]
 pub(crate) struct LayerBlob {
     pub(crate) digest: Digest,
     /// The index of a directory of the layer, and that of a file within it.
-    pub(crate) places: Vec<(usize, usize)>,
+    pub(crate) positions: Vec<(usize, usize)>,
 }
 
 /// A directory still to be planned, with its counterpart in the base.
-struct Waiting<'a> {
+struct PendingDirectory<'a> {
     path: String,
     tree: &'a Arc<Subtree>,
     base: Option<&'a Arc<Subtree>>,
@@ -58,7 +60,7 @@ struct Waiting<'a> {
 impl Layer {
     /// The layer that contains all of `tree`.
     pub(crate) fn whole(tree: &Arc<Subtree>) -> Self {
-        let everything = Waiting { path: String::new(), tree, base: None };
+        let everything = PendingDirectory { path: String::new(), tree, base: None };
         // Cannot fail without a limit.
         Self::lay_out(everything, u64::MAX).unwrap_or_default()
     }
@@ -68,15 +70,15 @@ impl Layer {
         if base.digest() == tree.digest() {
             Some(Self::default())
         } else {
-            Self::lay_out(Waiting { path: String::new(), tree, base: Some(base) }, limit)
+            Self::lay_out(PendingDirectory { path: String::new(), tree, base: Some(base) }, limit)
         }
     }
 
-    fn lay_out(root: Waiting<'_>, limit: u64) -> Option<Self> {
+    fn lay_out(root: PendingDirectory<'_>, limit: u64) -> Option<Self> {
         let mut layer = Self::default();
         let mut blob_index = HashMap::new();
-        let mut waiting = vec![root];
-        while let Some(Waiting { path, tree, base }) = waiting.pop() {
+        let mut pending = vec![root];
+        while let Some(PendingDirectory { path, tree, base }) = pending.pop() {
             let changes = match base {
                 Some(base) => Changes::between(base, tree),
                 None => Changes::all_of(tree),
@@ -89,39 +91,43 @@ impl Layer {
                 }
             }
             let index = layer.directories.len();
-            for position in changes.files {
-                let place = (index, position);
-                layer.add_place(&mut blob_index, tree.directory().files[position].digest, place);
+            for file_index in changes.files {
+                let position = (index, file_index);
+                layer.add_position(
+                    &mut blob_index,
+                    tree.directory().files[file_index].digest,
+                    position,
+                );
             }
             for (name, tree, base) in changes.directories.into_iter().rev() {
                 let separator = if path.is_empty() { "" } else { "/" };
                 let path = format!("{path}{separator}{}", name.as_str());
-                waiting.push(Waiting { path, tree, base });
+                pending.push(PendingDirectory { path, tree, base });
             }
             layer.directories.push(LayerDirectory {
                 path,
                 directory: Arc::clone(tree.directory()),
                 symlinks: changes.symlinks,
-                whiteouts: changes.gone,
+                whiteouts: changes.removed,
             });
         }
         Some(layer)
     }
 
-    fn add_place(
+    fn add_position(
         &mut self,
         index: &mut HashMap<Digest, usize>,
         digest: Digest,
-        place: (usize, usize),
+        position: (usize, usize),
     ) {
         let blob = match index.entry(digest) {
             hash_map::Entry::Occupied(entry) => *entry.get(),
             hash_map::Entry::Vacant(entry) => {
-                self.blobs.push(LayerBlob { digest, places: Vec::new() });
+                self.blobs.push(LayerBlob { digest, positions: Vec::new() });
                 *entry.insert(self.blobs.len() - 1)
             }
         };
-        self.blobs[blob].places.push(place);
+        self.blobs[blob].positions.push(position);
     }
 
     /// How many files, directories, symlinks and whiteouts are to be made.
@@ -139,7 +145,7 @@ impl Layer {
         self.directories.iter().any(|planned| !planned.whiteouts.is_empty())
     }
 
-    /// The directory and the file of a place.
+    /// The directory and the file of a position.
     pub(crate) fn at(&self, (directory, file): (usize, usize)) -> (&LayerDirectory, &FileNode) {
         let directory = &self.directories[directory];
         (directory, &directory.directory.files[file])
@@ -164,12 +170,12 @@ impl LayerDirectory {
 struct Changes<'a> {
     files: Vec<usize>,
     symlinks: Vec<usize>,
-    directories: Vec<Below<'a>>,
-    gone: Vec<FileName>,
+    directories: Vec<Subdirectory<'a>>,
+    removed: Vec<FileName>,
 }
 
 /// A subdirectory's name, its tree, and the base directory that it merges with, if any.
-type Below<'a> = (&'a FileName, &'a Arc<Subtree>, Option<&'a Arc<Subtree>>);
+type Subdirectory<'a> = (&'a FileName, &'a Arc<Subtree>, Option<&'a Arc<Subtree>>);
 
 /// A directory entry.
 #[derive(Clone, Copy)]
@@ -185,14 +191,14 @@ impl<'a> Changes<'a> {
             files: (0..tree.directory().files.len()).collect(),
             symlinks: (0..tree.directory().symlinks.len()).collect(),
             directories: tree.below().map(|(node, below)| (&node.name, below, None)).collect(),
-            gone: Vec::new(),
+            removed: Vec::new(),
         }
     }
 
     fn between(base: &'a Subtree, tree: &'a Subtree) -> Self {
         let none = Vec::new;
         let mut changes =
-            Self { files: none(), symlinks: none(), directories: Vec::new(), gone: Vec::new() };
+            Self { files: none(), symlinks: none(), directories: Vec::new(), removed: Vec::new() };
         let mut old = differing_nodes(base, tree).into_iter();
         let mut new = differing_nodes(tree, base).into_iter();
         let mut last = old.next();
@@ -205,9 +211,9 @@ impl<'a> Changes<'a> {
                 (None, None) => return changes,
             };
             match (last, next) {
-                (Some((name, _)), _) if order.is_lt() => changes.gone.push(name.clone()),
+                (Some((name, _)), _) if order.is_lt() => changes.removed.push(name.clone()),
                 (_, Some((name, node))) if order.is_gt() => changes.add(name, node, None),
-                (Some((_, before)), Some((name, node))) if !before.shows(node) => {
+                (Some((_, before)), Some((name, node))) if !before.is_same_as(node) => {
                     changes.add(name, node, Some(before));
                 }
                 _ => {}
@@ -235,7 +241,7 @@ impl<'a> Changes<'a> {
     }
 
     fn entries(&self) -> u64 {
-        let own = (self.files.len() + self.symlinks.len() + self.gone.len()) as u64;
+        let own = (self.files.len() + self.symlinks.len() + self.removed.len()) as u64;
         let below = self.directories.iter().map(|(_, tree, base)| match base {
             Some(_) => 1,
             None => tree.totals().nodes.saturating_add(1),
@@ -246,7 +252,7 @@ impl<'a> Changes<'a> {
 
 impl Node<'_> {
     /// Whether both nodes are identical.
-    fn shows(self, other: Self) -> bool {
+    fn is_same_as(self, other: Self) -> bool {
         match (self, other) {
             (Self::File(_, one), Self::File(_, other)) => one == other,
             (Self::Symlink(_, one), Self::Symlink(_, other)) => one == other,

@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     executor::{Executor, Report},
     free_space::DiskSample,
-    kept::KeptRoots,
+    kept_roots::KeptRoots,
     load::LoadedAction,
     reclaim::Reclaimer,
     replicas::Replicas,
@@ -41,7 +41,7 @@ pub struct Local<S = InputStager, R = SandboxRunner> {
     reclaimer: Arc<Reclaimer>,
     stager: S,
     runner: R,
-    kept: Option<Arc<KeptRoots>>,
+    kept_roots: Option<Arc<KeptRoots>>,
     /// Serves the stdout and stderr of running commands.
     logs: Option<Arc<LocalLogs>>,
 }
@@ -65,7 +65,16 @@ impl Local {
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
         let stager = InputStager::start(&settings, sandbox.probe(), tasks)?;
         let runner = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
-        Ok(Self { settings, instances, mode, reclaimer, stager, runner, kept: None, logs: None })
+        Ok(Self {
+            settings,
+            instances,
+            mode,
+            reclaimer,
+            stager,
+            runner,
+            kept_roots: None,
+            logs: None,
+        })
     }
 
     /// Counts the writes of running actions and kept exec roots against the store's limit, which
@@ -79,8 +88,8 @@ impl Local {
     ) -> Self {
         self.runner.limit_file_size(external_entries.limit_bytes());
         self.stager.store = Some(Arc::clone(&external_entries));
-        let kept = self.settings.folder.join(KEPT);
-        self.kept = Some(KeptRoots::start(kept, Arc::clone(&external_entries), tasks));
+        let kept_roots = self.settings.folder.join(KEPT);
+        self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&external_entries), tasks));
         self.reclaimer.set_store(external_entries);
         self
     }
@@ -140,7 +149,7 @@ impl Local {
             reclaimer: self.reclaimer,
             stager: stager(self.stager),
             runner: runner(self.runner),
-            kept: self.kept,
+            kept_roots: self.kept_roots,
             logs: self.logs,
         }
     }
@@ -148,7 +157,7 @@ impl Local {
 
 impl<S: Stager, R: Runner> Local<S, R> {
     /// Registers a command's stdout and stderr as live logs.
-    fn show(&self, prepared: &Prepared) -> Option<ActionLogs> {
+    fn register_logs(&self, prepared: &Prepared) -> Option<ActionLogs> {
         let task = &prepared.loaded.task;
         let stdout = prepared.stdout();
         let stderr = prepared.stderr();
@@ -186,14 +195,15 @@ impl<S: Stager, R: Runner> Local<S, R> {
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // Register the logs before reporting Running, because clients may read them immediately.
-        let shown = self.show(&prepared);
+        let live_logs = self.register_logs(&prepared);
         report.progress(Progress::Running);
         let ran = self.runner.run(prepared).await?;
         self.check_space_after_failure(&ran)?;
         let times = Times { fetched, ran: clock.now() };
         report.progress(Progress::Uploading);
-        let settled = ran.settle(settings, self.mode, clock, times, shown, self.kept.as_ref());
-        within("storing outputs", settings.upload_deadline, settled).await
+        let finishing =
+            ran.finish(settings, self.mode, clock, times, live_logs, self.kept_roots.as_ref());
+        within("storing outputs", settings.upload_deadline, finishing).await
     }
 
     /// Fails if the command failed while the disk was almost full, because a retry may then succeed.

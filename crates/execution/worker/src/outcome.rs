@@ -1,6 +1,6 @@
 //! The last stage: stores the outputs, caches the result if allowed, and encodes the response.
 //!
-//! # Why the order in `settle` is safe
+//! # Why the order in `finish` is safe
 //! Each step runs only if all before it have succeeded.
 //! 1. The blobs are stored first, so a log, result or response names only acknowledged blobs.
 //! 2. The check for lost writes follows the last read of an output and precedes all three.
@@ -25,11 +25,11 @@ use prost::Message as _;
 use rustix::fs::OFlags;
 
 use crate::{
-    cleanup::Folder,
-    collect::{OutputContext, OutputFile, Survey},
+    cleanup::ActionFolder,
+    collect::{OutputContext, OutputFile, OutputScan},
     error::{Error, blocking},
-    kept::KeptRoots,
-    renewal::Part,
+    folder_parts::FolderPart,
+    kept_roots::KeptRoots,
     run::{Ran, is_too_large},
     settings::Settings,
     times::{Clock, Times},
@@ -40,40 +40,40 @@ use crate::{
 /// Outputs whose blobs the store has acknowledged.
 struct StoredOutputs {
     result: reapi::ActionResult,
-    survey: Survey,
+    scan: OutputScan,
     /// The digests of stdout and stderr.
     streams: Option<(Digest, Digest)>,
 }
 
 impl Ran {
     /// Stores the outputs and, if it is cacheable, the result.
-    pub(crate) async fn settle(
+    pub(crate) async fn finish(
         self,
         settings: &Settings,
         mode: Mode,
         clock: Clock,
         times: Times,
-        shown: Option<ActionLogs>,
+        live_logs: Option<ActionLogs>,
         kept_roots: Option<&Arc<KeptRoots>>,
     ) -> Result<Outcome, Error> {
         let uploads_from = clock.now();
-        let ended_well = self.exit.status.code() == 0 && !self.exit.timed_out;
+        let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
         // Do not keep the exec root of an action that was killed for writing too much.
-        let keeps = settings.keep.keeps(ended_well) && self.excess.is_none();
+        let keeps = settings.keep.keeps(has_succeeded) && self.excess.is_none();
         let function = self.prepared.loaded.task.submission.key.action.function();
         let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
         let first = hashing.clone();
-        let (ran, survey, begun, is_cut) = blocking("scan outputs", move || {
-            let (survey, begun, is_cut) = self.collect_and_hash(&first, mode)?;
-            Ok((self, survey, begun, is_cut))
+        let (ran, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
+            let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, mode)?;
+            Ok((self, scan, partly_hashed, is_truncated))
         })
         .await?;
-        let StoredOutputs { mut result, survey, streams } =
-            ran.store_outputs(settings, hashing, survey, begun).await?;
+        let StoredOutputs { mut result, scan, streams } =
+            ran.store_outputs(settings, hashing, scan, partly_hashed).await?;
         ran.prepared.lost_writes.check()?;
         // A truncated log is dropped instead, so that readers see it as cut.
-        if !is_cut && let Some((shown, (stdout, stderr))) = shown.zip(streams) {
-            shown.end(stdout, stderr);
+        if !is_truncated && let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
+            live_logs.end(stdout, stderr);
         }
 
         let metadata = metadata(&ran, settings, clock, times, uploads_from);
@@ -81,12 +81,12 @@ impl Ran {
         if let Some(refused) = refused_if_too_large(&result) {
             return Ok(refused);
         }
-        let status = ran.status(&survey);
+        let status = ran.status(&scan);
         if ran.is_cacheable(&status) {
             cache(&ran, &result).await?;
         }
-        let kept = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
-        let message = ran.message(survey, kept);
+        let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
+        let message = ran.message(scan, kept_path);
         let response = reapi::ExecuteResponse {
             result: Some(result),
             status: Some(status),
@@ -101,23 +101,23 @@ impl Ran {
         &self,
         settings: &Settings,
         hashing: Hashing,
-        survey: Survey,
-        begun: PartlyHashed,
+        scan: OutputScan,
+        partly_hashed: PartlyHashed,
     ) -> Result<StoredOutputs, Error> {
         let loaded = &self.prepared.loaded;
         let Hashing { function, keep, .. } = hashing;
         let mut blobs = OutputBlobs::default();
-        let mut digests = hashing.finish(&mut blobs, begun).await?;
+        let mut digests = hashing.finish(&mut blobs, partly_hashed).await?;
         let stderr = digests.pop();
         let stdout = digests.pop();
         let format = loaded.command.output_directory_format;
         // Only trees take long to encode and hash.
-        let has_directories = survey.has_directories();
+        let has_directories = scan.has_directories();
         let assembled = move || {
-            let result = assemble(&mut blobs, function, format, &survey, &digests);
-            Ok((result, blobs, survey))
+            let result = assemble(&mut blobs, function, format, &scan, &digests);
+            Ok((result, blobs, scan))
         };
-        let (mut result, blobs, survey) = if has_directories {
+        let (mut result, blobs, scan) = if has_directories {
             blocking("assemble outputs", assembled).await?
         } else {
             assembled()?
@@ -127,7 +127,7 @@ impl Ran {
         result.stderr_digest = stderr.map(|digest| digest.to_proto());
         let claim = (!keep).then(|| &**self.prepared.folder.claim());
         blobs.store(&loaded.stores, settings.upload_concurrency, claim).await?;
-        Ok(StoredOutputs { result, survey, streams: stdout.zip(stderr) })
+        Ok(StoredOutputs { result, scan, streams: stdout.zip(stderr) })
     }
 
     fn is_cacheable(&self, status: &rpc::Status) -> bool {
@@ -156,23 +156,23 @@ impl Ran {
         &self,
         hashing: &Hashing,
         mode: Mode,
-    ) -> Result<(Survey, PartlyHashed, bool), Error> {
-        let (mut survey, is_cut) = match self.excess {
-            None => (self.survey(mode)?, false),
+    ) -> Result<(OutputScan, PartlyHashed, bool), Error> {
+        let (mut scan, is_truncated) = match self.excess {
+            None => (self.scan(mode)?, false),
             // Discard the outputs, because there is no space for them.
-            Some(_) => (Survey::default(), cut_streams(&hashing.folder, mode)?),
+            Some(_) => (OutputScan::default(), truncate_streams(&hashing.folder, mode)?),
         };
-        let streams =
-            [Part::Stdout, Part::Stderr].map(|part| OutputFile::Made(hashing.folder.part(part)));
-        let files = std::mem::take(&mut survey.files).into_iter().chain(streams);
-        let begun = hashing.begin(files.inspect(|file| match file {
-            OutputFile::Made(path) if mode == Mode::None => removal::clear_immutable_flags(path),
+        let streams = [FolderPart::Stdout, FolderPart::Stderr]
+            .map(|part| OutputFile::Created(hashing.folder.part(part)));
+        let files = std::mem::take(&mut scan.files).into_iter().chain(streams);
+        let partly_hashed = hashing.begin(files.inspect(|file| match file {
+            OutputFile::Created(path) if mode == Mode::None => removal::clear_immutable_flags(path),
             _ => {}
         }))?;
-        Ok((survey, begun, is_cut))
+        Ok((scan, partly_hashed, is_truncated))
     }
 
-    fn survey(&self, mode: Mode) -> Result<Survey, Error> {
+    fn scan(&self, mode: Mode) -> Result<OutputScan, Error> {
         // Without namespaces, the command saw the exec root at its host path.
         let mount_point = match &self.prepared.root {
             ExecRoot::Plain(folder) if mode == Mode::None => folder,
@@ -180,10 +180,10 @@ impl Ran {
         };
         let root = &self.prepared.root;
         let view = View::new(root, mount_point);
-        Survey::take(&OutputContext { loaded: &self.prepared.loaded, root, view, mount_point })
+        OutputScan::of(&OutputContext { loaded: &self.prepared.loaded, root, view, mount_point })
     }
 
-    fn status(&self, survey: &Survey) -> rpc::Status {
+    fn status(&self, scan: &OutputScan) -> rpc::Status {
         if let Some(fault) = &self.memory_fault {
             return status::plain(Code::ResourceExhausted, fault);
         }
@@ -191,7 +191,7 @@ impl Ran {
             // Siso runs the action again unless the status has exactly this message.
             return status::plain(Code::DeadlineExceeded, "execution timeout exceeded");
         }
-        match &survey.problem {
+        match &scan.problem {
             // A failed command is not required to produce valid outputs.
             Some(problem) if self.exit.status.code() == 0 => {
                 status::plain(Code::FailedPrecondition, problem.clone())
@@ -201,10 +201,10 @@ impl Ran {
     }
 
     /// The response's human-readable message, one note per line.
-    fn message(&self, survey: Survey, kept: Option<PathBuf>) -> String {
-        let mut notes = survey.notes;
-        if survey.further_notes > 0 {
-            notes.push(format!("and {} more", survey.further_notes));
+    fn message(&self, scan: OutputScan, kept_path: Option<PathBuf>) -> String {
+        let mut notes = scan.notes;
+        if scan.further_notes > 0 {
+            notes.push(format!("and {} more", scan.further_notes));
         }
         if self.exit.timed_out {
             let limit = self.prepared.loaded.task.submission.timeout;
@@ -217,7 +217,7 @@ impl Ran {
         if self.excess.is_none() && is_too_large(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
         }
-        notes.extend(kept.map(|path| format!("exec root kept at {}", path.display())));
+        notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));
         notes.join("\n")
     }
 }
@@ -245,13 +245,13 @@ fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
 const TRUNCATED_STREAM_BYTES: u64 = 1 << 20;
 
 /// Truncates stdout and stderr. Returns whether either was too long.
-fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
-    let mut is_cut = false;
-    for part in [Part::Stdout, Part::Stderr] {
+fn truncate_streams(folder: &ActionFolder, mode: Mode) -> Result<bool, Error> {
+    let mut is_truncated = false;
+    for part in [FolderPart::Stdout, FolderPart::Stderr] {
         if mode == Mode::None {
             removal::clear_immutable_flags(&folder.part(part));
         }
-        let cut = || {
+        let truncate = || {
             // Without a sandbox, the action may have replaced the file with a symlink or FIFO.
             let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let file = rustix::fs::open(folder.part(part), flags, rustix::fs::Mode::empty())?;
@@ -262,9 +262,10 @@ fn cut_streams(folder: &Folder, mode: Mode) -> Result<bool, Error> {
             }
             rustix::io::Result::Ok(is_long)
         };
-        is_cut |= cut().map_err(|error| Error::fault("truncate stdout and stderr", error))?;
+        is_truncated |=
+            truncate().map_err(|error| Error::fault("truncate stdout and stderr", error))?;
     }
-    Ok(is_cut)
+    Ok(is_truncated)
 }
 
 /// Caches a result whose blobs are durable. If only caching fails, the client still gets the

@@ -65,16 +65,16 @@ impl Reclaimer {
     /// [`Error::DiskFull`] if the disk has been full for [`GRACE`] in spite of eviction.
     pub(crate) async fn ensure_space(&self) -> Result<DiskSample, Error> {
         loop {
-            let seen = DiskSample::of(&self.folder)?;
-            let headroom_bytes = HEADROOM_BYTES.min(seen.all_bytes / HEADROOM_SHARE);
-            let seen = self.reclaim(seen, headroom_bytes).await?;
-            match self.full_for(seen) {
-                None => return Ok(seen),
+            let disk = DiskSample::of(&self.folder)?;
+            let headroom_bytes = HEADROOM_BYTES.min(disk.all_bytes / HEADROOM_SHARE);
+            let disk = self.reclaim(disk, headroom_bytes).await?;
+            match self.full_for(disk) {
+                None => return Ok(disk),
                 Some(time) if time >= GRACE => {
                     if let Some(store) = self.store() {
                         store.report_full(RESERVE_BYTES);
                     }
-                    return Err(Error::DiskFull(self.explain(seen)));
+                    return Err(Error::DiskFull(self.explain(disk)));
                 }
                 Some(_) => tokio::time::sleep(POLL_EVERY).await,
             }
@@ -88,30 +88,34 @@ impl Reclaimer {
         attempt: u32,
     ) -> Result<(), Error> {
         let growth = 4_u64.saturating_pow(attempt.saturating_sub(1));
-        let seen = DiskSample::of(&self.folder)?;
-        let free_bytes = at_start.free_bytes.min(seen.free_bytes);
+        let disk = DiskSample::of(&self.folder)?;
+        let free_bytes = at_start.free_bytes.min(disk.free_bytes);
         let wanted_bytes = free_bytes.saturating_add(RETRY_STEP_BYTES.saturating_mul(growth));
-        self.reclaim(seen, wanted_bytes).await.map(drop)
+        self.reclaim(disk, wanted_bytes).await.map(drop)
     }
 
     /// Evicts until the minimum is free and, as far as the cache can spare it, `extra_bytes` more. Returns the new state.
     pub(crate) async fn reclaim(
         &self,
-        seen: DiskSample,
+        disk: DiskSample,
         mut extra_bytes: u64,
     ) -> Result<DiskSample, Error> {
-        let Some(store) = self.store().filter(|_| !seen.shortfall(extra_bytes).is_zero()) else {
-            return Ok(seen);
+        let Some(store) = self.store().filter(|_| !disk.shortfall(extra_bytes).is_zero()) else {
+            return Ok(disk);
         };
         let _evicting = self.evicting.lock().await;
         for _ in 0..MAX_ROUNDS {
-            let seen = DiskSample::of(&self.folder)?;
-            let wanted_bytes = seen.shortfall(extra_bytes).bytes;
-            let bytes = bytes_to_evict(seen.shortfall(0), wanted_bytes, store.stored_bytes());
+            let disk = DiskSample::of(&self.folder)?;
+            let wanted_bytes = disk.shortfall(extra_bytes).bytes;
+            let bytes = bytes_to_evict(disk.shortfall(0), wanted_bytes, store.stored_bytes());
             if bytes == 0 {
-                return Ok(seen);
+                return Ok(disk);
             }
-            tracing::debug!(bytes, seen.free_bytes, "Evicting to free disk space for actions");
+            tracing::debug!(
+                bytes,
+                seen.free_bytes = disk.free_bytes,
+                "Evicting to free disk space for actions"
+            );
             store.evict(bytes).await.map_err(|error| Error::storage("free disk space", error))?;
             extra_bytes = 0;
         }
@@ -119,20 +123,20 @@ impl Reclaimer {
     }
 
     /// Records whether the disk is full, and returns for how long it has been.
-    fn full_for(&self, seen: DiskSample) -> Option<Duration> {
+    fn full_for(&self, disk: DiskSample) -> Option<Duration> {
         let mut since = self.full_since.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.shortfall(0).is_zero() {
+        if disk.shortfall(0).is_zero() {
             *since = None;
             return None;
         }
         Some(since.get_or_insert_with(Instant::now).elapsed())
     }
 
-    fn explain(&self, seen: DiskSample) -> String {
-        let shortage = if seen.shortfall(0).bytes > 0 {
-            format!("{} free, actions need {}", ByteSize(seen.free_bytes), ByteSize(RESERVE_BYTES))
+    fn explain(&self, disk: DiskSample) -> String {
+        let shortage = if disk.shortfall(0).bytes > 0 {
+            format!("{} free, actions need {}", ByteSize(disk.free_bytes), ByteSize(RESERVE_BYTES))
         } else {
-            format!("{} inodes free, actions need {RESERVE_INODES}", seen.free_files)
+            format!("{} inodes free, actions need {RESERVE_INODES}", disk.free_files)
         };
         format!(
             "{} has {shortage}, and evicting from the cache does not free enough; \

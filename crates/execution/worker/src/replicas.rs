@@ -22,7 +22,7 @@ use bbb_store::Error as Storage;
 
 use crate::{
     error::{Error, blocking},
-    place::{FileContent, TreeWriter},
+    tree_writer::{FileContent, TreeWriter},
 };
 
 /// Bounds the table's memory to a few MiB. Further duplicates are copied for each tree.

@@ -23,9 +23,9 @@ use tokio::sync::oneshot;
 use crate::{
     cleanup::SharedFolder,
     error::Error,
+    folder_parts::FolderPart,
     reclaim::Reclaimer,
-    renewal::Part,
-    scratch::{Excess, Watch, Watched},
+    scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
     stage::Prepared,
     whole_root,
@@ -56,7 +56,7 @@ pub struct Ran {
     pub(crate) mount_point: PathBuf,
     pub(crate) exit: Exit,
     /// Set if the command wrote more than the available space.
-    pub(crate) excess: Option<Excess>,
+    pub(crate) excess: Option<DiskExcess>,
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
@@ -72,7 +72,7 @@ impl Ran {
 /// The innermost runner: runs each command in a new sandbox, and kills it if it writes too much.
 pub struct SandboxRunner {
     sandbox: Arc<dyn Sandbox>,
-    watch: Watch,
+    disk_monitor: DiskMonitor,
     /// Resource limits per command.
     limits: Limits,
     /// Whether commands get the host's network by default.
@@ -91,7 +91,7 @@ impl SandboxRunner {
     ) -> Self {
         Self {
             sandbox,
-            watch: Watch::start(settings.folder.clone(), reclaimer, tasks),
+            disk_monitor: DiskMonitor::start(settings.folder.clone(), reclaimer, tasks),
             limits: settings.limits,
             network: settings.network,
             input_root: settings.input_root.clone(),
@@ -111,8 +111,8 @@ impl Runner for SandboxRunner {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
         let mount_point = mount_point(options, self.input_root.as_deref(), probe.mode)?;
-        let limits = bounded(self.limits, options, probe.limits);
-        let (alive, gone) = oneshot::channel();
+        let limits = action_limits(self.limits, options, probe.limits);
+        let (alive, all_exited) = oneshot::channel();
         let network = network(options, self.network, probe)?;
         let mut request = prepared.request(network, limits, mount_point.clone(), alive);
         if mount_point == Path::new("/") {
@@ -126,8 +126,8 @@ impl Runner for SandboxRunner {
             .timeout
             .saturating_add(request.grace)
             .saturating_add(SLACK);
-        let mut watched =
-            self.watch.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
+        let mut monitored =
+            self.disk_monitor.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive the run.
         prepared.folder.set_reusable(false);
@@ -135,14 +135,14 @@ impl Runner for SandboxRunner {
             biased;
             ran = tokio::time::timeout(limit, self.sandbox.run(request)) => ran,
             // Dropping the sandbox's future kills the command.
-            excess = watched.exceeded() => return prepared.ended(excess, gone, started, mount_point).await,
+            excess = monitored.exceeded() => return prepared.await_kill(excess, all_exited, started, mount_point).await,
         };
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
                 // On the host network, the action could have passed open files to other processes.
                 prepared.folder.set_reusable(!network);
-                let excess = blame(&exit, &watched).await?;
+                let excess = check_disk_usage(&exit, &monitored).await?;
                 Ok(Ran { prepared, mount_point, exit, excess, memory_fault: None })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
@@ -183,11 +183,11 @@ impl Prepared {
             network,
             timeout: Some(self.loaded.task.submission.timeout),
             limits,
-            hold: Some(Arc::new(Hold { _folder: Arc::clone(&self.folder), _alive: alive })),
+            guard: Some(Arc::new(RunGuard { _folder: Arc::clone(&self.folder), _alive: alive })),
             ..Request::new(
                 command.arguments.iter().map(Into::into).collect(),
                 self.root.clone(),
-                self.folder.part(Part::Temporary),
+                self.folder.part(FolderPart::Temporary),
                 self.stdout(),
                 self.stderr(),
             )
@@ -195,10 +195,10 @@ impl Prepared {
     }
 
     /// Waits for the end of a command that is being killed for what it wrote.
-    async fn ended(
+    async fn await_kill(
         self,
-        excess: Excess,
-        gone: oneshot::Receiver<()>,
+        excess: DiskExcess,
+        all_exited: oneshot::Receiver<()>,
         started: SystemTime,
         mount_point: PathBuf,
     ) -> Result<Ran, Error> {
@@ -211,7 +211,7 @@ impl Prepared {
             });
         }
         // The sender is dropped once all processes of the action have exited.
-        if tokio::time::timeout(SLACK, gone).await.is_err() {
+        if tokio::time::timeout(SLACK, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SLACK });
         }
         let wall = started.elapsed().unwrap_or_default();
@@ -227,19 +227,20 @@ impl Prepared {
 }
 
 /// Held by the sandbox until all processes of the action have exited.
-struct Hold {
+struct RunGuard {
     _folder: SharedFolder,
     _alive: oneshot::Sender<()>,
 }
 
 /// Lowers the worker's `limits` to what the action asks for.
-fn bounded(limits: Limits, options: &Options, kept: Enforcement) -> Limits {
-    let lower = |limit: Option<u64>, asked: u64| match asked {
+fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
+    let lower = |limit: Option<u64>, requested: u64| match requested {
         0 => limit,
-        _ => Some(limit.map_or(asked, |limit| limit.min(asked))),
+        _ => Some(limit.map_or(requested, |limit| limit.min(requested))),
     };
     // A per-process memory limit would hit programs that reserve more than they use.
-    let memory_bytes = if kept.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
+    let memory_bytes =
+        if enforcement.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
     let thousandths = lower(limits.cpu_thousandths.map(u64::from), options.limit.millicpus);
     Limits {
         memory_bytes: lower(limits.memory_bytes, memory_bytes),
@@ -253,14 +254,17 @@ fn bounded(limits: Limits, options: &Options, kept: Enforcement) -> Limits {
 ///
 /// # Errors
 /// If the disk was full while the command ran. The exit code does not matter: scripts often ignore a failed write.
-async fn blame(exit: &Exit, watched: &Watched) -> Result<Option<Excess>, Error> {
+async fn check_disk_usage(
+    exit: &Exit,
+    monitored: &MonitoredAction,
+) -> Result<Option<DiskExcess>, Error> {
     let has_failed = exit.status.code() != 0 && !exit.timed_out;
-    match watched.found_full().await? {
+    match monitored.found_full().await? {
         Some(excess) if has_failed && excess.is_actions_fault() => Ok(Some(excess)),
         Some(excess) => Err(Error::RanOutOfSpace(excess.to_string())),
         // A sparse file can be too large without taking any space.
         None if has_failed && is_too_large(exit.status) => {
-            Ok(Some(watched.excess().await?).filter(Excess::is_actions_fault))
+            Ok(Some(monitored.excess().await?).filter(DiskExcess::is_actions_fault))
         }
         None => Ok(None),
     }
@@ -284,7 +288,7 @@ fn network(options: &Options, default: bool, probe: &Probe) -> Result<bool, Erro
             "worker runs actions without namespaces, so it cannot turn the network off; \
              use --sandbox=namespaces, or remove the action's network property",
         ),
-        asked => Ok(asked.unwrap_or(default)),
+        requested => Ok(requested.unwrap_or(default)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Counts the writes of running actions against the store's limit, and bounds them.
 //!
-//! A [`Watch`] samples the file system while actions run, and measures the folders of long-running
+//! A [`DiskMonitor`] samples the file system while actions run, and measures the folders of long-running
 //! ones. Their usage is reserved in the store, which evicts blobs in LRU order. If the reservation
 //! fails or the file system fills up, the action that wrote most is killed, so that the node and
 //! other actions can continue.
@@ -15,13 +15,13 @@
 mod claim;
 mod excess;
 mod measure;
+mod monitor;
 mod pace;
-mod watch;
 
-pub(crate) use claim::Claim;
-pub(crate) use excess::Excess;
+pub(crate) use claim::SpaceClaim;
+pub(crate) use excess::DiskExcess;
 pub(crate) use measure::{BLOCK_BYTES, measure_unshared};
-pub(crate) use watch::{Watch, Watched};
+pub(crate) use monitor::{DiskMonitor, MonitoredAction};
 
 /// The unique ID of a watched action.
-type WatchId = u64;
+type MonitorId = u64;

@@ -99,10 +99,10 @@ impl Settings {
 
 impl Keep {
     /// Whether to keep the exec root of an action with this outcome.
-    pub(crate) fn keeps(self, ended_well: bool) -> bool {
+    pub(crate) fn keeps(self, has_succeeded: bool) -> bool {
         match self {
             Self::None => false,
-            Self::Failed => !ended_well,
+            Self::Failed => !has_succeeded,
             Self::All => true,
         }
     }

@@ -5,8 +5,8 @@
 //! executors hang, and silence means that the worker itself is down.
 
 mod connection;
-mod ended;
-mod table;
+mod retained;
+mod task_table;
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     executor::TaskUpdate,
     slots::{
         connection::{Connection, ConnectionEvent},
-        table::{Effect, RunId, Table},
+        task_table::{Effect, RunId, TaskTable},
     },
 };
 
@@ -76,9 +76,9 @@ impl Slots {
     /// started return to the scheduler and the others finish. Tasks that outlast the drain timeout
     /// are killed and returned too.
     pub fn start(self, tasks: &TaskGroup) {
-        let (events, said) = mpsc::unbounded_channel();
-        let worker = Worker {
-            table: Table::new(&self.offer),
+        let (events, receiver) = mpsc::unbounded_channel();
+        let worker = WorkerLoop {
+            table: TaskTable::new(&self.offer),
             connection: Connection::new(self.dispatch, self.offer),
             executor: self.executor,
             drain: self.drain,
@@ -86,7 +86,7 @@ impl Slots {
             tasks: tasks.clone(),
             events,
         };
-        tasks.spawn("slots", worker.run(said, tasks.stop()));
+        tasks.spawn("slots", worker.run(receiver, tasks.stop()));
     }
 }
 
@@ -98,7 +98,7 @@ impl fmt::Debug for Slots {
 
 /// A message from an execution to the worker loop.
 #[derive(Debug)]
-enum Event {
+enum ExecutionEvent {
     TaskUpdate(TaskUpdate),
     /// The task and its remaining work have ended.
     Ended(Outcome),
@@ -107,60 +107,64 @@ enum Event {
 /// An execution's channels to the worker loop.
 struct Execution {
     id: RunId,
-    events: mpsc::UnboundedSender<(RunId, Event)>,
-    has_turn: watch::Receiver<bool>,
+    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
+    has_slot: watch::Receiver<bool>,
     /// Resolves when the execution is to be stopped.
     stopped: oneshot::Receiver<()>,
 }
 
 /// The worker loop's handle to an execution.
 struct Control {
-    turn: watch::Sender<bool>,
+    slot_grant: watch::Sender<bool>,
     stop: Option<oneshot::Sender<()>>,
 }
 
 /// The owner of the table.
-struct Worker {
-    table: Table,
+struct WorkerLoop {
+    table: TaskTable,
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
     controls: HashMap<RunId, Control>,
     tasks: TaskGroup,
     /// Bounded in practice: each execution sends a few events, and executions are limited.
-    events: mpsc::UnboundedSender<(RunId, Event)>,
+    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
 }
 
 /// The shutdown phase.
 #[derive(Clone, Copy, Debug)]
-enum Leaving {
-    No,
+enum ShutdownPhase {
+    Serving,
     /// Running tasks may continue until this deadline.
-    Drains(Instant),
+    Draining(Instant),
     /// All tasks were stopped and have until this deadline to exit.
-    Cut(Instant),
+    Killing(Instant),
 }
 
-impl Worker {
-    async fn run(mut self, mut said: mpsc::UnboundedReceiver<(RunId, Event)>, stop: Stop) {
+impl WorkerLoop {
+    async fn run(
+        mut self,
+        mut events: mpsc::UnboundedReceiver<(RunId, ExecutionEvent)>,
+        stop: Stop,
+    ) {
         let mut ticks = time::interval(TICK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut leaving = Leaving::No;
+        let mut shutdown = ShutdownPhase::Serving;
         loop {
             tokio::select! {
                 biased;
-                () = stop.requested(), if matches!(leaving, Leaving::No) => {
+                () = stop.requested(), if matches!(shutdown, ShutdownPhase::Serving) => {
                     self.table.drain();
-                    leaving = Leaving::Drains(Instant::now() + self.drain);
+                    shutdown = ShutdownPhase::Draining(Instant::now() + self.drain);
                 }
-                news = self.connection.next() => self.on_connection_event(news),
-                Some((id, event)) = said.recv() => self.on_task_event(id, event),
+                event = self.connection.next() => self.on_connection_event(event),
+                Some((id, event)) = events.recv() => self.on_task_event(id, event),
                 _ = ticks.tick() => self.table.tick(Instant::now()),
-                () = leaving.over() => match leaving {
-                    Leaving::Cut(_) => break,
-                    Leaving::No | Leaving::Drains(_) => {
-                        self.table.cut();
-                        leaving = Leaving::Cut(Instant::now() + LINGER + TICK_EVERY);
+                () = shutdown.deadline() => match shutdown {
+                    ShutdownPhase::Killing(_) => break,
+                    ShutdownPhase::Serving | ShutdownPhase::Draining(_) => {
+                        self.table.return_all();
+                        shutdown = ShutdownPhase::Killing(Instant::now() + LINGER + TICK_EVERY);
                     }
                 },
             }
@@ -172,8 +176,8 @@ impl Worker {
         self.connection.close().await;
     }
 
-    fn on_connection_event(&mut self, news: ConnectionEvent) {
-        match news {
+    fn on_connection_event(&mut self, event: ConnectionEvent) {
+        match event {
             ConnectionEvent::Due => {
                 self.connection.attach(self.table.holdings(), self.table.is_draining());
             }
@@ -186,11 +190,11 @@ impl Worker {
         }
     }
 
-    fn on_task_event(&mut self, id: RunId, event: Event) {
+    fn on_task_event(&mut self, id: RunId, event: ExecutionEvent) {
         let now = Instant::now();
         match event {
-            Event::TaskUpdate(said) => self.table.on_update(now, id, said),
-            Event::Ended(outcome) => {
+            ExecutionEvent::TaskUpdate(update) => self.table.on_update(now, id, update),
+            ExecutionEvent::Ended(outcome) => {
                 self.controls.remove(&id);
                 self.table.ended(now, id, outcome);
             }
@@ -204,7 +208,7 @@ impl Worker {
                 Effect::Start(id, task) => self.execute(id, *task),
                 Effect::GrantSlot(id) => {
                     if let Some(control) = self.controls.get(&id) {
-                        control.turn.send_replace(true);
+                        control.slot_grant.send_replace(true);
                     }
                 }
                 Effect::Stop(id) => {
@@ -216,7 +220,7 @@ impl Worker {
                 Effect::Report(report) => {
                     if !self.connection.report(report) {
                         tracing::debug!("Failed to report to the scheduler; reconnecting");
-                        self.connection.hang_up();
+                        self.connection.disconnect();
                         self.table.lost(Instant::now());
                     }
                 }
@@ -225,13 +229,13 @@ impl Worker {
     }
 
     fn execute(&mut self, id: RunId, task: Task) {
-        let (turn, has_turn) = watch::channel(false);
+        let (slot_grant, has_slot) = watch::channel(false);
         let (stop, stopped) = oneshot::channel();
-        self.controls.insert(id, Control { turn, stop: Some(stop) });
+        self.controls.insert(id, Control { slot_grant, stop: Some(stop) });
         let executor = Arc::clone(&self.executor);
         let events = self.events.clone();
         self.tasks.spawn("action", async move {
-            execute(&*executor, task, Execution { id, events, has_turn, stopped }).await;
+            execute(&*executor, task, Execution { id, events, has_slot, stopped }).await;
         });
     }
 }
@@ -239,23 +243,23 @@ impl Worker {
 /// Runs a task until it finishes or is stopped. Reports the end only after its remaining work has
 /// stopped, so that its slot is not reused early.
 async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
-    let Execution { id, events, has_turn, stopped } = execution;
-    let mut end = End { id, events: events.clone(), outcome: None };
+    let Execution { id, events, has_slot, stopped } = execution;
+    let mut end = EndGuard { id, events: events.clone(), outcome: None };
     // Every clone of the report shares this sender, so the channel closes with the last clone.
-    let (alive, mut gone) = mpsc::channel::<()>(1);
-    let tell = move |said| {
+    let (alive, mut released) = mpsc::channel::<()>(1);
+    let notify = move |update| {
         let _alive = &alive;
         // If the worker loop has exited, all tasks are being stopped anyway.
-        let _ = events.send((id, Event::TaskUpdate(said)));
+        let _ = events.send((id, ExecutionEvent::TaskUpdate(update)));
     };
     tokio::select! {
         biased;
-        outcome = executor.execute(task, Report::with_slot_signal(tell, has_turn)) => {
+        outcome = executor.execute(task, Report::with_slot_signal(notify, has_slot)) => {
             end.outcome = Some(outcome);
         }
         _ = stopped => end.outcome = Some(Outcome::Failed("task was stopped".into())),
     }
-    if time::timeout(LINGER, gone.recv()).await.is_err() {
+    if time::timeout(LINGER, released.recv()).await.is_err() {
         tracing::warn!(
             ?id,
             "Timed out waiting for a finished task to release its resources; reporting its end anyway"
@@ -264,28 +268,28 @@ async fn execute(executor: &dyn Executor, task: Task, execution: Execution) {
 }
 
 /// Reports the end of a task on drop, so that even a panic releases the lease.
-struct End {
+struct EndGuard {
     id: RunId,
-    events: mpsc::UnboundedSender<(RunId, Event)>,
+    events: mpsc::UnboundedSender<(RunId, ExecutionEvent)>,
     outcome: Option<Outcome>,
 }
 
-impl Drop for End {
+impl Drop for EndGuard {
     fn drop(&mut self) {
         let outcome = self.outcome.take();
         let outcome = outcome.unwrap_or_else(|| {
             Outcome::Failed("the worker's task ended without an outcome".into())
         });
-        let _ = self.events.send((self.id, Event::Ended(outcome)));
+        let _ = self.events.send((self.id, ExecutionEvent::Ended(outcome)));
     }
 }
 
-impl Leaving {
+impl ShutdownPhase {
     /// Resolves at the deadline of the current phase.
-    async fn over(self) {
+    async fn deadline(self) {
         match self {
-            Self::No => std::future::pending().await,
-            Self::Drains(until) | Self::Cut(until) => time::sleep_until(until).await,
+            Self::Serving => std::future::pending().await,
+            Self::Draining(until) | Self::Killing(until) => time::sleep_until(until).await,
         }
     }
 }

@@ -19,15 +19,15 @@ use crate::{
     error::{Error, blocking},
     executor::Report,
     fill::{Filling, Sources, lay_out},
+    folder_parts::FolderPart,
     inputs::Node,
     layer::Layer,
     load::LoadedAction,
     lost_writes::LostWrites,
-    place::TreeWriter,
-    renewal::Part,
     replicas::Replicas,
     settings::Settings,
     staging_method::{StagingChoice, StagingMethod},
+    tree_writer::TreeWriter,
 };
 
 /// Laying out a tree of this many nodes is too quick to need a blocking thread.
@@ -61,12 +61,12 @@ pub struct Prepared {
 impl Prepared {
     /// The empty file to which the runner appends the command's stdout.
     pub fn stdout(&self) -> PathBuf {
-        self.folder.part(Part::Stdout)
+        self.folder.part(FolderPart::Stdout)
     }
 
     /// The empty file to which the runner appends the command's stderr.
     pub fn stderr(&self) -> PathBuf {
-        self.folder.part(Part::Stderr)
+        self.folder.part(FolderPart::Stderr)
     }
 }
 
@@ -178,7 +178,7 @@ impl InputStager {
             below: &below,
             to: inputs_of(&root),
             blobs: folder.blobs(),
-            hold: Arc::clone(&folder) as _,
+            guard: Arc::clone(&folder) as _,
             parent_exists: folder.is_reused(),
             keep_pins: false,
         };
@@ -200,7 +200,7 @@ impl InputStager {
             stores: &loaded.stores,
             links: links.filter(|_| may_link),
             replicas: self.replicas.as_ref(),
-            means: self.staging_choice.means(),
+            file_options: self.staging_choice.file_options(),
             concurrency: self.concurrency,
         }
     }
@@ -229,23 +229,23 @@ fn plan_root(
     method: StagingMethod,
     base: Option<PathBuf>,
     layer: &Layer,
-) -> (ExecRoot, Vec<Part>) {
-    let mut parts = vec![Part::Temporary, Part::Stdout, Part::Stderr];
+) -> (ExecRoot, Vec<FolderPart>) {
+    let mut parts = vec![FolderPart::Temporary, FolderPart::Stdout, FolderPart::Stderr];
     let root = match method {
         StagingMethod::Reflinks | StagingMethod::HardLinks | StagingMethod::Copies => {
-            parts.push(Part::Root);
-            ExecRoot::Plain(folder.part(Part::Root))
+            parts.push(FolderPart::Root);
+            ExecRoot::Plain(folder.part(FolderPart::Root))
         }
         StagingMethod::Overlays => {
-            parts.extend([Part::Upper, Part::Work]);
+            parts.extend([FolderPart::Upper, FolderPart::Work]);
             let mut lowers = Vec::new();
             if base.is_none() || !layer.is_empty() {
-                parts.push(Part::Lower);
-                lowers.push(folder.part(Part::Lower));
+                parts.push(FolderPart::Lower);
+                lowers.push(folder.part(FolderPart::Lower));
             }
             lowers.extend(base);
-            let upper = folder.part(Part::Upper);
-            let work = folder.part(Part::Work);
+            let upper = folder.part(FolderPart::Upper);
+            let work = folder.part(FolderPart::Work);
             ExecRoot::Overlay { lowers, upper, work }
         }
     };
@@ -267,10 +267,10 @@ fn make_command_directories(loaded: &LoadedAction, root: &ExecRoot) -> Result<()
         ExecRoot::Plain(path) => (path, false),
         ExecRoot::Overlay { upper, .. } => (upper, true),
     };
-    let mut place =
+    let mut writer =
         TreeWriter::open(to.clone()).map_err(|error| Error::fault("open the exec root", error))?;
     for path in &loaded.directories {
-        let made = place.make_directory(path.as_str());
+        let made = writer.make_directory(path.as_str());
         made.map_err(|error| Error::fault(format!("create the directory {path}"), error))?;
     }
     for path in loaded.directories.iter().rev().chain([&OutputPath::default()]) {
@@ -281,7 +281,7 @@ fn make_command_directories(loaded: &LoadedAction, root: &ExecRoot) -> Result<()
             Some(_) => continue,
             None => NodeProperties::default(),
         };
-        let set = place.set_properties(path.as_str(), properties);
+        let set = writer.set_properties(path.as_str(), properties);
         set.map_err(|error| Error::fault("set the properties of a directory", error))?;
     }
     Ok(())

@@ -44,7 +44,7 @@ pub struct StagingChoice {
     best: StagingMethod,
     /// Each better method, with the reason why it is unavailable.
     refused: Vec<(StagingMethod, String)>,
-    means: FileOptions,
+    file_options: FileOptions,
 }
 
 /// How files are linked and copied.
@@ -82,8 +82,8 @@ impl StagingChoice {
         ];
         let mut refused = Vec::new();
         let mut best = StagingMethod::Copies;
-        for (method, is_there) in tried {
-            match is_there {
+        for (method, availability) in tried {
+            match availability {
                 Ok(()) => {
                     best = method;
                     break;
@@ -97,7 +97,7 @@ impl StagingChoice {
             (_, _, Actor::Unprivileged(_)) => Some(rustix::process::geteuid().as_raw()),
             _ => None,
         };
-        Self { best, refused, means: FileOptions { owner, shares_blocks } }
+        Self { best, refused, file_options: FileOptions { owner, shares_blocks } }
     }
 
     /// The best available method.
@@ -105,8 +105,8 @@ impl StagingChoice {
         self.best
     }
 
-    pub(crate) fn means(&self) -> FileOptions {
-        self.means
+    pub(crate) fn file_options(&self) -> FileOptions {
+        self.file_options
     }
 
     /// Chooses the cheapest method that `options` allow. A small tree of up to `copied_files` files
@@ -120,7 +120,7 @@ impl StagingChoice {
         let is_small = tree.files <= copied_files as u64 && tree.bytes <= COPIED_BYTES;
         match self.best {
             StagingMethod::Overlays if is_small || options.plain_staging => {
-                if self.means.shares_blocks {
+                if self.file_options.shares_blocks {
                     StagingMethod::Reflinks
                 } else {
                     StagingMethod::Copies
@@ -203,7 +203,7 @@ mod tests {
         StagingChoice::of(&probe(overlay, input_owner, Actor::Unprivileged(7)), reflinks)
     }
 
-    fn asks(value: Option<&str>) -> Options {
+    fn options_with(value: Option<&str>) -> Options {
         let property = value.map(|value| (STAGING.to_owned(), value.to_owned()));
         Options::parse(property.as_slice()).unwrap()
     }
@@ -230,16 +230,16 @@ mod tests {
                 "; no overlays: too old; no reflinks: not this file system; no hard links: it owns them",
             ),
         ];
-        for (staging_choice, best, owner, told) in cases {
-            assert_eq!((staging_choice.best(), staging_choice.means().owner), (best, owner));
+        for (staging_choice, best, owner, reasons) in cases {
+            assert_eq!((staging_choice.best(), staging_choice.file_options().owner), (best, owner));
             let line = staging_choice.to_string();
             assert_eq!(
-                line.split_once(';').map_or("", |(_, told)| told),
-                told.trim_start_matches(';')
+                line.split_once(';').map_or("", |(_, reasons)| reasons),
+                reasons.trim_start_matches(';')
             );
         }
         let alone = StagingChoice::of(&probe(Ok(()), own_files, Actor::Node(7)), Ok(()));
-        assert_eq!(alone.means(), FileOptions { owner: None, shares_blocks: true });
+        assert_eq!(alone.file_options(), FileOptions { owner: None, shares_blocks: true });
     }
 
     #[test]
@@ -253,13 +253,13 @@ mod tests {
             for tree in [many, heavy] {
                 for value in [None, Some("auto")] {
                     assert_eq!(
-                        staging_choice.choose(&asks(value), tree, 8),
+                        staging_choice.choose(&options_with(value), tree, 8),
                         StagingMethod::Overlays
                     );
                 }
-                assert_eq!(staging_choice.choose(&asks(Some(PLAIN)), tree, 8), copies);
+                assert_eq!(staging_choice.choose(&options_with(Some(PLAIN)), tree, 8), copies);
             }
-            assert_eq!(staging_choice.choose(&asks(None), small, 8), copies);
+            assert_eq!(staging_choice.choose(&options_with(None), small, 8), copies);
         }
     }
 
@@ -275,7 +275,7 @@ mod tests {
             let staging_choice = staging_choice(Err("no"), reflinks, input_owner);
             for tree in [small, large] {
                 for value in [None, Some(PLAIN)] {
-                    assert_eq!(staging_choice.choose(&asks(value), tree, 8), method);
+                    assert_eq!(staging_choice.choose(&options_with(value), tree, 8), method);
                 }
             }
         }

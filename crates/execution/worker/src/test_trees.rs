@@ -20,13 +20,13 @@ use prost::Message as _;
 
 /// The description of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seed {
+pub(crate) enum NodeSpec {
     File { content: String, is_executable: bool, properties: NodeProperties },
     Symlink { target: String, properties: NodeProperties },
-    Directory { nodes: BTreeMap<String, Seed>, properties: NodeProperties },
+    Directory { nodes: BTreeMap<String, NodeSpec>, properties: NodeProperties },
 }
 
-impl Seed {
+impl NodeSpec {
     pub(crate) fn file(content: &str) -> Self {
         let properties = NodeProperties::default();
         Self::File { content: content.into(), is_executable: false, properties }
@@ -51,7 +51,7 @@ impl Seed {
     }
 
     /// Encodes this directory and loads it as a `Subtree`.
-    pub(crate) async fn grow(&self) -> Arc<Subtree> {
+    pub(crate) async fn build(&self) -> Arc<Subtree> {
         let mut messages = HashMap::new();
         let root = self.encode(&mut messages);
         let cas = Arc::new(Messages(Mutex::new(messages)));

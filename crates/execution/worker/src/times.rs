@@ -1,3 +1,5 @@
+//! The clock and timestamps from which `outcome` fills an action's `ExecutedActionMetadata`.
+
 use std::time::{Instant, SystemTime};
 
 /// A monotonic wall clock for one action, unaffected by changes to the system time.
@@ -13,12 +15,12 @@ impl Clock {
         Self { time: SystemTime::now(), instant: Instant::now() }
     }
 
-    /// When it was started.
+    /// The wall-clock time at which the action started.
     pub(crate) fn started(&self) -> SystemTime {
         self.time
     }
 
-    /// The time now.
+    /// The start time plus the monotonic time since.
     pub(crate) fn now(&self) -> SystemTime {
         self.time + self.instant.elapsed()
     }

@@ -21,9 +21,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
     cleanup::SharedFolder,
-    collect::{Declared, Found, FoundOutput, OutputFile, Survey},
+    collect::{DeclaredKind, FoundOutput, OutputFile, OutputNode, OutputScan},
     error::{Error, blocking},
-    scratch::Claim,
+    scratch::SpaceClaim,
 };
 
 /// Files hashed per blocking task, to avoid a thread wake-up for each small file.
@@ -45,7 +45,7 @@ impl OutputBlobs {
         mut self,
         stores: &Stores,
         concurrency: usize,
-        claim: Option<&Claim>,
+        claim: Option<&SpaceClaim>,
     ) -> Result<(), Error> {
         // The empty blob is always there.
         let digests: Vec<_> = self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
@@ -106,10 +106,10 @@ impl Hashing {
     pub(crate) async fn finish(
         self,
         blobs: &mut OutputBlobs,
-        begun: PartlyHashed,
+        partly_hashed: PartlyHashed,
     ) -> Result<Vec<Digest>, Error> {
         let mut batches = Vec::new();
-        let mut files = begun.rest.into_iter();
+        let mut files = partly_hashed.rest.into_iter();
         loop {
             let batch: Vec<_> = files.by_ref().take(BATCH).collect();
             if batch.is_empty() {
@@ -121,7 +121,7 @@ impl Hashing {
         let others: Vec<Vec<_>> =
             stream::iter(batches).buffered(CONCURRENT_BATCHES).try_collect().await?;
         let mut digests = Vec::new();
-        for (digest, file) in begun.hashed.into_iter().chain(others.into_iter().flatten()) {
+        for (digest, file) in partly_hashed.hashed.into_iter().chain(others.into_iter().flatten()) {
             digests.push(digest);
             if let Some(file) = file {
                 blobs.add(digest, file);
@@ -145,7 +145,7 @@ impl Hashing {
 fn hash_one(function: Function, file: OutputFile, copy: Option<PathBuf>) -> Result<Hashed, Error> {
     let path = match file {
         OutputFile::Unchanged(digest) => return Ok((digest, None)),
-        OutputFile::Made(path) => path,
+        OutputFile::Created(path) => path,
     };
     let hashed = match copy {
         None => hash_readable(function, &path),
@@ -168,20 +168,20 @@ fn hash_readable(function: Function, path: &Path) -> io::Result<HashedFile> {
     }
 }
 
-/// Builds the output fields of a result from what was surveyed and hashed. Trees become blobs.
+/// Builds the output fields of a result from what was scanned and hashed. Trees become blobs.
 pub(crate) fn assemble(
     blobs: &mut OutputBlobs,
     function: Function,
     format: OutputDirectoryFormat,
-    survey: &Survey,
+    scan: &OutputScan,
     digests: &[Digest],
 ) -> reapi::ActionResult {
     let mut result = reapi::ActionResult::default();
-    for output in &survey.outputs {
+    for output in &scan.outputs {
         let found = &output.found;
         let path = String::from(&*output.path);
         match found {
-            Found::File { index, is_executable, properties } => {
+            OutputNode::File { index, is_executable, properties } => {
                 result.output_files.push(reapi::OutputFile {
                     path,
                     digest: Some(digests[*index].to_proto()),
@@ -190,7 +190,7 @@ pub(crate) fn assemble(
                     node_properties: properties.to_proto(),
                 });
             }
-            Found::Symlink { target, properties } => {
+            OutputNode::Symlink { target, properties } => {
                 let symlink = reapi::OutputSymlink {
                     path,
                     target: target.clone(),
@@ -198,7 +198,7 @@ pub(crate) fn assemble(
                 };
                 add_symlink(&mut result, output, symlink);
             }
-            Found::Directory { .. } => {
+            OutputNode::Directory { .. } => {
                 let mut builder = TreeBuilder::default();
                 if let Some(root) = add_directory(&mut builder, function, found, digests) {
                     let directory = output_directory(blobs, function, format, &builder, root);
@@ -219,9 +219,9 @@ fn add_symlink(
     symlink: reapi::OutputSymlink,
 ) {
     let is_directory = match output.declared {
-        Declared::File => false,
-        Declared::Directory => true,
-        Declared::Path => {
+        DeclaredKind::File => false,
+        DeclaredKind::Directory => true,
+        DeclaredKind::Path => {
             result.output_symlinks.push(symlink.clone());
             output.leads_to_directory
         }
@@ -237,26 +237,28 @@ fn add_symlink(
 fn add_directory(
     builder: &mut TreeBuilder,
     function: Function,
-    found: &Found,
+    found: &OutputNode,
     digests: &[Digest],
 ) -> Option<Digest> {
-    let Found::Directory { entries, properties } = found else { return None };
+    let OutputNode::Directory { entries, properties } = found else { return None };
     let mut directory = Directory { properties: *properties, ..Directory::default() };
     for (name, entry) in entries {
         let name = name.clone();
         match entry {
-            Found::File { index, is_executable, properties } => directory.files.push(FileNode {
-                name,
-                digest: digests[*index],
-                is_executable: *is_executable,
-                properties: *properties,
-            }),
-            Found::Symlink { target, properties } => directory.symlinks.push(SymlinkNode {
+            OutputNode::File { index, is_executable, properties } => {
+                directory.files.push(FileNode {
+                    name,
+                    digest: digests[*index],
+                    is_executable: *is_executable,
+                    properties: *properties,
+                })
+            }
+            OutputNode::Symlink { target, properties } => directory.symlinks.push(SymlinkNode {
                 name,
                 target: target.clone(),
                 properties: *properties,
             }),
-            Found::Directory { .. } => {
+            OutputNode::Directory { .. } => {
                 let digest = add_directory(builder, function, entry, digests)?;
                 directory.directories.push(DirectoryNode { name, digest });
             }

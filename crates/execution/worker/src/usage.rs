@@ -13,7 +13,7 @@ const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
 /// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together, where
-/// control groups tell it), `read_bytes` and `written_bytes` (block devices). The text `source` is the
+/// control groups measure it), `read_bytes` and `written_bytes` (block devices). The text `source` is the
 /// file that the command compiled: a cache lookup reads no command, and has no other way to learn it.
 pub(crate) fn to_any(usage: &Usage, source: Option<&str>) -> Any {
     let number = |name: &str, number: f64| {

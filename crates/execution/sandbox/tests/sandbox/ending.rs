@@ -53,20 +53,20 @@ async fn a_timed_out_command_may_clean_up() {
 }
 
 #[tokio::test]
-async fn a_dropped_run_is_killed_and_releases_its_hold() {
+async fn a_dropped_run_is_killed_and_releases_its_guard() {
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(20 + index as u32);
         let staged = rig.stage();
-        let hold = Arc::new(());
+        let guard = Arc::new(());
         let mut request =
             staged.script(&rig.sandbox, &format!("(setsid sleep {marker} &); sleep {marker}"));
-        request.hold = Some(hold.clone());
+        request.guard = Some(guard.clone());
         let begun = eventually("the command", || is_running(&marker));
         tokio::select! {
             _ = rig.sandbox.run(request) => panic!("the command ended"),
             () = begun => {}
         }
-        eventually("the end of the hold", || Arc::strong_count(&hold) == 1).await;
+        eventually("the release of the guard", || Arc::strong_count(&guard) == 1).await;
         assert!(!is_running(&marker));
     }
 }

@@ -68,16 +68,16 @@ async fn a_spawned_command_has_the_isolation_and_limits_of_a_run() {
 async fn dropping_the_handle_kills_all_processes() {
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(50 + index as u32);
-        let hold = Arc::new(());
+        let guard = Arc::new(());
         let mut request = rig.stage().script(&rig.sandbox, SERVER);
-        request.hold = Some(hold.clone());
+        request.guard = Some(guard.clone());
         let mut server = rig.sandbox.spawn(request).await.unwrap();
         call(&mut server, &format!("(setsid sleep {marker} &); echo")).await;
         eventually("the daemon", || is_running(&marker)).await;
-        assert_eq!(Arc::strong_count(&hold), 2);
+        assert_eq!(Arc::strong_count(&guard), 2);
         // The pipes stay open, so the server has no reason of its own to exit.
         drop(server.process);
-        eventually("the end of the hold", || Arc::strong_count(&hold) == 1).await;
+        eventually("the release of the guard", || Arc::strong_count(&guard) == 1).await;
         assert!(!is_running(&marker));
     }
 }

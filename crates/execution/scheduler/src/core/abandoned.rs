@@ -19,10 +19,10 @@ impl Core {
     pub(super) fn set_absence(&mut self, now: Now, id: OperationId, absence: Option<Absence>) {
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.names.set_absence(id, absence);
+        operation.ids.set_absence(id, absence);
         let since = operation.unwatched_since.unwrap_or(now.since_start);
-        operation.unwatched_since = (!operation.names.are_watched()).then_some(since);
-        let have_left = operation.names.have_left();
+        operation.unwatched_since = (!operation.ids.are_watched()).then_some(since);
+        let have_left = operation.ids.have_left();
         let yields_at = operation.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
         operation.yields_at = have_left.then_some(yields_at);
         let is_prefetched = |leased: Leased| {
@@ -32,7 +32,7 @@ impl Core {
             Phase::Queued { .. } if have_left => self.park(now, seq),
             Phase::Leased(leased) if have_left && is_prefetched(leased) => self.park(now, seq),
             Phase::Parked if !have_left => self.requeue(now, seq),
-            _ => self.set_due(seq),
+            _ => self.update_timer(seq),
         }
     }
 
@@ -46,7 +46,7 @@ impl Core {
         }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         operation.yields_at = Some(now.since_start + YIELD_CHECK_EVERY);
-        self.set_due(seq);
+        self.update_timer(seq);
     }
 
     /// Parks an operation that was detached from its previous phase.
@@ -56,7 +56,7 @@ impl Core {
         operation.phase = Phase::Parked;
         pool.parked += 1;
         self.parked += 1;
-        self.set_due(seq);
+        self.update_timer(seq);
         self.publish(seq);
     }
 

@@ -21,20 +21,20 @@ pub(super) fn explain<'a>(
     demand: Demand,
     offers: impl Iterator<Item = &'a WorkerOffer>,
 ) -> String {
-    let asked = shown(requirement, demand);
+    let requested = shown(requirement, demand);
     let differing = |offer: &&WorkerOffer| {
         unsatisfied(requirement, offer).count() + short_of(demand, offer.capacity).count()
     };
-    let Some(nearest) = offers.min_by_key(differing) else {
+    let Some(closest) = offers.min_by_key(differing) else {
         return format!(
-            "no worker is attached to run an action that asks for {asked}; start nodes with --worker_slots"
+            "no worker is attached to run an action that asks for {requested}; start nodes with --worker_slots"
         );
     };
-    let mut text = format!("no worker offers {asked}; the nearest is {}, but", nearest.name);
+    let mut text = format!("no worker offers {requested}; the nearest is {}, but", closest.name);
     let before = text.len();
     // Writing to a String cannot fail.
-    for (name, value) in unsatisfied(requirement, nearest).take(MAX_NAMED) {
-        let own = nearest.platform.redacted().filter(|(other, _)| *other == name);
+    for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {
+        let own = closest.platform.redacted().filter(|(other, _)| *other == name);
         let has: Vec<_> = own.map(|(_, has)| truncated(has)).take(MAX_NAMED).collect();
         let (name, value) = (truncated(name), truncated(redacted(name, value)));
         let comma = if text.len() > before { "," } else { "" };
@@ -44,14 +44,14 @@ pub(super) fn explain<'a>(
             write!(text, "{comma} its {name} is {} instead of {value:?}", has.join(" or "))
         };
     }
-    for (has, wanted) in short_of(demand, nearest.capacity) {
+    for (has, wanted) in short_of(demand, closest.capacity) {
         let comma = if text.len() > before { "," } else { "" };
         let _ = write!(text, "{comma} it has {has} where {wanted} is asked for");
     }
     if text.len() == before {
         text.push_str(" it accepts no more tasks");
     }
-    for (name, value) in unsatisfied(requirement, nearest).take(MAX_NAMED) {
+    for (name, value) in unsatisfied(requirement, closest).take(MAX_NAMED) {
         if let Some(advice) = advice(name, value) {
             let _ = write!(text, "; {name} {advice}");
         }
@@ -152,10 +152,11 @@ mod tests {
     fn message_is_bounded_for_huge_requirements() {
         let long = "ü\u{1}".repeat(1 << 15);
         let names: Vec<_> = (0..20).map(|index| format!("{index}{long}")).collect();
-        let asked: Vec<_> = names.iter().map(|name| (name.as_str(), long.as_str())).collect();
-        for offers in [Vec::new(), vec![offer("near", &asked[..1], 1)], vec![offer("far", &[], 1)]]
+        let requested: Vec<_> = names.iter().map(|name| (name.as_str(), long.as_str())).collect();
+        for offers in
+            [Vec::new(), vec![offer("near", &requested[..1], 1)], vec![offer("far", &[], 1)]]
         {
-            let why = explain(&platform(&asked), Demand::default(), offers.iter());
+            let why = explain(&platform(&requested), Demand::default(), offers.iter());
             assert!(why.len() < 32 << 10, "{}", why.len());
         }
     }

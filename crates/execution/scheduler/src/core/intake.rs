@@ -8,11 +8,11 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Full, Now,
-    limits::{MAX_ATTEMPTS, MAX_NAMES, MAX_QUEUED_FOR, MAX_REASON_LEN, RESUBMIT_GRACE},
-    names::Names,
+    limits::{MAX_ATTEMPTS, MAX_IDS, MAX_QUEUED_FOR, MAX_REASON_LEN, RESUBMIT_GRACE},
     operation::{Awaiting, Operation, Phase},
+    operation_ids::OperationIds,
     queue::{Flow, Seq},
-    timers::Due,
+    timers::Deadline,
 };
 use crate::{
     Absence, ActionKey, End, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES, Progress,
@@ -56,7 +56,7 @@ impl Core {
             if let Some(&seq) = self.mergeable.get(&submission.key) {
                 // A submission without an id gets that of the existing operation.
                 let own = submission.known.is_some().then_some(id);
-                let id = self.named(seq, own, true).unwrap_or(id);
+                let id = self.add_id(seq, own, true).unwrap_or(id);
                 self.join(now, seq, id, &submission);
                 return Ok(id);
             }
@@ -96,8 +96,8 @@ impl Core {
         self.begin_event(now);
         let Some(&seq) = self.by_id.get(&id) else { return };
         match self.operations.get_mut(&seq) {
-            Some(operation) if !operation.has_ended() => operation.names.set_forget(id, true),
-            _ => self.drop_name(seq, id),
+            Some(operation) if !operation.has_ended() => operation.ids.set_forget(id, true),
+            _ => self.drop_id(seq, id),
         }
     }
 
@@ -147,7 +147,7 @@ impl Core {
             None => (now.wall, Duration::ZERO, Vec::new()),
         };
         let operation = Operation {
-            names: Names::new(id, watched),
+            ids: OperationIds::new(id, watched),
             key,
             mergeable: submission.mergeable,
             timeout: submission.timeout,
@@ -170,7 +170,7 @@ impl Core {
             displacements: 0,
             unwatched_since: (!watched).then_some(now.since_start),
             yields_at: None,
-            due: Due::default(),
+            due: Deadline::default(),
         };
         self.operations.insert(seq, Box::new(operation));
         self.by_id.insert(id, seq);
@@ -178,15 +178,15 @@ impl Core {
     }
 
     /// Adds `own` as a further id of the operation, unless it has too many. Returns the id to use.
-    pub(super) fn named(
+    pub(super) fn add_id(
         &mut self,
         seq: Seq,
         own: Option<OperationId>,
         watched: bool,
     ) -> Option<OperationId> {
-        let names = &mut self.operations.get_mut(&seq)?.names;
-        let Some(own) = own.filter(|_| names.len() < MAX_NAMES) else { return Some(names.first()) };
-        names.add(own, watched);
+        let ids = &mut self.operations.get_mut(&seq)?.ids;
+        let Some(own) = own.filter(|_| ids.len() < MAX_IDS) else { return Some(ids.first()) };
+        ids.add(own, watched);
         self.by_id.insert(own, seq);
         self.publish_as(seq, own);
         Some(own)
@@ -197,7 +197,7 @@ impl Core {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let priority = clamped(submission.priority);
         operation.accepts_cached &= submission.accepts_cached;
-        operation.names.set_forget(id, false);
+        operation.ids.set_forget(id, false);
         let before = operation.priority;
         if priority < before
             && !operation.has_ended()
@@ -247,6 +247,6 @@ impl Core {
     fn ended_by(&self, worker: &str, key: &ActionKey) -> Option<OperationId> {
         let (seq, by) = self.decided.get(key)?;
         let operation = self.operations.get(seq).filter(|_| **by == *worker)?;
-        Some(operation.names.first())
+        Some(operation.ids.first())
     }
 }

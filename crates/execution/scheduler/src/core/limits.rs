@@ -40,7 +40,7 @@ pub const MAX_ATTEMPTS: usize = 4;
 pub(crate) const MAX_REASON_LEN: usize = 1024;
 
 /// Maximum number of ids per operation. Further identical submissions get an existing id.
-pub(crate) const MAX_NAMES: usize = 32;
+pub(crate) const MAX_IDS: usize = 32;
 
 /// Maximum number of pools. Every free slot causes a scan of all pools of its worker.
 pub(crate) const MAX_POOLS: usize = 1024;
@@ -62,7 +62,7 @@ pub(crate) const MAX_PREFETCH: u32 = 64;
 /// its worker.
 pub(crate) const MAX_RECALLS: u8 = 4;
 
-/// How often a prefetched operation is recalled to make way for more urgent work. After that it keeps its place.
+/// How often a prefetched operation is recalled to make way for more urgent work. After that it stays with its worker.
 pub(crate) const MAX_DISPLACEMENTS: u8 = 8;
 
 /// How many empty pools are retained for reuse.
@@ -112,7 +112,7 @@ pub(crate) const YIELD_CHECK_EVERY: Duration = Duration::from_millis(500);
 pub(crate) const MAX_IDLE_FLOWS: usize = 256;
 
 /// How long a finished operation is retained.
-pub(crate) const FINISHED_KEPT_FOR: Duration = Duration::from_secs(300);
+pub(crate) const FINISHED_RETENTION: Duration = Duration::from_secs(300);
 
 /// An operation of this age may be granted out of priority order; see [`AGED_EVERY`].
 pub(crate) const AGED_AFTER: Duration = Duration::from_secs(30);

@@ -33,7 +33,7 @@ impl Locality {
     pub(super) fn learn(&mut self, worker: WorkerId, parts: &[InputPart]) {
         for part in parts {
             self.remove_entry(part.key, worker);
-            self.make_room(worker, part.key);
+            self.evict_for(worker, part.key);
             if self.by_part.len() < MAX_ENTRIES {
                 self.last += 1;
                 self.by_part.insert((part.key, worker), self.last);
@@ -69,7 +69,7 @@ impl Locality {
     }
 
     /// Evicts the least recently reported entries so that a new one fits.
-    fn make_room(&mut self, worker: WorkerId, key: u64) {
+    fn evict_for(&mut self, worker: WorkerId, key: u64) {
         if self.holders(key).count() >= WORKERS_PER_PART
             && let Some((stale, _)) = self.holders(key).min_by_key(|(_, reported)| *reported)
         {

@@ -1,4 +1,4 @@
-//! The core's record of one operation. The transitions between phases are in `operations.rs`.
+//! The core's record of one operation. The transitions between phases are in `transitions.rs`.
 
 use std::{
     sync::Arc,
@@ -7,20 +7,21 @@ use std::{
 
 use super::{
     PoolId, WorkerId,
-    limits::{FINISHED_KEPT_FOR, MAX_QUEUED_FOR, UNWATCHED_GRACE},
-    names::Names,
+    limits::{FINISHED_RETENTION, MAX_QUEUED_FOR, UNWATCHED_GRACE},
+    operation_ids::OperationIds,
     pool::Pool,
     queue::{Flow, Seq},
-    timers::Due,
+    timers::Deadline,
 };
 use crate::{
     ActionKey, AttemptId, Description, InlineBlobs, InputPart, Lease, OperationId, OperationState,
     Progress, QueuePosition, Stage, Submission, Task,
 };
 
+/// One action from its submission until its result is forgotten.
 #[derive(Debug)]
 pub(super) struct Operation {
-    pub(super) names: Names,
+    pub(super) ids: OperationIds,
     pub(super) key: Arc<ActionKey>,
     pub(super) mergeable: bool,
     pub(super) timeout: Duration,
@@ -53,7 +54,7 @@ pub(super) struct Operation {
     pub(super) unwatched_since: Option<Duration>,
     /// Set while all its clients have left: when to check next whether other work needs its slot.
     pub(super) yields_at: Option<Duration>,
-    pub(super) due: Due,
+    pub(super) due: Deadline,
 }
 
 #[derive(Debug)]
@@ -112,18 +113,18 @@ impl Operation {
     }
 
     /// When the operation's age reaches [`MAX_QUEUED_FOR`].
-    pub(super) fn starves_at(&self) -> Duration {
+    pub(super) fn queue_deadline(&self) -> Duration {
         self.queued_at + MAX_QUEUED_FOR.saturating_sub(self.waited_before)
     }
 
     /// When the operation's timer must fire next.
     pub(super) fn due_at(&self) -> Duration {
         let at = match &self.phase {
-            Phase::Queued { position_at, .. } => (*position_at).min(self.starves_at()),
+            Phase::Queued { position_at, .. } => (*position_at).min(self.queue_deadline()),
             Phase::Parked => Duration::MAX,
             Phase::Leased(leased) => leased.deadline.min(self.yields_at.unwrap_or(Duration::MAX)),
             Phase::Awaiting(awaiting) => awaiting.until,
-            Phase::Ended { at, .. } => return *at + FINISHED_KEPT_FOR,
+            Phase::Ended { at, .. } => return *at + FINISHED_RETENTION,
         };
         self.unwatched_since.map_or(at, |since| at.min(since + UNWATCHED_GRACE))
     }
@@ -131,7 +132,7 @@ impl Operation {
     /// Builds the task to send to a worker.
     pub(super) fn task(&self, pool: &Pool, attempt_id: AttemptId) -> Task {
         Task {
-            operation: self.names.first(),
+            operation: self.ids.first(),
             submission: Submission {
                 key: (*self.key).clone(),
                 mergeable: self.mergeable,
@@ -169,7 +170,7 @@ impl Operation {
     }
 
     /// The operation's position in its pool's queue.
-    pub(super) fn place(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
+    pub(super) fn queue_position(&self, seq: Seq, pool: Option<&Pool>) -> QueuePosition {
         pool.map_or_else(QueuePosition::default, |pool| QueuePosition {
             ahead: pool.queue.ahead(self.priority, &self.flow, seq),
             waiting: pool.queue.len() as u64 + u64::from(matches!(self.phase, Phase::Parked)),

@@ -3,6 +3,9 @@
 //!
 //! No operation stays queued while a worker has a free slot for it. Prefetch capacity may stay
 //! unused; see `urgency.rs`.
+//!
+//! A *pool* is the operations with the same platform and demand. A *prefetched* task is one that a worker has beyond
+//! its slots, and a *recall* asks the worker to return it.
 
 use std::cmp::Reverse;
 
@@ -14,8 +17,8 @@ use super::{
         AGED_AFTER, AGED_EVERY, LOCALITY_LOAD_MARGIN, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit,
     },
     operation::Phase,
+    pool::Reservation,
     queue::{Head, Seq},
-    reservation::Reservation,
     worker::{Grant, GrantState, Vacancy},
 };
 use crate::{Lease, Progress, Staged, ToWorker};
@@ -24,27 +27,27 @@ impl Core {
     /// Chooses a worker for a queued operation: one with a free slot, or else one that can
     /// prefetch. Prefers the worker with the most cached input bytes, unless it is much busier or
     /// has failed more often than the best candidate. Retries have their own rule.
-    pub(super) fn place(&self, seq: Seq) -> Option<WorkerId> {
+    pub(super) fn choose_worker(&self, seq: Seq) -> Option<WorkerId> {
         let operation = self.operations.get(&seq)?;
         if !matches!(operation.phase, Phase::Queued { .. }) {
             return None;
         }
         let pool = self.pools.get(&operation.pool)?;
-        let among = if pool.free.is_empty() { &pool.spare } else { &pool.free };
-        let best = among.first()?;
+        let candidates = if pool.free.is_empty() { &pool.spare } else { &pool.free };
+        let best = candidates.first()?;
         if operation.is_retry {
-            let healthiest = among.iter().take_while(|load| load.failures <= best.failures);
-            return self.place_retry(operation, healthiest);
+            let healthiest = candidates.iter().take_while(|load| load.failures <= best.failures);
+            return self.choose_worker_for_retry(operation, healthiest);
         }
         let inputs = &operation.inputs;
-        let nearest = self.locality.workers_with(inputs).filter_map(|id| {
+        let with_inputs = self.locality.workers_with(inputs).filter_map(|id| {
             let load = self.workers.get(&id)?.indexed?;
-            let may = among.contains(&load)
+            let is_eligible = candidates.contains(&load)
                 && load.failures <= best.failures
                 && load.busy <= best.busy + LOCALITY_LOAD_MARGIN;
-            may.then(|| (self.locality.bytes(id, inputs), Reverse(load)))
+            is_eligible.then(|| (self.locality.bytes(id, inputs), Reverse(load)))
         });
-        Some(nearest.max().map_or(best.worker, |(_, Reverse(load))| load.worker))
+        Some(with_inputs.max().map_or(best.worker, |(_, Reverse(load))| load.worker))
     }
 
     /// Records that a worker has a task's inputs. If it had less than half of the expected bytes
@@ -54,8 +57,8 @@ impl Core {
         let Some(grant) = grant else { return };
         let GrantState::For(seq) = grant.state else { return };
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let had = staged.needed_bytes.saturating_sub(staged.fetched_bytes);
-        if had < grant.expected_cached_bytes / 2 {
+        let cached_bytes = staged.needed_bytes.saturating_sub(staged.fetched_bytes);
+        if cached_bytes < grant.expected_cached_bytes / 2 {
             self.locality.forget(id);
         }
         self.locality.learn(id, &operation.inputs);
@@ -68,7 +71,7 @@ impl Core {
             && let Some((lease, task)) = self.grant(now, seq, id)
         {
             self.add_grant(now, id, lease, seq, Progress::Fetching);
-            self.note_out_of_turn(id, lease, seq);
+            self.note_out_of_order(id, lease, seq);
             self.effects.push(Effect::Send(id, ToWorker::Run(lease, Box::new(task))));
             self.publish(seq);
         }
@@ -94,7 +97,7 @@ impl Core {
             pool: operation.pool,
             need: pool.need(),
             expected_cached_bytes: self.locality.bytes(id, &operation.inputs),
-            out_of_turn: false,
+            is_out_of_order: false,
             recalled_for: None,
         };
         worker.add_grant(lease, grant, progress > Progress::Fetching);
@@ -106,7 +109,7 @@ impl Core {
             if let Phase::Leased(leased) = &mut operation.phase {
                 leased.deadline = now.since_start + MAX_QUEUED_FOR;
             }
-            self.set_due(seq);
+            self.update_timer(seq);
         }
     }
 
@@ -115,7 +118,7 @@ impl Core {
         let (grant, next) = self.workers.get_mut(&id)?.release(lease)?;
         self.clear_prefetched(grant.pool, lease);
         if let Some(next) = next {
-            self.got_slot(now, id, next);
+            self.on_slot_granted(now, id, next);
         }
         Some(grant)
     }
@@ -161,7 +164,7 @@ impl Core {
     }
 
     /// Starts the phase deadline of a prefetched task that should now have a slot.
-    fn got_slot(&mut self, now: Now, id: WorkerId, lease: Lease) {
+    fn on_slot_granted(&mut self, now: Now, id: WorkerId, lease: Lease) {
         let Some(worker) = self.workers.get(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         self.clear_prefetched(grant.pool, lease);
@@ -171,7 +174,7 @@ impl Core {
             let limit = phase_limit(leased.progress, operation.timeout);
             leased.deadline = now.since_start.saturating_add(limit);
         }
-        self.set_due(seq);
+        self.update_timer(seq);
     }
 
     /// Picks a worker's next operation: the most urgent, or periodically the oldest (see [`AGED_EVERY`]). If that one does
@@ -181,7 +184,7 @@ impl Core {
         if let Some(seq) = self.pick_reserved(worker) {
             return Some(seq);
         }
-        let in_turn = worker.taken % AGED_EVERY == AGED_EVERY - 1;
+        let may_pick_oldest = worker.granted_count % AGED_EVERY == AGED_EVERY - 1;
         let mut head: Option<Head> = None;
         let mut too_large: Option<(Head, PoolId)> = None;
         let mut oldest: Option<(Seq, PoolId, bool)> = None;
@@ -195,7 +198,7 @@ impl Core {
             } else if may_reserve && pool.free.is_empty() {
                 too_large = too_large.into_iter().chain([(first, *pool_id)]).min();
             }
-            if in_turn && (fits || may_reserve) {
+            if may_pick_oldest && (fits || may_reserve) {
                 let aged = pool.queue.oldest().map(|seq| (seq, *pool_id, fits));
                 oldest = oldest.into_iter().chain(aged).min();
             }

@@ -20,8 +20,7 @@ use super::{
     },
     prefetched::Prefetched,
     queue::{Flow, Queue, Seq},
-    reservation::Reservation,
-    timers::{Due, Subject},
+    timers::{Deadline, TimerOwner},
     worker::{Load, Need, Vacancy},
 };
 use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
@@ -54,7 +53,17 @@ pub(crate) struct Pool {
     pub(crate) parked: usize,
     /// When the queued operations fail for lack of a suitable worker.
     pub(crate) refuses_at: Option<Duration>,
-    pub(crate) due: Due,
+    pub(crate) due: Deadline,
+}
+
+/// A pool's claim on a worker; see `reservation.rs`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Reservation {
+    /// The reservation ends when this operation leaves the queue.
+    pub(super) seq: Seq,
+    pub(super) worker: WorkerId,
+    /// The operation has waited too long, so more urgent work does not end the reservation.
+    pub(super) is_for_age: bool,
 }
 
 impl Pool {
@@ -74,7 +83,7 @@ impl Pool {
             operations: 0,
             parked: 0,
             refuses_at: None,
-            due: Due::default(),
+            due: Deadline::default(),
         }
     }
 
@@ -157,7 +166,7 @@ impl Core {
 
     fn drop_pool(&mut self, id: PoolId) {
         let Some(mut pool) = self.pools.remove(&id).or_bug() else { return };
-        self.timers.set(Subject::Pool(id), &mut pool.due, None);
+        self.timers.set(TimerOwner::Pool(id), &mut pool.due, None);
         self.pool_names.remove(&(pool.requirement, pool.demand, pool.retry_memory_bytes));
         for worker in self.workers.values_mut() {
             worker.pools.retain(|other| *other != id);
@@ -189,29 +198,29 @@ impl Core {
             return;
         }
         let from_elsewhere = operation.waited_before >= QUEUED_ELSEWHERE;
-        let patience = if from_elsewhere { LOST_POOL_GRACE } else { UNSATISFIABLE_GRACE };
-        let at = (now.since_start + patience.max(self.limits.worker_wait)).max(STARTUP_GRACE);
+        let grace = if from_elsewhere { LOST_POOL_GRACE } else { UNSATISFIABLE_GRACE };
+        let at = (now.since_start + grace.max(self.limits.worker_wait)).max(STARTUP_GRACE);
         if pool.refuses_at.is_none() || from_elsewhere {
             pool.refuses_at = pool.refuses_at.max(Some(at));
-            self.timers.set(Subject::Pool(operation.pool), &mut pool.due, pool.refuses_at);
+            self.timers.set(TimerOwner::Pool(operation.pool), &mut pool.due, pool.refuses_at);
         }
     }
 
     /// Refuses the queued operations of a pool without workers, unless a suitable worker is restarting.
-    pub(super) fn pool_due(&mut self, now: Now, id: PoolId) {
+    pub(super) fn on_pool_timer(&mut self, now: Now, id: PoolId) {
         let Some(pool) = self.pools.get_mut(&id).or_bug() else { return };
         let refuses_at = pool.refuses_at.take();
-        self.timers.set(Subject::Pool(id), &mut pool.due, None);
+        self.timers.set(TimerOwner::Pool(id), &mut pool.due, None);
         if refuses_at.is_none() || pool.members > 0 {
             return;
         }
         pool.refuses_at =
             self.restarts.expected_until(now.since_start, pool, self.workers.values());
         if pool.refuses_at.is_some() {
-            return self.timers.set(Subject::Pool(id), &mut pool.due, pool.refuses_at);
+            return self.timers.set(TimerOwner::Pool(id), &mut pool.due, pool.refuses_at);
         }
         self.lower_retry_memory(now, id);
-        // A pool that was emptied may have made room for another.
+        // A pool that was emptied may have been dropped for a new one.
         let Some(pool) = self.pools.get(&id) else { return };
         let offers = self.workers.values().map(|worker| &worker.offer);
         let why: Arc<str> = explain(&pool.requirement, pool.demand, offers).into();

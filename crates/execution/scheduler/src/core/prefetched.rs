@@ -1,4 +1,6 @@
 //! An index of the operations of one pool that wait for a slot at a worker.
+//!
+//! A *pool* is the operations with the same platform and demand. The *holder* of a lease is the worker that has it.
 
 use std::collections::{BTreeMap, HashMap};
 

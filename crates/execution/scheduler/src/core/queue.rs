@@ -3,7 +3,7 @@
 //!
 //! The flow with the fewest tasks on workers goes first. This is fair for short and long tasks
 //! alike and needs no duration estimates. Ties go to the flow that was served longest ago, so flows
-//! take turns when they outnumber the slots. Updates take time logarithmic in the queue's length.
+//! alternate when they outnumber the slots. Updates take time logarithmic in the queue's length.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -154,13 +154,13 @@ impl Queue {
         if state.is_idle() {
             self.idle.remove(&state.served);
         }
-        for (priority, key) in state.places() {
+        for (priority, key) in state.sort_keys() {
             if let Some(level) = self.levels.get_mut(&priority) {
                 level.order.remove(&key);
             }
         }
         change(state);
-        for (priority, key) in state.places() {
+        for (priority, key) in state.sort_keys() {
             self.levels.entry(priority).or_default().order.insert(key, Arc::clone(flow));
         }
         if !state.is_idle() {
@@ -204,7 +204,7 @@ impl FlowState {
     }
 
     /// The flow's key at each priority where it waits.
-    fn places(&self) -> impl Iterator<Item = (i32, (u32, u64, Seq))> {
+    fn sort_keys(&self) -> impl Iterator<Item = (i32, (u32, u64, Seq))> {
         let first = self.waiting.first().copied();
         let next = |&(priority, _): &(i32, Seq)| {
             self.waiting.range((priority + 1, Seq(0))..).next().copied()

@@ -4,26 +4,18 @@
 //! it starts at the latest when the worker's earlier tasks have ended. A pool reserves one worker at a time. The
 //! reservation lasts although the order among equally urgent builds changes meanwhile, because the capacity that was left
 //! idle would otherwise be wasted.
+//!
+//! A *pool* is the operations with the same platform and demand.
 
 use bbb_sync::OrBug as _;
 
 use super::{
     Core, Now, PoolId, WorkerId,
-    pool::Pool,
+    pool::{Pool, Reservation},
     queue::Seq,
     worker::{ReservedFor, Vacancy, Worker},
 };
 use crate::Lease;
-
-/// A pool's claim on a worker.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Reservation {
-    /// The reservation ends when this operation leaves the queue.
-    pub(super) seq: Seq,
-    pub(super) worker: WorkerId,
-    /// The operation has waited too long, so more urgent work does not end the reservation.
-    pub(super) is_for_age: bool,
-}
 
 impl Core {
     pub(super) fn reserve(&mut self, pool_id: PoolId, reservation: Reservation) {
@@ -49,7 +41,7 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         // An already expired backoff triggers an immediate tick, which fills the worker.
         worker.backoff_until = worker.backoff_until.max(Some(now.since_start));
-        self.set_worker_due(id);
+        self.update_worker_timer(id);
         self.index(id);
     }
 

@@ -30,16 +30,22 @@ impl Core {
                 let peak_bytes = peak_bytes_in(&reason);
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
                 self.retries.worker_failed += 1;
-                let what = format!("worker {worker}: {reason}");
-                self.attempt_failed(now, seq, worker, what, peak_bytes);
+                let description = format!("worker {worker}: {reason}");
+                self.attempt_failed(now, seq, worker, description, peak_bytes);
             }
         }
     }
 
     /// Records an attempt whose worker will report no outcome.
-    pub(super) fn attempt_lost(&mut self, now: Now, seq: Seq, worker: &Arc<str>, what: String) {
+    pub(super) fn attempt_lost(
+        &mut self,
+        now: Now,
+        seq: Seq,
+        worker: &Arc<str>,
+        description: String,
+    ) {
         self.retries.worker_lost += 1;
-        self.attempt_failed(now, seq, worker, what, None);
+        self.attempt_failed(now, seq, worker, description, None);
     }
 
     /// Requeues a task that a draining worker did not finish.
@@ -69,7 +75,7 @@ impl Core {
 
     /// Chooses the worker for a retry: the youngest, which a rolling restart has already passed. The worker that failed
     /// the last attempt comes last, since one that keeps crashing is always the youngest.
-    pub(super) fn place_retry<'a>(
+    pub(super) fn choose_worker_for_retry<'a>(
         &self,
         operation: &Operation,
         candidates: impl Iterator<Item = &'a Load>,
@@ -89,11 +95,11 @@ impl Core {
         now: Now,
         seq: Seq,
         worker: &Arc<str>,
-        what: String,
+        description: String,
         peak_bytes: Option<u64>,
     ) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        operation.failed_attempts.push(what);
+        operation.failed_attempts.push(description);
         if operation.failed_attempts.len() >= MAX_ATTEMPTS {
             let failed_attempts = AttemptHistory(std::mem::take(&mut operation.failed_attempts));
             return self.end(now, seq, End::Failed(Failure::Attempts(failed_attempts)));

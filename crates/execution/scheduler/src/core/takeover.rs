@@ -1,7 +1,9 @@
 //! Adopts running tasks after a reconnect or a scheduler failover, so that they do not run twice.
 //!
-//! An operation waits briefly for the worker that last had it. When a worker attaches, `workers.rs`
+//! An operation waits briefly for the worker that last had it. When a worker attaches, `worker_events.rs`
 //! passes its holdings here.
+//!
+//! A *holding* is a task, running or ended, that a worker still has from an earlier connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,17 +32,17 @@ impl Core {
         for Holding { task, state } in holdings {
             let operation = task.operation;
             let attempt_id = task.attempt_id;
-            let taken = match (self.operation_of_holding(now, &name, task), state) {
+            let is_adopted = match (self.operation_of_holding(now, &name, task), state) {
                 (None, _) => false,
                 (Some(seq), HoldingState::Held(progress)) => {
                     self.adopt(now, id, seq, (operation, attempt_id), progress)
                 }
                 (Some(seq), HoldingState::Ended(outcome)) => {
-                    self.apply_held_outcome(now, seq, outcome, &name);
+                    self.apply_holding_outcome(now, seq, outcome, &name);
                     false
                 }
             };
-            if !taken {
+            if !is_adopted {
                 self.effects.push(Effect::Send(id, ToWorker::Abandon(operation)));
             }
         }
@@ -50,7 +52,7 @@ impl Core {
             .map(|(_, seq)| *seq)
             .collect();
         for seq in missing {
-            self.gave_up_waiting(now, seq, "it reconnected without the task");
+            self.stop_awaiting(now, seq, "it reconnected without the task");
         }
     }
 
@@ -82,11 +84,11 @@ impl Core {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         self.awaited.insert((Arc::clone(&awaiting.worker), seq));
         operation.phase = Phase::Awaiting(awaiting);
-        self.attached(seq);
+        self.count_executing(seq);
     }
 
     /// Retries an operation whose awaited worker did not attach, or attached without it.
-    pub(super) fn gave_up_waiting(&mut self, now: Now, seq: Seq, why: &str) {
+    pub(super) fn stop_awaiting(&mut self, now: Now, seq: Seq, why: &str) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Phase::Awaiting(awaiting) = &operation.phase else { return };
         let worker = Arc::clone(&awaiting.worker);
@@ -109,7 +111,7 @@ impl Core {
         if submission.mergeable
             && let Some(&seq) = self.mergeable.get(&submission.key)
         {
-            self.named(seq, Some(id), false);
+            self.add_id(seq, Some(id), false);
             return Some(seq);
         }
         // The task carries the number of earlier attempts, but not why they failed.
@@ -156,7 +158,7 @@ impl Core {
         let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
         operation.phase =
             Phase::Leased(Leased { worker: id, lease, progress, since, attempt_id, deadline });
-        self.attached(seq);
+        self.count_executing(seq);
         self.add_grant(now, id, lease, seq, progress);
         self.effects.push(Effect::Send(id, ToWorker::Keep(lease, name)));
         self.publish(seq);
@@ -165,7 +167,7 @@ impl Core {
 
     /// Applies the outcome of a task that ended while its worker was disconnected. A failure counts
     /// only if that worker was awaited; otherwise the attempt has already been counted.
-    fn apply_held_outcome(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
+    fn apply_holding_outcome(&mut self, now: Now, seq: Seq, outcome: Outcome, worker: &Arc<str>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let waited_for = match &operation.phase {
             Phase::Awaiting(awaiting) => awaiting.worker == *worker,

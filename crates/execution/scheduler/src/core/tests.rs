@@ -3,10 +3,10 @@
 mod abandoned;
 mod capacity;
 mod drains;
+mod fairness;
 mod hints;
 mod out_of_memory;
 mod takeover;
-mod turns;
 mod urgency;
 mod world;
 
@@ -17,7 +17,7 @@ use world::{World, decided, platform, submission};
 
 use super::{
     limits::{
-        AGED_AFTER, AGED_EVERY, FINISHED_KEPT_FOR, LOST_AFTER, MAX_ATTEMPTS, RECONNECT_GRACE,
+        AGED_AFTER, AGED_EVERY, FINISHED_RETENTION, LOST_AFTER, MAX_ATTEMPTS, RECONNECT_GRACE,
         UNWATCHED_GRACE,
     },
     *,
@@ -38,20 +38,33 @@ const LIMITS: Limits = Limits {
 /// One event of a script. Indexes select among the existing workers, operations or tasks.
 #[derive(Clone, Debug)]
 enum Step {
-    Submit { key: u8, priority: i32, build: u8, asks: u8, cpus: u8, mergeable: bool, named: bool },
+    Submit {
+        key: u8,
+        priority: i32,
+        build: u8,
+        properties: u8,
+        cpus: u8,
+        mergeable: bool,
+        named: bool,
+    },
     Resubmit(u8),
     FailOver,
     Cancel(u8),
     Forget(u8),
     Watched(u8),
     Unwatched(u8, Absence),
-    Join { slots: u32, offers: u8, cpus: u8, prefetch: u32 },
+    Join {
+        slots: u32,
+        offers: u8,
+        cpus: u8,
+        prefetch: u32,
+    },
     AnswerRecall(u8),
     Leave(u8),
     Kill(u8),
     Return(u8),
-    DoneAway(u8, bool),
-    GiveBack(u8),
+    DoneWhileDisconnected(u8, bool),
+    ReturnTask(u8),
     Alive(u8),
     Drain(u8),
     Progress(u8, Progress),
@@ -66,8 +79,8 @@ fn step() -> impl Strategy<Value = Step> {
     let absence = prop_oneof![1 => Just(Absence::MayReturn), 3 => Just(Absence::Left)];
     prop_oneof![
         8 => (0..30u8, -2..3i32, 0..4u8, 0..4u8, 0..4u8, any::<bool>(), any::<bool>()).prop_map(
-            |(key, priority, build, asks, cpus, mergeable, named)|
-                Step::Submit { key, priority, build, asks, cpus, mergeable, named }
+            |(key, priority, build, properties, cpus, mergeable, named)|
+                Step::Submit { key, priority, build, properties, cpus, mergeable, named }
         ),
         4 => any::<u8>().prop_map(Step::Resubmit),
         1 => Just(Step::FailOver),
@@ -82,8 +95,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<u8>().prop_map(Step::Leave),
         1 => any::<u8>().prop_map(Step::Kill),
         3 => any::<u8>().prop_map(Step::Return),
-        2 => (any::<u8>(), any::<bool>()).prop_map(|(which, good)| Step::DoneAway(which, good)),
-        1 => any::<u8>().prop_map(Step::GiveBack),
+        2 => (any::<u8>(), any::<bool>()).prop_map(|(which, good)| Step::DoneWhileDisconnected(which, good)),
+        1 => any::<u8>().prop_map(Step::ReturnTask),
         4 => any::<u8>().prop_map(Step::Alive),
         1 => any::<u8>().prop_map(Step::Drain),
         2 => (any::<u8>(), progress).prop_map(|(which, progress)| Step::Progress(which, progress)),
@@ -95,10 +108,10 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn play(world: &mut World, step: Step) {
     match step {
-        Step::Submit { key, priority, build, asks, cpus, mergeable, named } => {
-            let requirement = platform(asks);
+        Step::Submit { key, priority, build, properties, cpus, mergeable, named } => {
+            let requirement = platform(properties);
             // The same action always has the same requirement.
-            let submission = submission(key ^ (asks << 6), priority, build);
+            let submission = submission(key ^ (properties << 6), priority, build);
             let demand = self::cpus(cpus);
             let inputs = [InputPart { key: (key % 5).into(), bytes: 1000 }].into();
             let submission = Submission { requirement, demand, mergeable, inputs, ..submission };
@@ -159,10 +172,10 @@ fn play(world: &mut World, step: Step) {
 
 fn play_worker(world: &mut World, step: Step) {
     match step {
-        Step::DoneAway(which, good) => {
-            let tasks = world.away.iter_mut().flat_map(|peer| &mut peer.tasks);
-            if let Some(carried) = tasks.filter(|task| task.ended.is_none()).nth(which.into()) {
-                carried.ended = Some(outcome(good));
+        Step::DoneWhileDisconnected(which, good) => {
+            let tasks = world.disconnected.iter_mut().flat_map(|fake| &mut fake.tasks);
+            if let Some(held_task) = tasks.filter(|task| task.ended.is_none()).nth(which.into()) {
+                held_task.ended = Some(outcome(good));
             }
         }
         Step::Leave(which) | Step::Kill(which) | Step::Alive(which) | Step::Drain(which) => {
@@ -181,8 +194,8 @@ fn play_worker(world: &mut World, step: Step) {
             }
             let staged = Staged { needed_bytes: 1000, fetched_bytes: u64::from(which) * 4 };
             world.on_report(worker, FromWorker::Staged(lease, staged));
-            let carried = world.carried(worker, lease);
-            carried.progress = carried.progress.max(progress);
+            let held_task = world.held_task(worker, lease);
+            held_task.progress = held_task.progress.max(progress);
             world.on_report(worker, FromWorker::Progress(lease, progress));
         }
         Step::Done(which, good) => {
@@ -195,9 +208,9 @@ fn play_worker(world: &mut World, step: Step) {
                 world.done(worker, lease, Outcome::out_of_memory("bad", u64::from(peak_mib) << 20));
             }
         }
-        Step::GiveBack(which) => {
+        Step::ReturnTask(which) => {
             if let Some((worker, lease)) = world.nth_held(which) {
-                world.give_back(worker, lease);
+                world.return_task(worker, lease);
             }
         }
         Step::AnswerRecall(which) => answer_recall(world, which),
@@ -206,13 +219,13 @@ fn play_worker(world: &mut World, step: Step) {
 }
 
 fn answer_recall(world: &mut World, which: u8) {
-    let recalled: Vec<_> = (world.peers.iter())
-        .flat_map(|(id, peer)| peer.tasks.iter().map(|carried| (*id, carried)))
-        .filter(|(_, carried)| carried.recalled && carried.progress == Progress::Fetching)
-        .map(|(id, carried)| (id, carried.lease))
+    let recalled: Vec<_> = (world.connected.iter())
+        .flat_map(|(id, fake)| fake.tasks.iter().map(|held_task| (*id, held_task)))
+        .filter(|(_, held_task)| held_task.recalled && held_task.progress == Progress::Fetching)
+        .map(|(id, held_task)| (id, held_task.lease))
         .collect();
     if let Some((worker, lease)) = recalled.get(usize::from(which) % recalled.len().max(1)) {
-        world.give_back(*worker, *lease);
+        world.return_task(*worker, *lease);
     }
 }
 
@@ -235,7 +248,7 @@ proptest! {
         for (id, accepted) in &world.accepted {
             prop_assert!(accepted.has_ended(), "{id} has not ended: {accepted:?}");
         }
-        world.wait(FINISHED_KEPT_FOR + 2 * UNWATCHED_GRACE);
+        world.wait(FINISHED_RETENTION + 2 * UNWATCHED_GRACE);
         prop_assert!(world.core.operations.is_empty());
         prop_assert!(world.core.mergeable.is_empty() && world.core.decided.is_empty());
         prop_assert!(world.core.by_id.is_empty() && world.core.awaited.is_empty());
@@ -278,7 +291,7 @@ proptest! {
                 taken += 1;
             }
             let Some(key) = world.nth_held(which) else { break };
-            running.remove(&world.carried(worker, key.1).task.operation);
+            running.remove(&world.held_task(worker, key.1).task.operation);
             world.done(worker, key.1, decided());
         }
     }
@@ -331,7 +344,7 @@ fn action_that_kills_its_workers_fails_with_the_attempt_history() {
     for attempt in 1..=MAX_ATTEMPTS {
         let worker = world.join(1, 0);
         let (_, lease) = world.nth_held(0).expect("it was granted");
-        assert_eq!(world.carried(worker, lease).task.attempt as usize, attempt);
+        assert_eq!(world.held_task(worker, lease).task.attempt as usize, attempt);
         world.kill(worker);
         world.wait(RECONNECT_GRACE);
     }
@@ -354,7 +367,7 @@ fn failing_worker_backs_off_and_others_are_preferred() {
     let id = world.submit(submission(1, 0, 0)).unwrap();
     let (_, lease) = world.nth_held(0).unwrap();
     world.done(bad, lease, Outcome::Failed("disk is full".into()));
-    assert!(world.held().is_empty(), "it rests");
+    assert!(world.leases().is_empty(), "it rests");
     let good = world.join(1, 0);
     let (worker, lease) = world.nth_held(0).unwrap();
     assert_eq!(worker, good);
@@ -404,12 +417,12 @@ fn silent_worker_is_lost_but_a_scheduler_pause_loses_none() {
     world.at += Duration::from_secs(60);
     world.core.tick(world.now());
     world.settle();
-    assert_eq!(world.peers.len(), 2);
+    assert_eq!(world.connected.len(), 2);
     for _ in 0..2 * LOST_AFTER.as_secs() {
         world.wait(Duration::from_secs(1));
         world.on_report(first, FromWorker::Alive);
     }
-    assert!(world.peers.contains_key(&first) && !world.peers.contains_key(&second));
+    assert!(world.connected.contains_key(&first) && !world.connected.contains_key(&second));
 }
 
 #[test]
@@ -420,7 +433,7 @@ fn load_is_kept_even() {
     for key in 0..3 {
         world.submit(submission(key, 0, 0));
     }
-    let on = |id| world.peers[&WorkerId(id)].tasks.len();
+    let on = |id| world.connected[&WorkerId(id)].tasks.len();
     assert_eq!((on(1), on(2)), (2, 1));
 }
 

@@ -7,40 +7,40 @@ use super::{PoolId, WorkerId, queue::Seq};
 
 /// The owner of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subject {
+pub(crate) enum TimerOwner {
     Operation(Seq),
     Worker(WorkerId),
     Pool(PoolId),
 }
 
-/// All timers, earliest first. Each owner stores its [`Due`] and passes it to [`Timers::set`].
+/// All timers, earliest first. Each owner stores its [`Deadline`] and passes it to [`Timers::set`].
 #[derive(Debug, Default)]
-pub(crate) struct Timers(BTreeSet<(u64, Subject)>);
+pub(crate) struct Timers(BTreeSet<(u64, TimerOwner)>);
 
 /// The current deadline of one subject, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Due(Option<u64>);
+pub(crate) struct Deadline(Option<u64>);
 
 impl Timers {
     /// Replaces or clears the subject's timer and updates `due`.
-    pub(crate) fn set(&mut self, subject: Subject, due: &mut Due, at: Option<Duration>) {
+    pub(crate) fn set(&mut self, owner: TimerOwner, due: &mut Deadline, at: Option<Duration>) {
         let at = at.map(|at| u64::try_from(at.as_nanos()).unwrap_or(u64::MAX));
         if due.0 == at {
             return;
         }
         if let Some(old) = due.0 {
-            self.0.remove(&(old, subject));
+            self.0.remove(&(old, owner));
         }
         if let Some(new) = at {
-            self.0.insert((new, subject));
+            self.0.insert((new, owner));
         }
         due.0 = at;
     }
 
     /// The subject of the earliest expired timer. The timer stays until it is replaced or cleared.
-    pub(crate) fn expired(&self, now: Duration) -> Option<Subject> {
-        let &(at, subject) = self.0.first()?;
-        (Duration::from_nanos(at) <= now).then_some(subject)
+    pub(crate) fn expired(&self, now: Duration) -> Option<TimerOwner> {
+        let &(at, owner) = self.0.first()?;
+        (Duration::from_nanos(at) <= now).then_some(owner)
     }
 
     /// The earliest deadline.

@@ -62,13 +62,13 @@ impl Core {
     }
 
     /// Protects a task that was just prefetched ahead of more urgent work, because it had waited long.
-    pub(super) fn note_out_of_turn(&mut self, id: WorkerId, lease: Lease, seq: Seq) {
+    pub(super) fn note_out_of_order(&mut self, id: WorkerId, lease: Lease, seq: Seq) {
         if self.workers.get(&id).is_some_and(|worker| worker.waits(lease))
             && self.is_outranked(id, seq)
             && let Some(worker) = self.workers.get_mut(&id)
             && let Some(grant) = worker.grants.get_mut(&lease)
         {
-            grant.out_of_turn = true;
+            grant.is_out_of_order = true;
         }
     }
 
@@ -78,7 +78,7 @@ impl Core {
         let prefetched: Vec<_> = worker.prefetched().collect();
         for (lease, grant) in prefetched {
             if let GrantState::For(seq) = grant.state
-                && !grant.out_of_turn
+                && !grant.is_out_of_order
                 && grant.recalled_for.is_none()
                 && self.is_outranked(id, seq)
                 && let Some(operation) = self.operations.get_mut(&seq)

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use super::{PoolId, WorkerId, queue::Seq, timers::Due};
+use super::{PoolId, WorkerId, queue::Seq, timers::Deadline};
 use crate::{Demand, Lease, WorkerOffer};
 
 #[derive(Debug)]
@@ -39,14 +39,14 @@ pub(super) struct Worker {
     pub(super) disk_full_until: Option<Duration>,
     pub(super) draining: bool,
     /// How many tasks it was granted.
-    pub(super) taken: u64,
+    pub(super) granted_count: u64,
     /// If set, the worker takes no task that would keep this pool's next operation from fitting.
     pub(super) reserved: Option<ReservedFor>,
     /// The number of pending recalls on its behalf.
     pub(super) recalls: u32,
     /// The worker's current key in the `free` and `spare` sets of its pools.
     pub(super) indexed: Option<Load>,
-    pub(super) due: Due,
+    pub(super) due: Deadline,
 }
 
 /// The worker's side of a reservation.
@@ -75,7 +75,7 @@ pub(super) struct Grant {
     /// How many bytes of its inputs the worker was believed to have.
     pub(super) expected_cached_bytes: u64,
     /// It was prefetched for its age although more urgent work was waiting.
-    pub(super) out_of_turn: bool,
+    pub(super) is_out_of_order: bool,
     /// A recall is pending, on behalf of this worker: one with a free slot, or the holder itself if it has to make way.
     pub(super) recalled_for: Option<WorkerId>,
 }
@@ -125,11 +125,11 @@ impl Worker {
             failures: 0,
             disk_full_until: None,
             backoff_until: None,
-            taken: 0,
+            granted_count: 0,
             reserved: None,
             recalls: 0,
             indexed: None,
-            due: Due::default(),
+            due: Deadline::default(),
         }
     }
 
@@ -143,13 +143,13 @@ impl Worker {
         }
         let guards_memory = need.ran_out_of_memory || self.memory_retries > 0;
         if self.free_slots() > 0 {
-            let fits =
-                self.has_left(need.demand) && (!guards_memory || self.has_memory_for_all(need));
+            let fits = self.has_resources_for(need.demand)
+                && (!guards_memory || self.has_memory_for_all(need));
             return fits.then_some(Vacancy::Slot);
         }
         let most = self.offer.slots.saturating_add(self.offer.prefetch) as usize;
         let may_wait = self.reserved.is_none() && !guards_memory && self.grants.len() < most;
-        (may_wait && self.can_follow(need.demand)).then_some(Vacancy::Prefetch)
+        (may_wait && self.fits_after_any_task(need.demand)).then_some(Vacancy::Prefetch)
     }
 
     /// Whether the worker can take another task, ignoring demands and reservations.
@@ -194,7 +194,7 @@ impl Worker {
         }
         self.memory_retries += u32::from(grant.need.ran_out_of_memory);
         self.grants.insert(lease, grant);
-        self.taken += 1;
+        self.granted_count += 1;
     }
 
     /// Removes a grant. Returns it with the prefetched lease that gets its slot, if any.
@@ -235,13 +235,13 @@ impl Worker {
     }
 
     /// Whether the unused resources cover `demand`. A zero demand always fits.
-    fn has_left(&self, demand: Demand) -> bool {
+    fn has_resources_for(&self, demand: Demand) -> bool {
         let with = self.used.plus(demand);
         (demand.millicpus == 0 || with.millicpus <= self.offer.capacity.millicpus)
             && (demand.memory_bytes == 0 || with.memory_bytes <= self.offer.capacity.memory_bytes)
     }
 
-    /// Whether a task leaves room for the reserved operation once all tasks from before the reservation have ended.
+    /// Whether a task leaves enough for the reserved operation once all tasks from before the reservation have ended.
     fn fits_beside(&self, reserved: ReservedFor, need: Need) -> bool {
         let later = self.grants.range(reserved.since..).map(|(_, grant)| grant.need.demand);
         !reserved.need.ran_out_of_memory
@@ -267,7 +267,7 @@ impl Worker {
 
     /// Whether `demand` is no larger than that of every granted task, so that it fits whichever
     /// ends first.
-    fn can_follow(&self, demand: Demand) -> bool {
+    fn fits_after_any_task(&self, demand: Demand) -> bool {
         demand == Demand::default()
             || self.grants.values().all(|grant| grant.need.demand.covers(demand))
     }

@@ -1,3 +1,5 @@
+//! Tests of `Scheduler` through the `Dispatch` interface, with a paused clock.
+
 use bbb_digest::{Digest, Function, InstanceName};
 use bytes::Bytes;
 
@@ -126,17 +128,17 @@ async fn task_of_a_disconnected_worker_is_retried() {
 async fn a_worker_that_is_not_polled_is_lost() {
     let (_group, scheduler) = start();
     let mut watch = scheduler.submit(submission("a")).await.unwrap();
-    let mut deaf = scheduler.attach(offer(1), Vec::new()).await.unwrap();
-    let (lease, task) = granted(&mut deaf).await;
+    let mut unpolled = scheduler.attach(offer(1), Vec::new()).await.unwrap();
+    let (lease, task) = granted(&mut unpolled).await;
     let mut other = scheduler.attach(offer(1), Vec::new()).await.unwrap();
     let (later_lease, taken) = granted(&mut other).await;
     assert_eq!((taken.operation, taken.attempt), (task.operation, 2));
     // The old lease no longer counts.
     let done = |text| Outcome::Decided(Bytes::from_static(text));
-    deaf.report(FromWorker::Done(lease, done(b"late")));
+    unpolled.report(FromWorker::Done(lease, done(b"late")));
     other.report(FromWorker::Done(later_lease, done(b"good")));
     assert_eq!(end(&mut watch).await, End::Decided(Bytes::from_static(b"good")));
-    assert!(deaf.order().await.is_none());
+    assert!(unpolled.order().await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,15 +229,15 @@ async fn merged_operation_is_published_under_each_id() {
 async fn worker_receives_a_heartbeat_every_second() {
     let mut driver = Driver::new(Limits::default(), Arc::new(OwnIds));
     let _link = driver.attach(driver.now(), offer(1), Vec::new()).unwrap();
-    let (told, mut heard) = mpsc::channel(8);
+    let (sender, mut receiver) = mpsc::channel(8);
     let worker = *driver.orders.keys().next().unwrap();
-    driver.orders.insert(worker, told);
+    driver.orders.insert(worker, sender);
     let (_inbox, requests) = mpsc::channel(1);
     let group = TaskGroup::new("test");
     group.spawn("scheduler", driver.run(requests, group.stop()));
     let began = Instant::now();
     for second in 1..=3 {
-        assert_eq!(heard.recv().await, Some(ToWorker::Alive));
+        assert_eq!(receiver.recv().await, Some(ToWorker::Alive));
         assert_eq!(began.elapsed().as_secs(), second);
     }
 }

@@ -11,7 +11,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_sandbox::remove_tree;
 use tokio::sync::mpsc;
 
-use crate::{inodes::UsedInodes, place::TreeWriter};
+use crate::{inodes::UsedInodes, tree_writer::TreeWriter};
 
 /// The part of a base's folder that holds the tree.
 const TREE: &str = "tree";
@@ -27,19 +27,19 @@ const BLOBS: &str = "blobs";
 pub(crate) struct Base {
     inodes: Arc<UsedInodes>,
     /// Taken when dropped.
-    parts: Option<Parts>,
+    resources: Option<BaseResources>,
     /// A slot in the removal queue, reserved at creation.
-    place: Option<mpsc::OwnedPermit<Parts>>,
+    removal_permit: Option<mpsc::OwnedPermit<BaseResources>>,
 }
 
 /// The resources of a base, released after its folder is removed.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct BaseResources {
     path: PathBuf,
     /// The base's space in the store.
     external_entry: ExternalEntry,
     /// Set once staging is complete.
-    keeps: OnceLock<BasePins>,
+    pins: OnceLock<BasePins>,
 }
 
 /// The store resources that a complete base pins.
@@ -55,7 +55,7 @@ pub(crate) struct BasePins {
 #[derive(Debug)]
 pub(crate) struct PinnedBase {
     base: Arc<Base>,
-    _kept: ExternalPin,
+    _pin: ExternalPin,
 }
 
 impl Base {
@@ -64,10 +64,14 @@ impl Base {
         path: PathBuf,
         inodes: UsedInodes,
         external_entry: ExternalEntry,
-        place: mpsc::OwnedPermit<Parts>,
+        removal_permit: mpsc::OwnedPermit<BaseResources>,
     ) -> Self {
-        let parts = Parts { path, external_entry, keeps: OnceLock::new() };
-        Self { inodes: Arc::new(inodes), parts: Some(parts), place: Some(place) }
+        let resources = BaseResources { path, external_entry, pins: OnceLock::new() };
+        Self {
+            inodes: Arc::new(inodes),
+            resources: Some(resources),
+            removal_permit: Some(removal_permit),
+        }
     }
 
     /// The path of the staged tree.
@@ -81,8 +85,8 @@ impl Base {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        // `parts` is only taken when the base is dropped or removed.
-        self.parts.as_ref().map_or(Path::new(""), |parts| &parts.path)
+        // `resources` is only taken when the base is dropped or removed.
+        self.resources.as_ref().map_or(Path::new(""), |resources| &resources.path)
     }
 
     /// Creates the folder and, if requested, the shared whiteout. Blocks.
@@ -97,25 +101,25 @@ impl Base {
     }
 
     /// Marks the base as complete and retains its pins.
-    pub(crate) fn complete(&self, keeps: BasePins) {
-        if let Some(parts) = &self.parts {
+    pub(crate) fn complete(&self, pins: BasePins) {
+        if let Some(resources) = &self.resources {
             // Only the creator of the base calls this, once.
-            let _ = parts.keeps.set(keeps);
+            let _ = resources.pins.set(pins);
         }
     }
 
     /// Pins the base for an action. Returns `None` if it is being evicted or may be damaged.
-    pub(crate) fn hold(self: &Arc<Self>) -> Option<PinnedBase> {
-        let external_entry = &self.parts.as_ref()?.external_entry;
-        let kept = external_entry.keep().filter(|_| !external_entry.is_suspect())?;
+    pub(crate) fn pin(self: &Arc<Self>) -> Option<PinnedBase> {
+        let external_entry = &self.resources.as_ref()?.external_entry;
+        let pin = external_entry.keep().filter(|_| !external_entry.is_suspect())?;
         external_entry.used();
-        Some(PinnedBase { base: Arc::clone(self), _kept: kept })
+        Some(PinnedBase { base: Arc::clone(self), _pin: pin })
     }
 
     /// Removes the base if this is the last reference. Blocks.
     pub(crate) fn remove(self: Arc<Self>) {
-        if let Some(parts) = Arc::into_inner(self).and_then(|mut base| base.parts.take()) {
-            parts.remove();
+        if let Some(resources) = Arc::into_inner(self).and_then(|mut base| base.resources.take()) {
+            resources.remove();
         }
     }
 }
@@ -137,7 +141,7 @@ impl PinnedBase {
     }
 }
 
-impl Parts {
+impl BaseResources {
     fn remove(self) {
         if let Err(error) = remove_tree(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir");
@@ -147,15 +151,17 @@ impl Parts {
 
 impl Drop for Base {
     fn drop(&mut self) {
-        if let (Some(parts), Some(place)) = (self.parts.take(), self.place.take()) {
-            place.send(parts);
+        if let (Some(resources), Some(removal_permit)) =
+            (self.resources.take(), self.removal_permit.take())
+        {
+            removal_permit.send(resources);
         }
     }
 }
 
 /// The queue of dropped bases that await removal.
 #[derive(Clone, Debug)]
-pub(crate) struct Removals(mpsc::Sender<Parts>);
+pub(crate) struct Removals(mpsc::Sender<BaseResources>);
 
 impl Removals {
     /// Spawns a task that removes leftovers of an earlier process from `folder`, and then each
@@ -165,13 +171,13 @@ impl Removals {
     /// If the folder cannot be created or read.
     pub(crate) fn start(folder: &Path, limit: usize, tasks: &TaskGroup) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
-        let left = fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
-        let left = left.collect::<io::Result<Vec<_>>>()?;
-        let (queue, mut bases) = mpsc::channel::<Parts>(limit);
+        let leftovers = fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
+        let leftovers = leftovers.collect::<io::Result<Vec<_>>>()?;
+        let (queue, mut bases) = mpsc::channel::<BaseResources>(limit);
         let stop = tasks.stop();
         tasks.spawn("tree cache", async move {
             run_blocking(move || {
-                for path in left {
+                for path in leftovers {
                     if let Err(error) = remove_tree(&path) {
                         tracing::warn!(path = %path.display(), %error, "Failed to remove a leftover folder of action inputs; it still takes disk space");
                     }
@@ -181,7 +187,7 @@ impl Removals {
             loop {
                 tokio::select! {
                     next = bases.recv() => match next {
-                        Some(parts) => run_blocking(move || parts.remove()).await,
+                        Some(resources) => run_blocking(move || resources.remove()).await,
                         None => return,
                     },
                     // The next process removes the remaining bases.
@@ -193,7 +199,7 @@ impl Removals {
     }
 
     /// Reserves a queue slot for a new base. Returns `None` at the limit.
-    pub(crate) fn reserve(&self) -> Option<mpsc::OwnedPermit<Parts>> {
+    pub(crate) fn reserve(&self) -> Option<mpsc::OwnedPermit<BaseResources>> {
         self.0.clone().try_reserve_owned().ok()
     }
 }

@@ -1,6 +1,6 @@
 //! The index of cached bases: LRU eviction, and the choice of bases to compare with a tree. Pure.
 //!
-//! The numbers of bases and of their nodes (the entries of their trees) are bounded. An instance
+//! A *base* is a staged tree that actions share. The numbers of bases and of their nodes (the entries of their trees) are bounded. An instance
 //! sees only its own bases.
 
 use std::{
@@ -30,27 +30,27 @@ const CHEAP_SHARE: u64 = 32;
 /// staged.
 #[derive(Debug)]
 pub(super) struct BaseIndex<B> {
-    bases: HashMap<Key, Entry<B>>,
+    bases: HashMap<BaseKey, IndexedBase<B>>,
     nodes: u64,
     max_nodes: u64,
     clock: u64,
 }
 
 /// An instance and a root digest.
-pub(super) type Key = (InstanceName, Digest);
+pub(super) type BaseKey = (InstanceName, Digest);
 
 #[derive(Debug)]
-struct Entry<B> {
+struct IndexedBase<B> {
     base: B,
     /// Weak, so that the tree cache can reclaim the memory. After that, the base only serves
     /// identical trees.
     tree: Weak<Subtree>,
     nodes: u64,
     tree_summary: TreeSummary,
-    used: u64,
+    last_use: u64,
     /// Total entries staged in expensive layers above this base. Once it exceeds the size of a tree,
     /// `prefers_layer` asks for a new base and resets it.
-    spent: u64,
+    layer_entries: u64,
 }
 
 impl<B: Clone> BaseIndex<B> {
@@ -70,23 +70,25 @@ impl<B: Clone> BaseIndex<B> {
         let key = (instance.clone(), tree.digest());
         self.clock += 1;
         let entry = self.bases.get_mut(&key)?;
-        entry.used = self.clock;
+        entry.last_use = self.clock;
         entry.tree = Arc::downgrade(tree);
         Some(entry.base.clone())
     }
 
     /// Candidate bases for a tree, most similar first.
-    pub(super) fn like(
+    pub(super) fn most_similar(
         &self,
         instance: &InstanceName,
         tree_summary: &TreeSummary,
     ) -> Vec<(Arc<Subtree>, B)> {
-        let mut alike: Vec<_> = (self.bases.iter())
+        let mut candidates: Vec<_> = (self.bases.iter())
             .filter(|((of, _), _)| of == instance)
-            .map(|(_, entry)| ((entry.tree_summary.similarity(tree_summary), entry.used), entry))
+            .map(|(_, entry)| {
+                ((entry.tree_summary.similarity(tree_summary), entry.last_use), entry)
+            })
             .collect();
-        alike.sort_unstable_by_key(|(similarity, _)| Reverse(*similarity));
-        alike
+        candidates.sort_unstable_by_key(|(similarity, _)| Reverse(*similarity));
+        candidates
             .into_iter()
             .filter_map(|(_, entry)| Some((entry.tree.upgrade()?, entry.base.clone())))
             .take(MAX_COMPARED)
@@ -108,15 +110,15 @@ impl<B: Clone> BaseIndex<B> {
     ) -> bool {
         self.clock += 1;
         let Some(entry) = self.bases.get_mut(&(instance.clone(), of.digest())) else { return true };
-        entry.used = self.clock;
+        entry.last_use = self.clock;
         let nodes = tree.totals().nodes;
         if entries <= nodes / CHEAP_SHARE {
             return true;
         }
-        entry.spent = entry.spent.saturating_add(entries);
-        let prefers_layer = entry.spent <= nodes;
+        entry.layer_entries = entry.layer_entries.saturating_add(entries);
+        let prefers_layer = entry.layer_entries <= nodes;
         if !prefers_layer {
-            entry.spent = 0;
+            entry.layer_entries = 0;
         }
         prefers_layer
     }
@@ -129,30 +131,40 @@ impl<B: Clone> BaseIndex<B> {
         tree_summary: TreeSummary,
         base: B,
     ) -> (B, Vec<B>) {
-        if let Some(there) = self.of(instance, tree) {
-            return (there, Vec::new());
+        if let Some(existing) = self.of(instance, tree) {
+            return (existing, Vec::new());
         }
         let nodes = tree.totals().nodes;
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         while self.bases.len() >= MAX_BASES
             || (self.nodes.saturating_add(nodes) > self.max_nodes && !self.bases.is_empty())
         {
-            let oldest = self.bases.iter().min_by_key(|(_, entry)| entry.used);
+            let oldest = self.bases.iter().min_by_key(|(_, entry)| entry.last_use);
             let oldest = oldest.map(|(key, _)| key.clone());
-            gone.extend(oldest.and_then(|key| self.remove(&key, |_| true)));
+            evicted.extend(oldest.and_then(|key| self.remove(&key, |_| true)));
         }
         self.nodes += nodes;
         let tree_of = Arc::downgrade(tree);
-        let used = self.clock;
-        let entry =
-            Entry { base: base.clone(), tree: tree_of, nodes, tree_summary, used, spent: 0 };
+        let last_use = self.clock;
+        let entry = IndexedBase {
+            base: base.clone(),
+            tree: tree_of,
+            nodes,
+            tree_summary,
+            last_use,
+            layer_entries: 0,
+        };
         self.bases.insert((instance.clone(), tree.digest()), entry);
-        (base, gone)
+        (base, evicted)
     }
 
-    /// Removes the base at `key` if `should` returns true for it.
-    pub(super) fn remove(&mut self, key: &Key, should: impl FnOnce(&B) -> bool) -> Option<B> {
-        if !should(&self.bases.get(key)?.base) {
+    /// Removes the base at `key` if `predicate` returns true for it.
+    pub(super) fn remove(
+        &mut self,
+        key: &BaseKey,
+        predicate: impl FnOnce(&B) -> bool,
+    ) -> Option<B> {
+        if !predicate(&self.bases.get(key)?.base) {
             return None;
         }
         let entry = self.bases.remove(key)?;
@@ -164,20 +176,20 @@ impl<B: Clone> BaseIndex<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_trees::Seed;
+    use crate::test_trees::NodeSpec;
 
     /// A tree with `files` common files and one unique file.
     async fn tree(own: &str, files: usize) -> Arc<Subtree> {
         let names: Vec<_> = (0..files).map(|file| format!("f{file}")).collect();
-        let files = names.iter().map(|name| (name.as_str(), Seed::file("x")));
-        Seed::directory(files.chain([("own", Seed::file(own))])).grow().await
+        let files = names.iter().map(|name| (name.as_str(), NodeSpec::file("x")));
+        NodeSpec::directory(files.chain([("own", NodeSpec::file(own))])).build().await
     }
 
     fn add(base_index: &mut BaseIndex<u32>, tree: &Arc<Subtree>, base: u32) -> Vec<u32> {
-        let (there, gone) =
+        let (existing, evicted) =
             base_index.add(&InstanceName::default(), tree, TreeSummary::of(tree), base);
-        assert_eq!(there, base);
-        gone
+        assert_eq!(existing, base);
+        evicted
     }
 
     #[tokio::test]
@@ -193,8 +205,9 @@ mod tests {
         assert!(base_index.prefers_layer(&instance, &trees[1], &trees[0], 1));
         assert_eq!(add(&mut base_index, &tree("new", 1).await, 1000), [2]);
         assert_eq!(add(&mut base_index, &tree("newer", 1).await, 1001), [3]);
-        let (there, gone) = base_index.add(&instance, &trees[0], TreeSummary::of(&trees[0]), 7);
-        assert_eq!((there, gone), (0, Vec::new()), "it is there");
+        let (existing, evicted) =
+            base_index.add(&instance, &trees[0], TreeSummary::of(&trees[0]), 7);
+        assert_eq!((existing, evicted), (0, Vec::new()), "it is there");
     }
 
     #[tokio::test]
@@ -213,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_are_bounded_and_given_back() {
+    async fn nodes_are_bounded_and_released() {
         let mut base_index = BaseIndex::new(1 << 20);
         let instance = InstanceName::default();
         let one = tree("one", 10).await;
@@ -238,13 +251,13 @@ mod tests {
             add(&mut base_index, &trees[number], number as u32);
         }
         let tree_summary = TreeSummary::of(&trees[9]);
-        let like = |base_index: &BaseIndex<u32>, instance: &InstanceName| {
-            let like = base_index.like(instance, &tree_summary);
-            like.into_iter().map(|(_, base)| base).collect::<Vec<_>>()
+        let most_similar = |base_index: &BaseIndex<u32>, instance: &InstanceName| {
+            let most_similar = base_index.most_similar(instance, &tree_summary);
+            most_similar.into_iter().map(|(_, base)| base).collect::<Vec<_>>()
         };
-        assert_eq!(like(&base_index, &instance), [9, 8, 7, 6]);
-        assert!(like(&base_index, &"other".parse::<InstanceName>().unwrap()).is_empty());
+        assert_eq!(most_similar(&base_index, &instance), [9, 8, 7, 6]);
+        assert!(most_similar(&base_index, &"other".parse::<InstanceName>().unwrap()).is_empty());
         trees.remove(8);
-        assert_eq!(like(&base_index, &instance), [9, 7, 6, 5]);
+        assert_eq!(most_similar(&base_index, &instance), [9, 7, 6, 5]);
     }
 }

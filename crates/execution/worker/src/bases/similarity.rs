@@ -40,14 +40,14 @@ impl TreeSummary {
             && let Some(ByNodeCount { path, tree }) = heap.pop()
         {
             tree_summary.push(SummaryEntry { path, digest: tree.digest(), nodes: nodes(tree) });
-            let heavy = tree.below().filter(|(_, below)| nodes(below) >= MIN_NODES);
-            heap.extend(heavy.map(|(node, below)| {
+            let large = tree.below().filter(|(_, below)| nodes(below) >= MIN_NODES);
+            heap.extend(large.map(|(node, below)| {
                 let mut hasher = DefaultHasher::new();
                 (path, node.name.as_str()).hash(&mut hasher);
                 ByNodeCount { path: hasher.finish(), tree: below }
             }));
         }
-        tree_summary.sort_unstable_by_key(|landmark| landmark.path);
+        tree_summary.sort_unstable_by_key(|entry| entry.path);
         Self(tree_summary.into())
     }
 
@@ -101,34 +101,40 @@ impl Eq for ByNodeCount<'_> {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_trees::Seed;
+    use crate::test_trees::NodeSpec;
 
     /// A directory of so many files.
-    fn files(of: &str, count: usize) -> Seed {
+    fn files(of: &str, count: usize) -> NodeSpec {
         let names: Vec<_> = (0..count).map(|file| format!("f{file}")).collect();
-        Seed::directory(names.iter().map(|name| (name.as_str(), Seed::file(of))))
+        NodeSpec::directory(names.iter().map(|name| (name.as_str(), NodeSpec::file(of))))
     }
 
-    async fn tree_summary(nodes: impl IntoIterator<Item = (&'static str, Seed)>) -> TreeSummary {
-        TreeSummary::of(&Seed::directory(nodes).grow().await)
+    async fn tree_summary(
+        nodes: impl IntoIterator<Item = (&'static str, NodeSpec)>,
+    ) -> TreeSummary {
+        TreeSummary::of(&NodeSpec::directory(nodes).build().await)
     }
 
     #[tokio::test]
     async fn trees_that_share_more_nodes_score_higher() {
         let tree = tree_summary([("sdk", files("sdk", 100)), ("src", files("one", 20))]).await;
-        let near = tree_summary([("sdk", files("sdk", 100)), ("src", files("two", 20))]).await;
+        let similar = tree_summary([("sdk", files("sdk", 100)), ("src", files("two", 20))]).await;
         let other_sdk = tree_summary([("sdk", files("new", 100)), ("src", files("one", 20))]).await;
         let moved = tree_summary([("lib", files("sdk", 100)), ("src", files("two", 20))]).await;
-        let [near, other_sdk, moved] = [near, other_sdk, moved].map(|it| it.similarity(&tree));
-        assert!(near > other_sdk && other_sdk > moved && moved > 0, "{near} {other_sdk} {moved}");
+        let [similar, other_sdk, moved] =
+            [similar, other_sdk, moved].map(|it| it.similarity(&tree));
+        assert!(
+            similar > other_sdk && other_sdk > moved && moved > 0,
+            "{similar} {other_sdk} {moved}"
+        );
     }
 
     #[tokio::test]
     async fn summary_size_is_bounded() {
         let names: Vec<_> = (0..100).map(|directory| format!("d{directory}")).collect();
         let nodes = names.iter().map(|name| (name.as_str(), files(name, 20)));
-        let tree_summary = TreeSummary::of(&Seed::directory(nodes).grow().await);
+        let tree_summary = TreeSummary::of(&NodeSpec::directory(nodes).build().await);
         assert_eq!(tree_summary.0.len(), MAX_SUMMARY_ENTRIES);
-        assert_eq!(TreeSummary::of(&files("few", 3).grow().await).0.len(), 1);
+        assert_eq!(TreeSummary::of(&files("few", 3).build().await).0.len(), 1);
     }
 }

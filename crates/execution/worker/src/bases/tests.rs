@@ -1,3 +1,5 @@
+//! Tests of the cache of bases (staged trees that actions share) on a real disk store.
+
 use std::{
     path::Path,
     sync::atomic::{AtomicBool, AtomicU32, AtomicUsize},
@@ -19,7 +21,7 @@ const FUNCTION: Function = Function::Sha256;
 
 /// Wraps a store's files to inject delays and failures.
 #[derive(Debug)]
-struct Files {
+struct FaultyFiles {
     files: Arc<dyn LocalFiles>,
     pins: AtomicUsize,
     failures: AtomicU32,
@@ -39,7 +41,7 @@ impl LocalFile for Elsewhere {
 }
 
 #[async_trait]
-impl LocalFiles for Files {
+impl LocalFiles for FaultyFiles {
     async fn pin(&self, digest: Digest, executable: bool) -> Stored<Arc<dyn LocalFile>> {
         self.pins.fetch_add(1, Ordering::Relaxed);
         let _pass = self.gate.acquire().await;
@@ -55,7 +57,7 @@ impl LocalFiles for Files {
     }
 }
 
-impl fmt::Display for Files {
+impl fmt::Display for FaultyFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.files.fmt(f)
     }
@@ -64,7 +66,7 @@ impl fmt::Display for Files {
 /// A store and the trees that are staged from it.
 struct Fixture {
     bases: Arc<Bases>,
-    files: Arc<Files>,
+    files: Arc<FaultyFiles>,
     stores: Stores,
     disk: Arc<Disk>,
     tasks: TaskGroup,
@@ -93,7 +95,7 @@ impl Fixture {
             Stores { cas, action_cache: Arc::new(complete), trees }
         });
         let stores = instances.get(&InstanceName::default());
-        let files = Files {
+        let files = FaultyFiles {
             files: disk.local_files(&InstanceName::default()),
             pins: AtomicUsize::default(),
             failures: AtomicU32::default(),
@@ -135,7 +137,7 @@ impl Fixture {
             stores: &self.stores,
             links: Some(&*self.files),
             replicas: None,
-            means: FileOptions::default(),
+            file_options: FileOptions::default(),
             concurrency: 4,
         };
         self.bases.overlay_plan(tree, sources).await
@@ -204,13 +206,13 @@ async fn instances_do_not_share_bases() {
     let other = "other".parse::<InstanceName>().unwrap();
     let stores = &fixture.stores;
     let links = &*fixture.files;
-    let means = FileOptions::default();
+    let file_options = FileOptions::default();
     let sources = Sources {
         instance: &other,
         stores,
         links: Some(links),
         replicas: None,
-        means,
+        file_options,
         concurrency: 4,
     };
     let _other = fixture.bases.overlay_plan(&tree, sources).await.unwrap().unwrap();
@@ -334,23 +336,24 @@ async fn store_evicts_base_only_when_unpinned() {
 async fn bases_stay_correct_under_concurrent_eviction() {
     const LIMIT: u64 = 2 << 20;
     let fixture = Arc::new(Fixture::new(LIMIT));
-    let mut turns = tokio::task::JoinSet::new();
+    let mut workers = tokio::task::JoinSet::new();
     for worker in 0..6_usize {
         let fixture = Arc::clone(&fixture);
-        turns.spawn(async move {
+        workers.spawn(async move {
             let mut staged = 0;
-            for turn in 0..60 {
+            for round in 0..60 {
                 let mut contents = contents("x", 40);
-                contents[worker] = format!("{}", turn % 7);
-                contents[10..10 + turn % 30].fill(format!("{}", turn % 3));
+                contents[worker] = format!("{}", round % 7);
+                contents[10..10 + round % 30].fill(format!("{}", round % 3));
                 let tree = fixture.tree(&contents).await;
                 // Blobs may be evicted before they are pinned, and the store may be full.
                 let Ok(Some(overlay_plan)) = fixture.overlay_plan(&tree).await else { continue };
                 staged += 1;
-                fixture.put(vec![turn as u8; 50_000 + worker]).await;
+                fixture.put(vec![round as u8; 50_000 + worker]).await;
                 let in_layer = |index: usize| {
-                    let places = overlay_plan.layer.blobs.iter().flat_map(|blob| &blob.places);
-                    places.filter(|place| place.1 == index).count() > 0
+                    let positions =
+                        overlay_plan.layer.blobs.iter().flat_map(|blob| &blob.positions);
+                    positions.filter(|position| position.1 == index).count() > 0
                 };
                 for (index, content) in contents.iter().enumerate() {
                     if !in_layer(index) {
@@ -361,7 +364,7 @@ async fn bases_stay_correct_under_concurrent_eviction() {
             staged
         });
     }
-    let staged: usize = turns.join_all().await.into_iter().sum();
+    let staged: usize = workers.join_all().await.into_iter().sum();
     assert!(staged > 100, "{staged}");
     let stats = fixture.disk.stats();
     assert!(stats.taken_bytes <= LIMIT && stats.evictions > 0 && stats.damaged == 0, "{stats:?}");
@@ -375,10 +378,10 @@ async fn full_store_yields_no_base() {
     let fixture = Fixture::new(LIMIT);
     let tree = fixture.tree(&contents("x", 10)).await;
     let all = fixture.disk.external_entries().take(LIMIT - 4096, Box::new(|| {})).await.unwrap();
-    let kept = all.keep().unwrap();
+    let pin = all.keep().unwrap();
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_none());
     until(|| fixture.folders() == 0 && fixture.disk.stats().external_bytes == LIMIT - 4096).await;
-    drop((kept, all));
+    drop((pin, all));
     let tree = fixture.tree(&contents("x", 10)).await;
     assert!(fixture.overlay_plan(&tree).await.unwrap().is_some());
 }

@@ -7,23 +7,23 @@ use bbb_store::Error as Storage;
 
 /// The space reserved for an action's folder. Released when cleanup drops the last reference.
 #[derive(Debug, Default)]
-pub(crate) struct Claim {
-    state: Mutex<State>,
+pub(crate) struct SpaceClaim {
+    state: Mutex<ClaimState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    held: Option<Reservation>,
+struct ClaimState {
+    reservation: Option<Reservation>,
     /// The command has ended, so later measurements are ignored.
     is_closed: bool,
 }
 
-impl Claim {
+impl SpaceClaim {
     /// Resizes the reservation to the measured `bytes`.
     ///
     /// # Errors
     /// [`Storage::Full`] if it cannot grow that far. The existing reservation remains.
-    pub(crate) async fn hold(
+    pub(crate) async fn reserve(
         &self,
         bytes: u64,
         external_entries: &Arc<dyn ExternalEntries>,
@@ -33,19 +33,19 @@ impl Claim {
             if state.is_closed {
                 return Ok(());
             }
-            let held_bytes = state.held.as_ref().map_or(0, Reservation::bytes);
-            if let Some(held) = &mut state.held {
-                held.give_back(held_bytes.saturating_sub(bytes));
+            let reserved_bytes = state.reservation.as_ref().map_or(0, Reservation::bytes);
+            if let Some(reservation) = &mut state.reservation {
+                reservation.give_back(reserved_bytes.saturating_sub(bytes));
             }
-            bytes.saturating_sub(held_bytes)
+            bytes.saturating_sub(reserved_bytes)
         };
         if more_bytes == 0 {
             return Ok(());
         }
         let more = external_entries.reserve(more_bytes).await?;
         let mut state = self.state();
-        match &mut state.held {
-            Some(held) => held.absorb(more),
+        match &mut state.reservation {
+            Some(reservation) => reservation.absorb(more),
             none => *none = Some(more),
         }
         Ok(())
@@ -58,12 +58,12 @@ impl Claim {
 
     /// Releases the space of a file that the store is about to count itself.
     pub(crate) fn hand_over(&self, bytes: u64) {
-        if let Some(held) = &mut self.state().held {
-            held.give_back(bytes);
+        if let Some(reservation) = &mut self.state().reservation {
+            reservation.give_back(bytes);
         }
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    fn state(&self) -> std::sync::MutexGuard<'_, ClaimState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

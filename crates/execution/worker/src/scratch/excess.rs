@@ -11,39 +11,39 @@ const OWN_SHARE: u64 = 2;
 
 /// An action used more disk space or inodes than were available.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Excess {
+pub(crate) struct DiskExcess {
     /// The last measured usage.
-    pub(crate) taken: FolderUsage,
+    pub(crate) usage: FolderUsage,
     /// The store's size limit, if writes count against one.
     pub(crate) limit_bytes: Option<u64>,
     /// Set if the file system was full. Otherwise the store's limit was reached.
     pub(crate) full: Option<DiskSample>,
 }
 
-impl Excess {
+impl DiskExcess {
     /// Whether the action would also fail elsewhere, as opposed to this worker being short of
     /// space.
     pub(crate) fn is_actions_fault(&self) -> bool {
         let is_most = |part: u64, all: Option<u64>| all.is_some_and(|all| part > all / OWN_SHARE);
-        let all_files = self.full.and_then(|seen| seen.all_files);
-        is_most(self.taken.bytes, self.limit_bytes) || is_most(self.taken.files, all_files)
+        let all_files = self.full.and_then(|disk| disk.all_files);
+        is_most(self.usage.bytes, self.limit_bytes) || is_most(self.usage.files, all_files)
     }
 }
 
-impl fmt::Display for Excess {
+impl fmt::Display for DiskExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let FolderUsage { bytes, files, is_incomplete } = self.taken;
+        let FolderUsage { bytes, files, is_incomplete } = self.usage;
         let least = if is_incomplete { "at least " } else { "" };
         write!(f, "the action wrote {least}{} in {files} files, ", ByteSize(bytes))?;
         match self.full {
-            Some(seen) => {
+            Some(disk) => {
                 write!(
                     f,
                     "and the worker's disk was full: {} were free",
-                    ByteSize(seen.free_bytes)
+                    ByteSize(disk.free_bytes)
                 )?;
-                if seen.all_files.is_some() {
-                    write!(f, ", and {} files", seen.free_files)?;
+                if disk.all_files.is_some() {
+                    write!(f, ", and {} files", disk.free_files)?;
                 }
             }
             None => f.write_str("and the worker had no more space")?,
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn action_is_at_fault_above_half_of_capacity() {
-        let taken = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
+        let usage = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
         let full = DiskSample {
             all_bytes: 100,
             free_bytes: 1,
@@ -69,23 +69,25 @@ mod tests {
             all_files: Some(1000),
             free_files: 7,
         };
-        let excess = Excess { taken: taken(60, 9), limit_bytes: Some(100), full: None };
+        let excess = DiskExcess { usage: usage(60, 9), limit_bytes: Some(100), full: None };
         assert!(excess.is_actions_fault());
-        assert!(!Excess { taken: taken(50, 9), ..excess }.is_actions_fault());
+        assert!(!DiskExcess { usage: usage(50, 9), ..excess }.is_actions_fault());
         assert!(
-            !Excess { taken: taken(50, 501), ..excess }.is_actions_fault(),
+            !DiskExcess { usage: usage(50, 501), ..excess }.is_actions_fault(),
             "files are no matter"
         );
-        let excess = Excess { taken: taken(50, 501), full: Some(full), ..excess };
+        let excess = DiskExcess { usage: usage(50, 501), full: Some(full), ..excess };
         assert!(excess.is_actions_fault());
-        assert!(!Excess { taken: taken(90, 9), limit_bytes: None, ..excess }.is_actions_fault());
+        assert!(
+            !DiskExcess { usage: usage(90, 9), limit_bytes: None, ..excess }.is_actions_fault()
+        );
     }
 
     #[test]
     fn message_names_usage_and_limit() {
-        let taken = FolderUsage { bytes: 1536 << 20, files: 12, is_incomplete: false };
+        let usage = FolderUsage { bytes: 1536 << 20, files: 12, is_incomplete: false };
         let limit_bytes = Some(2 << 30);
-        let excess = Excess { taken, limit_bytes, full: None };
+        let excess = DiskExcess { usage, limit_bytes, full: None };
         assert_eq!(
             excess.to_string(),
             "the action wrote 1.5 GiB in 12 files, and the worker had no more space (its --cache_size is 2.0 GiB)"
@@ -97,8 +99,8 @@ mod tests {
             all_files: Some(1000),
             free_files: 7,
         };
-        let taken = FolderUsage { is_incomplete: true, ..taken };
-        let excess = Excess { taken, limit_bytes: None, full: Some(full) };
+        let usage = FolderUsage { is_incomplete: true, ..usage };
+        let excess = DiskExcess { usage, limit_bytes: None, full: Some(full) };
         assert_eq!(
             excess.to_string(),
             "the action wrote at least 1.5 GiB in 12 files, and the worker's disk was full: 1000 bytes were free, and 7 files"

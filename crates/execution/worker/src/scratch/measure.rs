@@ -15,7 +15,7 @@ use rustix::{
     io::{self, Errno},
 };
 
-use crate::renewal::Part;
+use crate::folder_parts::FolderPart;
 
 /// Bounds the walk's resources: each level needs a descriptor and about 5 KiB of stack.
 const MAX_DEPTH: usize = 128;
@@ -43,7 +43,7 @@ pub(crate) struct FolderUsage {
 /// # Errors
 /// If the folder itself cannot be read. Entries deleted meanwhile are ignored.
 pub(crate) fn measure(folder: &Path) -> io::Result<FolderUsage> {
-    start(folder, Some(Part::Lower.name().as_bytes()), true)
+    start(folder, Some(FolderPart::Lower.name().as_bytes()), true)
 }
 
 /// Measures a folder that is no longer written to, counting hard-linked files in full. Blocks.
@@ -56,10 +56,10 @@ pub(crate) fn measure_unshared(folder: &Path) -> io::Result<FolderUsage> {
 
 fn start(folder: &Path, skip: Option<&[u8]>, shares: bool) -> io::Result<FolderUsage> {
     let folder = open(CWD, folder)?;
-    let mut taken = FolderUsage::default();
+    let mut usage = FolderUsage::default();
     let device = rustix::fs::fstat(&folder)?.st_dev;
-    walk(&folder, &mut taken, Walk { device, depth: 0, skip, shares })?;
-    Ok(taken)
+    walk(&folder, &mut usage, Walk { device, depth: 0, skip, shares })?;
+    Ok(usage)
 }
 
 /// The state and options of a directory walk.
@@ -74,7 +74,7 @@ struct Walk<'a> {
     shares: bool,
 }
 
-fn walk(directory: &OwnedFd, taken: &mut FolderUsage, at: Walk<'_>) -> io::Result<()> {
+fn walk(directory: &OwnedFd, usage: &mut FolderUsage, at: Walk<'_>) -> io::Result<()> {
     let mut buffer = [MaybeUninit::uninit(); ENTRIES_BYTES];
     let mut entries = RawDir::new(directory, &mut buffer);
     while let Some(entry) = entries.next() {
@@ -83,9 +83,9 @@ fn walk(directory: &OwnedFd, taken: &mut FolderUsage, at: Walk<'_>) -> io::Resul
         if matches!(name.to_bytes(), b"." | b"..") || Some(name.to_bytes()) == at.skip {
             continue;
         }
-        match one(directory.as_fd(), name, taken, at) {
+        match add_entry(directory.as_fd(), name, usage, at) {
             Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
-            Err(Errno::ACCESS | Errno::PERM) => taken.is_incomplete = true,
+            Err(Errno::ACCESS | Errno::PERM) => usage.is_incomplete = true,
             Err(error) => return Err(error),
         }
     }
@@ -93,7 +93,12 @@ fn walk(directory: &OwnedFd, taken: &mut FolderUsage, at: Walk<'_>) -> io::Resul
 }
 
 /// Adds one name and all below it.
-fn one(from: BorrowedFd<'_>, name: &CStr, taken: &mut FolderUsage, at: Walk<'_>) -> io::Result<()> {
+fn add_entry(
+    from: BorrowedFd<'_>,
+    name: &CStr,
+    usage: &mut FolderUsage,
+    at: Walk<'_>,
+) -> io::Result<()> {
     let stat = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if stat.st_dev != at.device {
         return Ok(());
@@ -102,16 +107,16 @@ fn one(from: BorrowedFd<'_>, name: &CStr, taken: &mut FolderUsage, at: Walk<'_>)
     #[allow(clippy::useless_conversion, reason = "the type is u32 on other platforms")]
     let names = if is_directory || !at.shares { 1 } else { u64::from(stat.st_nlink).max(1) };
     let blocks = u64::try_from(stat.st_blocks).unwrap_or(0);
-    taken.bytes += blocks.saturating_mul(512).max(BLOCK_BYTES) / names;
-    taken.files += 1;
+    usage.bytes += blocks.saturating_mul(512).max(BLOCK_BYTES) / names;
+    usage.files += 1;
     if !is_directory {
         return Ok(());
     }
     if at.depth >= MAX_DEPTH {
-        taken.is_incomplete = true;
+        usage.is_incomplete = true;
         return Ok(());
     }
-    walk(&open(from, name)?, taken, Walk { depth: at.depth + 1, skip: None, ..at })
+    walk(&open(from, name)?, usage, Walk { depth: at.depth + 1, skip: None, ..at })
 }
 
 fn open(at: BorrowedFd<'_>, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
@@ -137,15 +142,15 @@ mod tests {
         for name in ["upper", "lower"] {
             fs::create_dir(folder.path().join(name)).unwrap();
         }
-        let taken = measure(folder.path()).unwrap();
-        assert_eq!((taken.files, taken.is_incomplete), (1, false), "inputs are passed over");
-        (folder, taken)
+        let usage = measure(folder.path()).unwrap();
+        assert_eq!((usage.files, usage.is_incomplete), (1, false), "inputs are passed over");
+        (folder, usage)
     }
 
     /// The bytes and files added since `before`.
     fn more(folder: &tempfile::TempDir, before: FolderUsage) -> (u64, u64) {
-        let taken = measure(folder.path()).unwrap();
-        (taken.bytes - before.bytes, taken.files - before.files)
+        let usage = measure(folder.path()).unwrap();
+        (usage.bytes - before.bytes, usage.files - before.files)
     }
 
     #[test]
@@ -190,8 +195,8 @@ mod tests {
         assert!(!measure(folder.path()).unwrap().is_incomplete);
         fs::create_dir_all(at.join("d/d")).unwrap();
         fs::write(at.join("d/d/file"), "x").unwrap();
-        let taken = measure(folder.path()).unwrap();
-        assert_eq!((taken.files, taken.is_incomplete), (before.files + depth, true));
+        let usage = measure(folder.path()).unwrap();
+        assert_eq!((usage.files, usage.is_incomplete), (before.files + depth, true));
     }
 
     #[test]
@@ -200,9 +205,9 @@ mod tests {
         let secret = folder.path().join("upper/secret");
         fs::create_dir(&secret).unwrap();
         fs::set_permissions(&secret, fs::Permissions::from_mode(0o000)).unwrap();
-        let taken = measure(folder.path()).unwrap();
-        assert_eq!(taken.files, before.files + 1);
-        assert_eq!(taken.is_incomplete, !rustix::process::geteuid().is_root());
+        let usage = measure(folder.path()).unwrap();
+        assert_eq!(usage.files, before.files + 1);
+        assert_eq!(usage.is_incomplete, !rustix::process::geteuid().is_root());
         assert_eq!(fs::metadata(&secret).unwrap().permissions().mode() & 0o777, 0);
     }
 }

@@ -1,11 +1,11 @@
-//! Decides for `watch` when to measure actions and which one to kill. Pure.
+//! Decides for `monitor` when to measure actions and which one to kill. Pure.
 
 use std::time::{Duration, Instant};
 
 use crate::free_space::{DiskSample, Shortfall};
 
 use super::{
-    WatchId,
+    MonitorId,
     measure::{BLOCK_BYTES, FolderUsage},
 };
 
@@ -30,7 +30,7 @@ const UNCHANGED: Duration = Duration::from_secs(30);
 
 /// The work that is due after a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum MeasurementDue {
     Nothing,
     /// Measure the actions that have run at least this long.
     Measure(Duration),
@@ -49,10 +49,10 @@ pub(crate) struct Pace {
 
 impl Pace {
     /// Records a sample and returns the bytes written since the previous one.
-    pub(crate) fn sample(&mut self, seen: DiskSample) -> u64 {
-        self.base.get_or_insert((seen, false));
-        let before = self.last_sample.replace(seen);
-        before.map_or(0, |before| seen.used_bytes.saturating_sub(before.used_bytes))
+    pub(crate) fn sample(&mut self, disk: DiskSample) -> u64 {
+        self.base.get_or_insert((disk, false));
+        let before = self.last_sample.replace(disk);
+        before.map_or(0, |before| disk.used_bytes.saturating_sub(before.used_bytes))
     }
 
     /// Decides whether to measure, given the age of the oldest action, the store's limit and the
@@ -62,37 +62,37 @@ impl Pace {
         now: Instant,
         oldest: Duration,
         limit_bytes: u64,
-        lack: Shortfall,
-    ) -> Due {
-        let (Some(seen), Some((base, is_measured))) = (self.last_sample, self.base) else {
-            return Due::Nothing;
+        shortfall: Shortfall,
+    ) -> MeasurementDue {
+        let (Some(disk), Some((base, is_measured))) = (self.last_sample, self.base) else {
+            return MeasurementDue::Nothing;
         };
         let (since, took) = match self.measured {
             Some((ended, took)) => (now.saturating_duration_since(ended), took),
             None => (Duration::MAX, Duration::ZERO),
         };
         let has_changed = !is_measured
-            || (seen.used_bytes, seen.free_files) != (base.used_bytes, base.free_files);
+            || (disk.used_bytes, disk.free_files) != (base.used_bytes, base.free_files);
         let is_much = |new: u64, free: u64| new > free / URGENT_SHARE;
-        let written = seen.used_bytes.saturating_sub(base.used_bytes);
-        let made = base.free_files.saturating_sub(seen.free_files);
-        let fills_up = !lack.is_zero()
-            || is_much(written, seen.free_bytes.min(limit_bytes))
-            || is_much(made, seen.free_files.min(limit_bytes / BLOCK_BYTES));
+        let written = disk.used_bytes.saturating_sub(base.used_bytes);
+        let made = base.free_files.saturating_sub(disk.free_files);
+        let fills_up = !shortfall.is_zero()
+            || is_much(written, disk.free_bytes.min(limit_bytes))
+            || is_much(made, disk.free_files.min(limit_bytes / BLOCK_BYTES));
         if has_changed && fills_up && since >= took * URGENT_PAUSE_FACTOR {
-            return Due::Measure(Duration::ZERO);
+            return MeasurementDue::Measure(Duration::ZERO);
         }
-        let is_rested = since >= MIN_PAUSE.max(took * PAUSE_FACTOR);
-        if oldest >= MIN_AGE && is_rested && (has_changed || since >= UNCHANGED) {
-            Due::Measure(MIN_AGE)
+        let has_paused = since >= MIN_PAUSE.max(took * PAUSE_FACTOR);
+        if oldest >= MIN_AGE && has_paused && (has_changed || since >= UNCHANGED) {
+            MeasurementDue::Measure(MIN_AGE)
         } else {
-            Due::Nothing
+            MeasurementDue::Nothing
         }
     }
 
     /// Records a finished measurement and makes the latest sample the baseline.
     pub(crate) fn measured(&mut self, now: Instant, took: Duration) {
-        self.base = self.last_sample.map(|seen| (seen, true));
+        self.base = self.last_sample.map(|disk| (disk, true));
         self.measured = Some((now, took));
     }
 
@@ -104,17 +104,20 @@ impl Pace {
 
 /// Picks the action to kill: the largest user of the scarce resource. Returns `None` if all actions
 /// together use less than the shortfall, because then something else filled the disk.
-pub(crate) fn to_blame(measured: &[(WatchId, FolderUsage)], lack: Shortfall) -> Option<WatchId> {
+pub(crate) fn choose_victim(
+    measured: &[(MonitorId, FolderUsage)],
+    shortfall: Shortfall,
+) -> Option<MonitorId> {
     let all =
-        |of: fn(&FolderUsage) -> u64| measured.iter().map(|(_, taken)| of(taken)).sum::<u64>();
+        |of: fn(&FolderUsage) -> u64| measured.iter().map(|(_, usage)| of(usage)).sum::<u64>();
     let most = |of: fn(&FolderUsage) -> u64| {
-        measured.iter().max_by_key(|(_, taken)| of(taken)).map(|(number, _)| *number)
+        measured.iter().max_by_key(|(_, usage)| of(usage)).map(|(number, _)| *number)
     };
-    if lack.bytes > 0 && all(|taken| taken.bytes) >= lack.bytes {
-        return most(|taken| taken.bytes);
+    if shortfall.bytes > 0 && all(|usage| usage.bytes) >= shortfall.bytes {
+        return most(|usage| usage.bytes);
     }
-    if lack.files > 0 && all(|taken| taken.files) >= lack.files {
-        return most(|taken| taken.files);
+    if shortfall.files > 0 && all(|usage| usage.files) >= shortfall.files {
+        return most(|usage| usage.files);
     }
     None
 }
@@ -127,94 +130,109 @@ mod tests {
     const GIB: u64 = 1 << 30;
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn seen(used_bytes: u64) -> DiskSample {
+    fn disk(used_bytes: u64) -> DiskSample {
         let free_bytes = 100 * GIB - used_bytes;
         let all_files = None;
         let free_files = 0;
         DiskSample { all_bytes: 100 * GIB, free_bytes, used_bytes, all_files, free_files }
     }
 
-    fn due(pace: &mut Pace, now: Instant, oldest: Duration, seen: DiskSample) -> Due {
-        let written = pace.sample(seen);
-        pace.due(now, oldest, 1000 * GIB, seen.shortfall(written))
+    fn due(pace: &mut Pace, now: Instant, oldest: Duration, disk: DiskSample) -> MeasurementDue {
+        let written = pace.sample(disk);
+        pace.due(now, oldest, 1000 * GIB, disk.shortfall(written))
     }
 
     #[test]
     fn short_actions_are_not_measured() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        assert_eq!(due(&mut pace, now, SECOND / 2, seen(GIB)), Due::Nothing);
-        assert_eq!(due(&mut pace, now, SECOND, seen(GIB)), Due::Measure(MIN_AGE));
+        assert_eq!(due(&mut pace, now, SECOND / 2, disk(GIB)), MeasurementDue::Nothing);
+        assert_eq!(due(&mut pace, now, SECOND, disk(GIB)), MeasurementDue::Measure(MIN_AGE));
     }
 
     #[test]
     fn measuring_takes_a_small_part_of_a_core() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.sample(seen(0));
+        pace.sample(disk(0));
         pace.measured(now, SECOND);
-        assert_eq!(due(&mut pace, now + 19 * SECOND, SECOND, seen(GIB)), Due::Nothing);
-        assert_eq!(due(&mut pace, now + 20 * SECOND, SECOND, seen(GIB)), Due::Measure(MIN_AGE));
+        assert_eq!(due(&mut pace, now + 19 * SECOND, SECOND, disk(GIB)), MeasurementDue::Nothing);
+        assert_eq!(
+            due(&mut pace, now + 20 * SECOND, SECOND, disk(GIB)),
+            MeasurementDue::Measure(MIN_AGE)
+        );
         pace.measured(now, Duration::ZERO);
-        assert_eq!(due(&mut pace, now + SECOND / 2, SECOND, seen(2 * GIB)), Due::Nothing);
+        assert_eq!(
+            due(&mut pace, now + SECOND / 2, SECOND, disk(2 * GIB)),
+            MeasurementDue::Nothing
+        );
     }
 
     #[test]
     fn unchanged_file_system_is_measured_rarely() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.sample(seen(GIB));
+        pace.sample(disk(GIB));
         pace.measured(now, Duration::ZERO);
-        assert_eq!(due(&mut pace, now + 29 * SECOND, 50 * SECOND, seen(GIB)), Due::Nothing);
+        assert_eq!(
+            due(&mut pace, now + 29 * SECOND, 50 * SECOND, disk(GIB)),
+            MeasurementDue::Nothing
+        );
         let later = now + 30 * SECOND;
-        assert_eq!(due(&mut pace, later, 50 * SECOND, seen(GIB)), Due::Measure(MIN_AGE));
+        assert_eq!(due(&mut pace, later, 50 * SECOND, disk(GIB)), MeasurementDue::Measure(MIN_AGE));
     }
 
     #[test]
     fn filling_disk_triggers_early_measurement_of_all_actions() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.sample(seen(GIB));
+        pace.sample(disk(GIB));
         pace.measured(now, SECOND);
-        let filling = seen(20 * GIB);
-        assert_eq!(due(&mut pace, now + 3 * SECOND, SECOND / 9, filling), Due::Nothing);
-        let at_once = Due::Measure(Duration::ZERO);
+        let filling = disk(20 * GIB);
+        assert_eq!(due(&mut pace, now + 3 * SECOND, SECOND / 9, filling), MeasurementDue::Nothing);
+        let at_once = MeasurementDue::Measure(Duration::ZERO);
         assert_eq!(due(&mut pace, now + 4 * SECOND, SECOND / 9, filling), at_once);
         // A full but unchanged file system is not worth measuring again.
-        let full = seen(100 * GIB);
+        let full = disk(100 * GIB);
         pace.sample(full);
         pace.measured(now, Duration::ZERO);
-        assert_eq!(due(&mut pace, now + 9 * SECOND, SECOND / 9, full), Due::Nothing);
+        assert_eq!(due(&mut pace, now + 9 * SECOND, SECOND / 9, full), MeasurementDue::Nothing);
     }
 
     #[test]
     fn inode_usage_triggers_early_measurement() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        let with = |free_files| DiskSample { all_files: Some(9000), free_files, ..seen(GIB) };
-        assert_eq!(due(&mut pace, now, SECOND / 9, with(9000)), Due::Nothing);
-        assert_eq!(due(&mut pace, now, SECOND / 9, with(8000)), Due::Nothing);
-        assert_eq!(due(&mut pace, now, SECOND / 9, with(7999)), Due::Measure(Duration::ZERO));
+        let with = |free_files| DiskSample { all_files: Some(9000), free_files, ..disk(GIB) };
+        assert_eq!(due(&mut pace, now, SECOND / 9, with(9000)), MeasurementDue::Nothing);
+        assert_eq!(due(&mut pace, now, SECOND / 9, with(8000)), MeasurementDue::Nothing);
+        assert_eq!(
+            due(&mut pace, now, SECOND / 9, with(7999)),
+            MeasurementDue::Measure(Duration::ZERO)
+        );
     }
 
     #[test]
     fn ignores_writes_made_while_idle() {
         let mut pace = Pace::default();
         let now = Instant::now();
-        pace.sample(seen(GIB));
+        pace.sample(disk(GIB));
         pace.measured(now, Duration::ZERO);
         pace.reset();
-        assert_eq!(due(&mut pace, now + 9 * SECOND, SECOND / 9, seen(50 * GIB)), Due::Nothing);
+        assert_eq!(
+            due(&mut pace, now + 9 * SECOND, SECOND / 9, disk(50 * GIB)),
+            MeasurementDue::Nothing
+        );
         // The action may still have written before the first sample.
-        let measure = Due::Measure(MIN_AGE);
-        assert_eq!(due(&mut pace, now + 10 * SECOND, SECOND, seen(50 * GIB)), measure);
+        let measure = MeasurementDue::Measure(MIN_AGE);
+        assert_eq!(due(&mut pace, now + 10 * SECOND, SECOND, disk(50 * GIB)), measure);
     }
 
     #[test]
     fn reserve_grows_with_write_rate() {
         let mut pace = Pace::default();
-        assert_eq!(pace.sample(seen(90 * GIB)), 0);
-        let later = seen(95 * GIB);
+        assert_eq!(pace.sample(disk(90 * GIB)), 0);
+        let later = disk(95 * GIB);
         let written = pace.sample(later);
         assert_eq!(
             later.shortfall(2 * written),
@@ -224,14 +242,14 @@ mod tests {
 
     #[test]
     fn blames_largest_writer_only_if_actions_explain_the_shortfall() {
-        let taken = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
-        let measured = [(1, taken(50, 9)), (2, taken(70, 3)), (3, taken(60, 5))];
-        let lack = |bytes, files| Shortfall { bytes, files };
-        assert_eq!(to_blame(&measured, lack(180, 0)), Some(2));
-        assert_eq!(to_blame(&measured, lack(181, 0)), None);
-        assert_eq!(to_blame(&measured, lack(0, 17)), Some(1));
-        assert_eq!(to_blame(&measured, lack(500, 17)), Some(1));
-        assert_eq!(to_blame(&measured, lack(0, 0)), None);
-        assert_eq!(to_blame(&[], lack(1, 1)), None);
+        let usage = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
+        let measured = [(1, usage(50, 9)), (2, usage(70, 3)), (3, usage(60, 5))];
+        let shortfall = |bytes, files| Shortfall { bytes, files };
+        assert_eq!(choose_victim(&measured, shortfall(180, 0)), Some(2));
+        assert_eq!(choose_victim(&measured, shortfall(181, 0)), None);
+        assert_eq!(choose_victim(&measured, shortfall(0, 17)), Some(1));
+        assert_eq!(choose_victim(&measured, shortfall(500, 17)), Some(1));
+        assert_eq!(choose_victim(&measured, shortfall(0, 0)), None);
+        assert_eq!(choose_victim(&[], shortfall(1, 1)), None);
     }
 }

@@ -14,19 +14,19 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 const ATTACH_WITHIN: Duration = Duration::from_secs(5);
 
 /// A connection that lasted this long is re-established without backoff.
-const GOOD_AFTER: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// A reconnecting link to the scheduler.
 pub(super) struct Connection {
     dispatch: Arc<dyn Dispatch>,
     offer: WorkerOffer,
     started: Instant,
-    state: State,
+    state: ConnectionState,
     /// Consecutive failed attempts.
     failures: u32,
 }
 
-enum State {
+enum ConnectionState {
     /// Waiting before the next attempt.
     BackingOff(Pin<Box<Sleep>>),
     Attaching(BoxFuture<'static, Option<WorkerLink>>),
@@ -49,7 +49,7 @@ pub(super) enum ConnectionEvent {
 impl Connection {
     /// A connection that is due at once.
     pub(super) fn new(dispatch: Arc<dyn Dispatch>, offer: WorkerOffer) -> Self {
-        let state = State::BackingOff(Box::pin(time::sleep(Duration::ZERO)));
+        let state = ConnectionState::BackingOff(Box::pin(time::sleep(Duration::ZERO)));
         Self { dispatch, offer, started: Instant::now(), state, failures: 0 }
     }
 
@@ -58,22 +58,22 @@ impl Connection {
     pub(super) async fn next(&mut self) -> ConnectionEvent {
         loop {
             match &mut self.state {
-                State::BackingOff(backoff) => {
+                ConnectionState::BackingOff(backoff) => {
                     backoff.await;
                     return ConnectionEvent::Due;
                 }
-                State::Attaching(attempt) => match attempt.await {
+                ConnectionState::Attaching(attempt) => match attempt.await {
                     Some(link) => {
-                        self.state = State::Attached(link, Instant::now());
+                        self.state = ConnectionState::Attached(link, Instant::now());
                         return ConnectionEvent::Attached;
                     }
                     None => self.backoff(),
                 },
-                State::Attached(link, since) => match link.order().await {
+                ConnectionState::Attached(link, since) => match link.order().await {
                     Some(order) => return ConnectionEvent::Order(order),
                     None => {
-                        let was_good = since.elapsed() >= GOOD_AFTER;
-                        self.lose(was_good);
+                        let was_stable = since.elapsed() >= STABLE_AFTER;
+                        self.lose(was_stable);
                         return ConnectionEvent::Lost;
                     }
                 },
@@ -86,7 +86,7 @@ impl Connection {
         let dispatch = Arc::clone(&self.dispatch);
         let uptime = Some(self.started.elapsed());
         let offer = WorkerOffer { uptime, is_draining, ..self.offer.clone() };
-        self.state = State::Attaching(Box::pin(async move {
+        self.state = ConnectionState::Attaching(Box::pin(async move {
             match time::timeout(ATTACH_WITHIN, dispatch.attach(offer, holdings)).await {
                 Ok(Ok(link)) => Some(link),
                 Ok(Err(error)) => {
@@ -104,27 +104,27 @@ impl Connection {
     /// Sends a report. Returns false if it could not be sent.
     pub(super) fn report(&self, report: FromWorker) -> bool {
         match &self.state {
-            State::Attached(link, _) => link.report(report),
-            State::BackingOff(_) | State::Attaching(_) => false,
+            ConnectionState::Attached(link, _) => link.report(report),
+            ConnectionState::BackingOff(_) | ConnectionState::Attaching(_) => false,
         }
     }
 
     /// Ends the connection once the scheduler has read all reports.
     pub(super) async fn close(self) {
-        if let State::Attached(link, _) = self.state {
+        if let ConnectionState::Attached(link, _) = self.state {
             link.close().await;
         }
     }
 
     /// Drops the connection and backs off.
-    pub(super) fn hang_up(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.lose(false);
     }
 
-    fn lose(&mut self, was_good: bool) {
-        if was_good {
+    fn lose(&mut self, was_stable: bool) {
+        if was_stable {
             self.failures = 0;
-            self.state = State::BackingOff(Box::pin(time::sleep(Duration::ZERO)));
+            self.state = ConnectionState::BackingOff(Box::pin(time::sleep(Duration::ZERO)));
         } else {
             self.backoff();
         }
@@ -133,6 +133,6 @@ impl Connection {
     fn backoff(&mut self) {
         let backoff = BACKOFF.jittered_by(self.failures, &self.offer.name);
         self.failures = self.failures.saturating_add(1);
-        self.state = State::BackingOff(Box::pin(time::sleep(backoff)));
+        self.state = ConnectionState::BackingOff(Box::pin(time::sleep(backoff)));
     }
 }

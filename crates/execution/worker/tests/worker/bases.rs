@@ -21,12 +21,12 @@ const DESCRIBE: &str = "find . -printf '%P %y %m %l\\n' | sort
 /// One rig with shared bases and one without.
 async fn rigs() -> [Rig; 2] {
     let shared = Rig::with(Mode::Namespaces, |settings| settings.keep = Keep::All).await;
-    let alone = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
-    [shared, alone]
+    let unshared = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
+    [shared, unshared]
 }
 
 /// Counts the entries in the private layer of a kept exec root.
-async fn made(message: &str) -> usize {
+async fn layer_entries(message: &str) -> usize {
     let path = message.strip_prefix("exec root kept at ").unwrap();
     until(|| Path::new(path).exists()).await;
     count(&Path::new(path).join("lower"))
@@ -44,15 +44,15 @@ fn count(folder: &Path) -> usize {
 }
 
 /// An action's listing of a tree, and the size of its private layer.
-async fn seen(rig: &Rig, tree: &Tree) -> (String, usize) {
+async fn describe(rig: &Rig, tree: &Tree) -> (String, usize) {
     let done = rig.run(tree.clone(), &command(DESCRIBE, &[])).await;
     let stderr = rig.stderr(&done).await;
     assert_eq!((done.code(), stderr.as_str()), (0, ""), "{}", done.error());
-    let made = match done.response.message.as_str() {
+    let layer_entries = match done.response.message.as_str() {
         "" => 0,
-        message => made(message).await,
+        message => layer_entries(message).await,
     };
-    (rig.stdout(&done).await, made)
+    (rig.stdout(&done).await, layer_entries)
 }
 
 fn properties(mode: u32, seconds: i64) -> Option<reapi::NodeProperties> {
@@ -84,8 +84,8 @@ fn tree() -> Tree {
 
 #[tokio::test]
 async fn every_kind_of_change_is_seen_and_nothing_else() {
-    let [shared, alone] = rigs().await;
-    assert_eq!(seen(&shared, &tree()).await, (seen(&alone, &tree()).await.0, 0));
+    let [shared, unshared] = rigs().await;
+    assert_eq!(describe(&shared, &tree()).await, (describe(&unshared, &tree()).await.0, 0));
     let with = |change: fn(Tree) -> Tree| change(tree());
     let mut directory_changed = tree();
     directory_changed.directory.node_properties = properties(0o750, 1000);
@@ -121,20 +121,24 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
         ("a symlink leads elsewhere", link_becomes.symlink("link", "run"), 1),
     ];
     for (name, tree, entries) in cases {
-        assert_eq!(seen(&shared, &tree).await, (seen(&alone, &tree).await.0, entries), "{name}");
+        assert_eq!(
+            describe(&shared, &tree).await,
+            (describe(&unshared, &tree).await.0, entries),
+            "{name}"
+        );
     }
     let mut directory_becomes = tree();
     for (name, file) in [("gone", "a directory becomes a file"), ("deep", "another")] {
         directory_becomes = directory_becomes.without(name).file(name, file.as_bytes());
-        let (told, _) = seen(&alone, &directory_becomes).await;
-        assert_eq!(seen(&shared, &directory_becomes).await.0, told, "{file}");
+        let (expected, _) = describe(&unshared, &directory_becomes).await;
+        assert_eq!(describe(&shared, &directory_becomes).await.0, expected, "{file}");
     }
     assert_eq!(shared.trees(), 1);
 }
 
 #[tokio::test]
 async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
-    let [shared, alone] = rigs().await;
+    let [shared, unshared] = rigs().await;
     // A simple generator: the same numbers in each run.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = |below: u64| {
@@ -144,7 +148,7 @@ async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
         state % below
     };
     let mut tree = tree();
-    let mut made = 0;
+    let mut layer_entries = 0;
     for _ in 0..40 {
         for _ in 0..=random(3) {
             let name = ["file", "run", "link", "deep", "gone", "new"][random(6) as usize];
@@ -165,12 +169,12 @@ async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
                 }
             };
         }
-        let (told, entries) = seen(&shared, &tree).await;
-        assert_eq!(told, seen(&alone, &tree).await.0);
-        made += entries;
+        let (expected, entries) = describe(&shared, &tree).await;
+        assert_eq!(expected, describe(&unshared, &tree).await.0);
+        layer_entries += entries;
     }
     // Each action stages a few of about 220 nodes, and occasionally a new base.
-    assert!(shared.trees() <= 4 && made < 40 * 30, "{} {made}", shared.trees());
+    assert!(shared.trees() <= 4 && layer_entries < 40 * 30, "{} {layer_entries}", shared.trees());
 }
 
 #[tokio::test]
@@ -188,18 +192,18 @@ async fn large_tree_stages_only_the_changed_directory() {
     let changed = bulk(100).file("new", b"new");
     let done = shared.run(tree.below("d7", changed.without("f7")), &script).await;
     assert_eq!(done.result().exit_code, 1);
-    assert!(made(&done.response.message).await <= 102);
+    assert!(layer_entries(&done.response.message).await <= 102);
     assert_eq!(shared.trees(), 1);
 }
 
 #[tokio::test]
 async fn outputs_are_the_same_with_and_without_a_base() {
-    let [shared, alone] = rigs().await;
-    seen(&shared, &tree()).await;
+    let [shared, unshared] = rigs().await;
+    describe(&shared, &tree()).await;
     let changed = tree().below("bulk", bulk(199).file("new", b"new").symlink("l", "new"));
     let script = command("rm bulk/f3; echo x > bulk/x; rm -f deep/a/b/x", &["bulk", "deep", "run"]);
     let mut outputs = Vec::new();
-    for rig in [&shared, &alone] {
+    for rig in [&shared, &unshared] {
         let result = rig.run(changed.clone(), &script).await.response.result.unwrap();
         outputs.push((result.output_directories, result.output_files));
     }
@@ -211,7 +215,7 @@ async fn outputs_are_the_same_with_and_without_a_base() {
 #[tokio::test]
 async fn reports_all_missing_blobs_of_a_layer() {
     let [shared, _] = rigs().await;
-    seen(&shared, &tree()).await;
+    describe(&shared, &tree()).await;
     let mut changed = tree().file("new", b"new");
     for name in ["one", "two"] {
         changed.directory.files.push(Tree::node(name, name.as_bytes()));
@@ -224,7 +228,7 @@ async fn reports_all_missing_blobs_of_a_layer() {
     for content in ["one", "two"] {
         shared.put(content).await;
     }
-    assert!(seen(&shared, &changed).await.0.contains("two f 644"));
+    assert!(describe(&shared, &changed).await.0.contains("two f 644"));
     assert_eq!(shared.trees(), 1);
 }
 
@@ -241,7 +245,7 @@ async fn concurrent_actions_share_bases() {
         assert_eq!(*stdout, format!("199\n{}changed\n", number % 4));
     }
     assert!(rig.trees() <= 4, "{}", rig.trees());
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -276,6 +280,6 @@ h = open(f\"/proc/self/fd/{g}\", \"r+b\"); h.write(b\"x\"); h.truncate(1)'",
     }
     assert_eq!((rig.trees(), rig.disk.stats().damaged), (1, 0));
     // A fresh worker without bases sees the same tree.
-    let alone = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
-    assert_eq!(alone.stdout_of(tree(), DESCRIBE).await, before);
+    let unshared = Rig::with(Mode::Namespaces, |settings| settings.shared_nodes = u64::MAX).await;
+    assert_eq!(unshared.stdout_of(tree(), DESCRIBE).await, before);
 }

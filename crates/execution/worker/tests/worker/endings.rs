@@ -96,7 +96,7 @@ async fn timeout_returns_partial_outputs() {
         assert_eq!(rig.stdout(&done).await, "begun\n");
         assert_eq!(done.result().output_files.len(), 1);
         assert!(!rig.is_cached(&done).await);
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }
 
@@ -116,7 +116,7 @@ async fn a_dropped_task_leaves_nothing() {
         }
         assert_eq!(rig.folders().len(), 1);
         drop(execution);
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }
 
@@ -139,7 +139,7 @@ async fn exec_roots_are_kept_on_request() {
     let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
     names.sort();
     assert_eq!(names, ["input", "l", "new"]);
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -181,14 +181,14 @@ async fn platform_properties_steer_the_sandbox() {
 }
 
 #[tokio::test]
-async fn a_workers_input_root_is_for_actions_that_do_not_ask() {
-    let place = |settings: &mut Settings| settings.input_root = Some("/of/worker".into());
-    let rig = Rig::with(Mode::Namespaces, place).await;
+async fn the_workers_input_root_is_the_default() {
+    let set_default = |settings: &mut Settings| settings.input_root = Some("/of/worker".into());
+    let rig = Rig::with(Mode::Namespaces, set_default).await;
     assert_eq!(rig.stdout_of(Tree::default(), "pwd").await, "/of/worker\n");
-    let asks = |action: &mut reapi::Action| {
+    let set_property = |action: &mut reapi::Action| {
         action.platform = platform("InputRootAbsolutePath", "/of/action");
     };
-    let action = rig.action(Tree::default(), &command("pwd", &[]), asks).await;
+    let action = rig.action(Tree::default(), &command("pwd", &[]), set_property).await;
     let done = rig.execute(rig.task(action)).await;
     assert_eq!(rig.stdout(&done).await, "/of/action\n");
 }
@@ -210,12 +210,12 @@ async fn invalid_default_input_root_fails_at_startup() {
 async fn progress_is_reported_in_order() {
     let rig = Rig::new(Mode::Namespaces).await;
     let action = rig.action(Tree::default(), &command("true", &[]), |_| {}).await;
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&told);
+    let reported = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&reported);
     let report = Report::to(move |progress| seen.lock().unwrap().push(progress));
     rig.local.execute(rig.task(action), report).await;
     let expected = [Progress::Fetching, Progress::Running, Progress::Uploading];
-    assert_eq!(*told.lock().unwrap(), expected);
+    assert_eq!(*reported.lock().unwrap(), expected);
 }
 
 #[tokio::test]

@@ -32,18 +32,18 @@ async fn with_retries(rig: &Rig, action: bbb_digest::Digest) -> Done {
         if let Outcome::Decided(bytes) = rig.local.execute(task, Report::to(|_| {})).await {
             return Done { response: reapi::ExecuteResponse::decode(bytes).unwrap(), action };
         }
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
     rig.execute(rig.task(action)).await
 }
 
-fn is_the_machines(outcome: &Outcome) -> bool {
+fn is_worker_fault(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Failed(_))
 }
 
 /// A child process that runs on a file system of 24 MiB.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by what_a_full_disk_spoils_is_left_to_other_workers"]
+#[ignore = "run by a_full_disk_leaves_actions_to_other_workers"]
 async fn child_on_a_small_file_system() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
     let foreign = Path::new(&dir).join("foreign");
@@ -56,8 +56,8 @@ async fn child_on_a_small_file_system() {
     let script = "head -c 100M /dev/zero > out; sleep 0.5; rm out";
     let filling = action(script, &["out"]).await;
     let filled = outcome(&rig, filling).await;
-    assert!(is_the_machines(&filled), "{filled:?}");
-    rig.is_clean().await;
+    assert!(is_worker_fault(&filled), "{filled:?}");
+    rig.wait_until_clean().await;
     // The kernel frees an unmounted layer's files later. A write before that would evict the inputs below.
     until(|| rustix::fs::statvfs(Path::new(&dir)).is_ok_and(|fs| fs.f_bfree > fs.f_blocks / 2))
         .await;
@@ -82,7 +82,7 @@ async fn child_on_a_small_file_system() {
 
 /// A child process that runs on a file system of 64 MiB and 5000 inodes.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by whoever_fills_a_small_disk_is_ended_and_nobody_else"]
+#[ignore = "run by only_the_action_that_fills_a_small_disk_is_killed"]
 async fn child_beside_those_who_fill_it() {
     if std::env::var_os(CHILD_DIR).is_none() {
         return;
@@ -95,16 +95,16 @@ async fn child_beside_those_who_fill_it() {
         let (filled, good) = tokio::join!(outcome(&rig, filler), with_retries(&rig, good));
         assert_eq!((good.code(), good.result().exit_code), (0, 0), "{}", good.error());
         assert!(rig.is_cached(&good).await);
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
         filled
     };
     // The action used at most half of the limit, so it may succeed on a larger disk.
     for to in ["out", "/tmp/out"] {
         let script = format!("while sleep 0.01; do head -c 1M /dev/zero >>{to}; done");
         match beside(&script).await {
-            Outcome::Failed(told) => {
-                assert!(told.contains("the action wrote "), "{told}");
-                assert!(told.contains("and the worker's disk was full"), "{told}");
+            Outcome::Failed(message) => {
+                assert!(message.contains("the action wrote "), "{message}");
+                assert!(message.contains("and the worker's disk was full"), "{message}");
             }
             decided => panic!("{decided:?}"),
         }
@@ -114,11 +114,14 @@ async fn child_beside_those_who_fill_it() {
     match beside(script).await {
         Outcome::Decided(bytes) => {
             let response = reapi::ExecuteResponse::decode(bytes).unwrap();
-            let told = &response.message;
-            assert_eq!(response.result.unwrap().exit_code, 137, "{told}");
-            assert!(told.starts_with("killed for writing too much: the action wrote "), "{told}");
+            let message = &response.message;
+            assert_eq!(response.result.unwrap().exit_code, 137, "{message}");
+            assert!(
+                message.starts_with("killed for writing too much: the action wrote "),
+                "{message}"
+            );
         }
-        Outcome::Failed(told) => panic!("{told}"),
+        Outcome::Failed(message) => panic!("{message}"),
     }
     println!("all went well");
 }
@@ -147,12 +150,12 @@ fn the_cache_is_evicted_for_actions_when_the_disk_is_full() {
 }
 
 #[test]
-fn what_a_full_disk_spoils_is_left_to_other_workers() {
+fn a_full_disk_leaves_actions_to_other_workers() {
     run_on_small("full::child_on_a_small_file_system", "size=24m");
 }
 
 #[test]
-fn whoever_fills_a_small_disk_is_ended_and_nobody_else() {
+fn only_the_action_that_fills_a_small_disk_is_killed() {
     run_on_small("full::child_beside_those_who_fill_it", "size=64m,nr_inodes=5000");
 }
 

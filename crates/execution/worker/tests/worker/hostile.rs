@@ -68,7 +68,7 @@ async fn everything_that_is_missing_is_named() {
     let done = rig.execute(rig.task(action)).await;
     let all = [digest(b"one"), digest(b"two"), digest(b"three"), digest(b"no command")];
     assert_eq!(subjects(&done), names(&all));
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn invalid_action_is_refused_with_field_name() {
 }
 
 #[tokio::test]
-async fn outputs_cannot_be_led_astray_by_inputs() {
+async fn outputs_below_input_files_or_symlinks_are_refused() {
     for rig in Rig::all().await {
         let outside = rig.path().join("outside");
         std::fs::create_dir(&outside).unwrap();
@@ -146,6 +146,6 @@ async fn outputs_nested_without_end_are_refused_and_removed() {
         let done = rig.run(Tree::default(), &command(&script, &["d"])).await;
         assert_eq!((done.code(), done.result().exit_code), (9, 0));
         assert!(done.error().contains("deeper"), "{}", done.error());
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }

@@ -119,7 +119,7 @@ async fn thousands_of_inputs_are_staged() {
         }
         let stdout = rig.stdout_of(tree, "find . -type f | wc -l; cat d*/f* | cksum").await;
         assert!(stdout.starts_with(&format!("{}\n", directories * 100)), "{stdout}");
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }
 
@@ -148,7 +148,7 @@ async fn temporary_files_are_of_the_action_alone() {
     for _ in 0..2 {
         assert_eq!(rig.stdout_of(Tree::default(), script).await, "0\n0\n/build\n");
     }
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -176,15 +176,18 @@ async fn reports_needed_and_fetched_bytes() {
         let rig = Rig::over(Mode::Namespaces, tier, |settings| settings.copied_files = 8).await;
         let tree = Tree::default().file("a", &[1; 1000]).file("b", &[2; 500]).file("c", &[1; 1000]);
         let action = rig.action(tree, &command("true", &[]), |_| {}).await;
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::clone(&told);
-        let (_turn, has_turn) = watch::channel(true);
+        let updates = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&updates);
+        let (_slot_grant, has_slot) = watch::channel(true);
         let report =
-            Report::with_slot_signal(move |said| seen.lock().unwrap().push(said), has_turn);
+            Report::with_slot_signal(move |update| seen.lock().unwrap().push(update), has_slot);
         rig.local.execute(rig.task(action), report).await;
-        // A blob counts at each of its places.
+        // A blob counts at each of its paths.
         let expected = Staged { needed_bytes: 2500, fetched_bytes: share * 2500 };
-        assert!(told.lock().unwrap().contains(&TaskUpdate::Staged(expected)), "{tier:?}: {told:?}");
+        assert!(
+            updates.lock().unwrap().contains(&TaskUpdate::Staged(expected)),
+            "{tier:?}: {updates:?}"
+        );
     }
 }
 
@@ -199,10 +202,10 @@ async fn an_action_that_asks_for_plain_files_may_rename_input_directories() {
     };
     // Avoid `mv`, which falls back to copying.
     let rename = "perl -e 'rename(\"dir\", \"moved\") or die' && chmod 666 moved/f0 && echo changed > moved/f0";
-    let mut asked = command(rename, &["moved/f39"]);
-    asked.platform = crate::rig::platform("staging", "plain");
+    let mut plain = command(rename, &["moved/f39"]);
+    plain.platform = crate::rig::platform("staging", "plain");
     for _ in 0..2 {
-        let done = rig.run(tree(), &asked).await;
+        let done = rig.run(tree(), &plain).await;
         let stderr = rig.stderr(&done).await;
         assert_eq!((done.code(), stderr.as_str()), (0, ""), "{}", done.error());
         assert_eq!(done.result().output_files.len(), 1);

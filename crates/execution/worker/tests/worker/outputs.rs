@@ -70,7 +70,7 @@ async fn output_paths_tell_files_directories_and_symlinks_apart() {
         assert_eq!(tree.children.len(), 2);
         assert!(rig.is_cached(&done).await);
         assert_eq!(rig.get(digest(b"deep").as_ref()).await, b"deep");
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }
 
@@ -221,7 +221,7 @@ async fn outputs_that_nobody_may_read_are_read() {
         let done = rig.run(Tree::default(), &command(script, &["d"])).await;
         assert_eq!(done.result().output_directories.len(), 1);
         assert_eq!(rig.get(digest(b"x").as_ref()).await, b"x");
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }
 

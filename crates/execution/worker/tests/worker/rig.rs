@@ -1,4 +1,4 @@
-//! A worker with a store and a sandbox of its own, and actions for it.
+//! The test rig: a worker with its own store and sandbox, and builders of actions for it.
 
 use std::{
     collections::BTreeMap,
@@ -320,7 +320,7 @@ impl Rig {
     }
 
     /// Waits until nothing of any action is left.
-    pub(crate) async fn is_clean(&self) {
+    pub(crate) async fn wait_until_clean(&self) {
         until(|| self.folders().is_empty()).await;
     }
 

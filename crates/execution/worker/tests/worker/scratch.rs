@@ -40,21 +40,24 @@ async fn fills(rig: &Rig, what: &str, script: &str) -> Done {
     // Compare digests, because the blob may have been evicted.
     let expected = Digest::of(FUNCTION, b"inputinputinputinput").to_proto();
     assert_eq!(beside.result().output_files[0].digest.as_ref(), Some(&expected), "{what}");
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
     // Allow for the actions' own blobs, stdout and stderr.
     until(|| rig.disk.stats().taken_bytes <= before + (3 << 20)).await;
     assert_eq!(rig.stdout_of(Tree::default(), "echo fine").await, "fine\n", "{what}");
     filled
 }
 
-fn was_ended(done: &Done, what: &str) {
+fn assert_killed_for_writing(done: &Done, what: &str) {
     // SIGKILL, or SIGXFSZ for a file above the size limit.
     let code = done.result().exit_code;
     assert!(done.code() == 0 && [137, 153].contains(&code), "{what}: {code} {}", done.error());
-    let told = &done.response.message;
-    assert!(told.starts_with("killed for writing too much: the action wrote "), "{what}: {told}");
-    assert!(told.contains("its --cache_size is 32.0 MiB"), "{what}: {told}");
-    assert!(!told.contains("kept"), "{what}: {told}");
+    let message = &done.response.message;
+    assert!(
+        message.starts_with("killed for writing too much: the action wrote "),
+        "{what}: {message}"
+    );
+    assert!(message.contains("its --cache_size is 32.0 MiB"), "{what}: {message}");
+    assert!(!message.contains("kept"), "{what}: {message}");
     assert!(done.result().output_files.is_empty(), "{what}");
 }
 
@@ -64,7 +67,7 @@ async fn kills_only_the_action_that_fills_the_disk() {
         let rig = rig(mode).await;
         for (what, script) in FILLERS {
             let done = fills(&rig, what, script).await;
-            was_ended(&done, what);
+            assert_killed_for_writing(&done, what);
             assert!(!rig.is_cached(&done).await);
             let reported_bytes = done.result().stdout_digest.as_ref().unwrap().size_bytes;
             assert_eq!(reported_bytes, if *what == "stdout" { 1 << 20 } else { 0 }, "{what}");
@@ -92,6 +95,6 @@ async fn kept_exec_roots_are_evicted_for_space() {
         let third = fails("head -c 11M /dev/zero >f; exit 1").await;
         until(|| !first.exists()).await;
         assert!(second.exists() && third.exists());
-        rig.is_clean().await;
+        rig.wait_until_clean().await;
     }
 }

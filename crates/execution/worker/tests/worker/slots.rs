@@ -24,13 +24,13 @@ use tokio::sync::mpsc;
 
 use crate::rig::{Rig, Tree, command};
 
-struct Pool {
+struct Fixture {
     rig: Rig,
     scheduler: Arc<Scheduler>,
     tasks: TaskGroup,
 }
 
-impl Pool {
+impl Fixture {
     async fn new(slots: u32) -> Self {
         let rig = Rig::new(Mode::Namespaces).await;
         let scheduler = Scheduler::start(&rig.tasks, Default::default());
@@ -52,10 +52,10 @@ fn submission(action: Digest) -> Submission {
 
 /// An executor that never finishes and passes each task's `Report` to the test.
 #[derive(Debug)]
-struct Undying(mpsc::UnboundedSender<Report>);
+struct NeverFinishing(mpsc::UnboundedSender<Report>);
 
 #[async_trait]
-impl Executor for Undying {
+impl Executor for NeverFinishing {
     async fn execute(&self, _task: Task, report: Report) -> Outcome {
         report.progress(Progress::Running);
         self.0.send(report).unwrap();
@@ -63,7 +63,7 @@ impl Executor for Undying {
     }
 }
 
-impl fmt::Display for Undying {
+impl fmt::Display for NeverFinishing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("undying")
     }
@@ -89,16 +89,16 @@ impl fmt::Display for Counted {
 
 /// Forwards to a replaceable scheduler.
 #[derive(Debug)]
-struct Current(Mutex<Arc<Scheduler>>);
+struct ReplaceableScheduler(Mutex<Arc<Scheduler>>);
 
-impl Current {
+impl ReplaceableScheduler {
     fn get(&self) -> Arc<Scheduler> {
         Arc::clone(&self.0.lock().unwrap())
     }
 }
 
 #[async_trait]
-impl Dispatch for Current {
+impl Dispatch for ReplaceableScheduler {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
         self.get().submit(submission).await
     }
@@ -173,10 +173,10 @@ fn exit_code(end: &End) -> i32 {
 
 #[tokio::test]
 async fn runs_more_tasks_than_slots() {
-    let pool = Pool::new(2).await;
+    let fixture = Fixture::new(2).await;
     let mut watches = Vec::new();
     for code in 0..6 {
-        watches.push(pool.submit(&format!("exit {code}")).await);
+        watches.push(fixture.submit(&format!("exit {code}")).await);
     }
     for (code, mut watch) in (0..).zip(watches) {
         assert_eq!(exit_code(&end(&mut watch).await), code);
@@ -185,17 +185,17 @@ async fn runs_more_tasks_than_slots() {
 
 #[tokio::test]
 async fn shutdown_finishes_running_tasks_but_not_cancelled_ones() {
-    let pool = Pool::new(2).await;
-    let mut cancelled = pool.submit("sleep 1000").await;
-    let mut last = pool.submit("sleep 1").await;
+    let fixture = Fixture::new(2).await;
+    let mut cancelled = fixture.submit("sleep 1000").await;
+    let mut last = fixture.submit("sleep 1").await;
     until_running(&mut cancelled).await;
     until_running(&mut last).await;
     let id = cancelled.current().id;
-    pool.scheduler.cancel(id).await.unwrap();
+    fixture.scheduler.cancel(id).await.unwrap();
     assert!(matches!(end(&mut cancelled).await, End::Failed(_)));
-    assert_eq!(pool.tasks.shut_down(Duration::from_secs(60)).await, 0);
+    assert_eq!(fixture.tasks.shut_down(Duration::from_secs(60)).await, 0);
     assert_eq!(exit_code(&end(&mut last).await), 0);
-    pool.rig.is_clean().await;
+    fixture.rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -204,11 +204,11 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
     let scheduler = Scheduler::start(&tasks, Default::default());
     let offer = WorkerOffer::of("w", 1);
     let (reports, mut running) = mpsc::unbounded_channel();
-    Slots::new(offer, Arc::clone(&scheduler) as _, Arc::new(Undying(reports))).start(&tasks);
+    Slots::new(offer, Arc::clone(&scheduler) as _, Arc::new(NeverFinishing(reports))).start(&tasks);
     let submit =
         |content: &[u8]| scheduler.submit(submission(Digest::of(Function::Sha256, content)));
     let mut first = submit(b"first").await.unwrap();
-    let what_is_left = running.recv().await.unwrap();
+    let remaining_report = running.recv().await.unwrap();
     let mut second = submit(b"second").await.unwrap();
     let id = first.current().id;
     scheduler.cancel(id).await.unwrap();
@@ -217,7 +217,7 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
     let early = tokio::time::timeout(Duration::from_millis(200), running.recv()).await;
     assert!(early.is_err(), "the slot was given away");
     assert!(matches!(second.current().stage, Stage::Queued(_)));
-    drop(what_is_left);
+    drop(remaining_report);
     drop(running.recv().await.unwrap());
     let id = second.current().id;
     scheduler.cancel(id).await.unwrap();
@@ -228,7 +228,8 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
 async fn task_runs_once_across_scheduler_failover() {
     let rig = Rig::new(Mode::Namespaces).await;
     let first_tasks = TaskGroup::new("first");
-    let current = Arc::new(Current(Scheduler::start(&first_tasks, Default::default()).into()));
+    let current =
+        Arc::new(ReplaceableScheduler(Scheduler::start(&first_tasks, Default::default()).into()));
     let counted = Arc::new(Counted(Arc::clone(&rig.local) as _, AtomicUsize::new(0)));
     let tasks = TaskGroup::new("slots");
     let offer = WorkerOffer::of("worker-1", 2);
@@ -301,7 +302,7 @@ async fn prefetched_task_moves_to_idle_worker() {
     assert!(is_running(&mut long));
     scheduler.cancel(long.current().id).await.unwrap();
     assert_eq!(tasks.shut_down(Duration::from_secs(60)).await, 0);
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 /// Blocks the thread that it runs on, as a deadlock does.
@@ -344,11 +345,11 @@ async fn a_worker_whose_threads_are_all_blocked_is_lost() {
     while matches!(watch.current().stage, Stage::Queued(_)) {
         watch.changed().await.unwrap();
     }
-    let well = TaskGroup::new("well");
+    let healthy = TaskGroup::new("well");
     let offer = WorkerOffer::of("well", 1);
-    Slots::new(offer, Arc::clone(&scheduler) as _, Arc::clone(&rig.local) as _).start(&well);
+    Slots::new(offer, Arc::clone(&scheduler) as _, Arc::clone(&rig.local) as _).start(&healthy);
     assert_eq!(exit_code(&end(&mut watch).await), 5);
     drop(release);
     runtime.shutdown_background();
-    assert_eq!(well.shut_down(Duration::from_secs(60)).await, 0);
+    assert_eq!(healthy.shut_down(Duration::from_secs(60)).await, 0);
 }

@@ -12,7 +12,7 @@ fn interrupted(absence: Absence) -> (World, WorkerId, [OperationId; 3]) {
     let mut world = World::new(Limits::default());
     let worker = world.join_as(WorkerOffer { prefetch: 1, ..world.worker(1) });
     let ids = [0, 1, 2].map(|key| world.submit(submission(key, 0, 0)).unwrap());
-    world.begin(worker, world.held()[0].1);
+    world.begin(worker, world.leases()[0].1);
     for id in ids {
         world.core.unwatched(world.now(), id, absence);
         world.settle();
@@ -22,15 +22,15 @@ fn interrupted(absence: Absence) -> (World, WorkerId, [OperationId; 3]) {
 }
 
 fn stop_revoked(world: &mut World) {
-    for (worker, lease) in world.held() {
-        if world.carried(worker, lease).revoked {
+    for (worker, lease) in world.leases() {
+        if world.held_task(worker, lease).revoked {
             world.done(worker, lease, Outcome::Failed("stopped".into()));
         }
     }
 }
 
-fn held(world: &World, worker: WorkerId) -> Vec<OperationId> {
-    world.peers[&worker].tasks.iter().map(|carried| carried.task.operation).collect()
+fn operations_at(world: &World, worker: WorkerId) -> Vec<OperationId> {
+    world.connected[&worker].tasks.iter().map(|held_task| held_task.task.operation).collect()
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn waiting_operations_do_not_start_and_are_cancelled_after_a_minute() {
     let (mut world, worker, [running, rest @ ..]) = interrupted(Absence::Left);
     world.wait_alive(UNWATCHED_GRACE / 2);
     stop_revoked(&mut world);
-    assert_eq!(held(&world, worker), [running], "nobody needs its slot");
-    world.done(worker, world.held()[0].1, decided());
-    assert_eq!(world.held(), []);
+    assert_eq!(operations_at(&world, worker), [running], "nobody needs its slot");
+    world.done(worker, world.leases()[0].1, decided());
+    assert_eq!(world.leases(), []);
     assert_eq!(world.core.snapshot(world.now()).queued, 0);
     world.wait_alive(UNWATCHED_GRACE / 2);
     for id in rest {
@@ -54,15 +54,15 @@ fn the_next_build_gets_the_slot_and_a_returning_client_its_result() {
     let next = world.submit(submission(9, 0, 1)).unwrap();
     world.wait_alive(LEFT_GRACE - YIELD_CHECK_EVERY);
     stop_revoked(&mut world);
-    assert_eq!(held(&world, worker), [ids[0], next], "its client may be reconnecting");
+    assert_eq!(operations_at(&world, worker), [ids[0], next], "its client may be reconnecting");
     world.wait_alive(YIELD_CHECK_EVERY);
     stop_revoked(&mut world);
-    assert_eq!(held(&world, worker), [next]);
+    assert_eq!(operations_at(&world, worker), [next]);
     for id in ids {
         world.core.watched(world.now(), id);
         world.settle();
     }
-    let again = &world.peers[&worker].tasks[1].task;
+    let again = &world.connected[&worker].tasks[1].task;
     assert_eq!((again.operation, again.attempt, again.submission.is_retry), (ids[0], 1, true));
     world.finish();
     assert!(ids.iter().all(|id| matches!(world.end(*id), Some(End::Decided(_)))));
@@ -75,7 +75,7 @@ fn the_same_action_from_the_next_build_keeps_the_run() {
     world.submit_known(submission(0, 0, 1));
     world.wait_alive(2 * LEFT_GRACE);
     stop_revoked(&mut world);
-    assert_eq!(held(&world, worker)[0], running);
+    assert_eq!(operations_at(&world, worker)[0], running);
 }
 
 #[test]
@@ -84,5 +84,5 @@ fn operations_continue_for_a_client_that_polls_or_whose_node_is_gone() {
     world.submit(submission(9, 0, 1));
     world.wait_alive(UNWATCHED_GRACE / 2);
     stop_revoked(&mut world);
-    assert_eq!(held(&world, worker), [running, prefetched]);
+    assert_eq!(operations_at(&world, worker), [running, prefetched]);
 }

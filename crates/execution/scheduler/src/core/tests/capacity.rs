@@ -24,7 +24,7 @@ fn sized(world: &mut World, slots: u32, millicpus: u64) -> WorkerId {
 }
 
 fn first_of(world: &World, worker: WorkerId) -> Lease {
-    world.peers[&worker].tasks[0].lease
+    world.connected[&worker].tasks[0].lease
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn tasks_are_prefetched_while_slots_are_busy() {
     let snapshot = world.core.snapshot(world.now());
     assert!(snapshot.workers.iter().all(|worker| worker.busy == 1));
     // A prefetched task may wait for as long as its predecessor runs.
-    let second = world.peers[&one].tasks[1].task.operation;
+    let second = world.connected[&one].tasks[1].task.operation;
     let first = first_of(&world, one);
     world.on_report(one, FromWorker::Progress(first, Progress::Running));
     for _ in 0..50 {
@@ -51,8 +51,8 @@ fn tasks_are_prefetched_while_slots_are_busy() {
     }
     world.done(one, first, decided());
     let lease = first_of(&world, one);
-    assert_eq!(world.carried(one, lease).task.operation, second);
-    assert_eq!(world.peers[&one].tasks.len(), 2, "its place is taken");
+    assert_eq!(world.held_task(one, lease).task.operation, second);
+    assert_eq!(world.connected[&one].tasks.len(), 2, "its place is taken");
 }
 
 /// Two workers: the first has a prefetched task, the second a free slot.
@@ -71,11 +71,11 @@ fn uneven() -> (World, WorkerId, WorkerId) {
 #[test]
 fn prefetched_task_is_recalled_for_a_free_slot() {
     let (mut world, one, two) = uneven();
-    let waits = world.peers[&one].tasks[1].clone();
-    assert!(waits.recalled && !world.peers[&one].tasks[0].recalled);
-    world.give_back(one, waits.lease);
-    assert_eq!(world.peers[&two].tasks[0].task.operation, waits.task.operation);
-    assert_eq!(world.peers[&two].tasks[0].task.attempt, 1, "that is no attempt");
+    let waits = world.connected[&one].tasks[1].clone();
+    assert!(waits.recalled && !world.connected[&one].tasks[0].recalled);
+    world.return_task(one, waits.lease);
+    assert_eq!(world.connected[&two].tasks[0].task.operation, waits.task.operation);
+    assert_eq!(world.connected[&two].tasks[0].task.attempt, 1, "that is no attempt");
     assert_eq!(world.granted.len(), 4);
 }
 
@@ -83,21 +83,21 @@ fn prefetched_task_is_recalled_for_a_free_slot() {
 fn returning_a_recalled_task_causes_no_backoff() {
     let (mut world, one, two) = uneven();
     world.kill(two);
-    let waits = world.peers[&one].tasks[1].clone();
-    world.give_back(one, waits.lease);
+    let waits = world.connected[&one].tasks[1].clone();
+    world.return_task(one, waits.lease);
     assert_eq!(world.granted.last(), Some(&(one, waits.task.operation)), "it has room as before");
 }
 
 #[test]
 fn started_task_stays_with_its_worker_despite_a_recall() {
     let (mut world, one, two) = uneven();
-    let first = world.peers[&one].tasks[0].lease;
-    let second = world.peers[&one].tasks[1].lease;
+    let first = world.connected[&one].tasks[0].lease;
+    let second = world.connected[&one].tasks[1].lease;
     // The worker sends these reports before it receives the recall.
     world.done(one, first, decided());
     world.on_report(one, FromWorker::Progress(second, Progress::Running));
     world.done(one, second, decided());
-    assert!(world.peers[&two].tasks.is_empty());
+    assert!(world.connected[&two].tasks.is_empty());
     assert_eq!((world.granted.len(), world.core.counts().2), (3, 3));
     // New operations still go to free workers.
     world.submit(submission(9, 0, 0));
@@ -108,16 +108,16 @@ fn started_task_stays_with_its_worker_despite_a_recall() {
 fn recalls_are_bounded() {
     let (mut world, one, two) = uneven();
     for key in 100..100 + MAX_RECALLS {
-        let waits = world.peers[&one].tasks[1].clone();
+        let waits = world.connected[&one].tasks[1].clone();
         assert!(waits.recalled);
         // Another operation takes the free slot first, so the task is prefetched and recalled
         // again.
         world.submit(submission(key, -1, 0));
-        world.give_back(one, waits.lease);
+        world.return_task(one, waits.lease);
         let lease = first_of(&world, two);
         world.done(two, lease, decided());
     }
-    assert!(!world.peers[&one].tasks[1].recalled, "now it stays");
+    assert!(!world.connected[&one].tasks[1].recalled, "now it stays");
 }
 
 #[test]
@@ -127,12 +127,15 @@ fn grants_do_not_exceed_worker_capacity() {
     for (key, demand) in [(0, 3000), (1, 2000), (2, 1000), (3, 0)] {
         world.submit(Submission { demand: cpus(demand), ..submission(key, 0, 0) });
     }
-    let taken: Vec<_> =
-        world.peers[&one].tasks.iter().map(|task| task.task.submission.demand.millicpus).collect();
+    let taken: Vec<_> = world.connected[&one]
+        .tasks
+        .iter()
+        .map(|task| task.task.submission.demand.millicpus)
+        .collect();
     assert_eq!(taken, [3000, 1000, 0]);
     let lease = first_of(&world, one);
     world.done(one, lease, decided());
-    assert_eq!(world.peers[&one].tasks.len(), 3);
+    assert_eq!(world.connected[&one].tasks.len(), 3);
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn small_operations_do_not_starve_a_large_one() {
             world.wait(Duration::from_millis(500));
             world.on_report(one, FromWorker::Alive);
             small(&mut world);
-            if !world.peers[&one].tasks.is_empty() {
+            if !world.connected[&one].tasks.is_empty() {
                 let lease = first_of(&world, one);
                 world.done(one, lease, decided());
             }
@@ -179,7 +182,7 @@ fn small_operations_do_not_starve_a_large_one() {
         // The small operations resume afterwards.
         let lease = first_of(&world, one);
         world.done(one, lease, decided());
-        assert!(world.peers[&one].tasks.len() >= 4);
+        assert!(world.connected[&one].tasks.len() >= 4);
     }
 }
 
@@ -194,17 +197,17 @@ fn cancelling_an_operation_releases_its_reserved_worker() {
     world.on_report(one, FromWorker::Alive);
     for key in 1..6 {
         world.submit(Submission { demand: cpus(1000), ..submission(key, 0, 0) });
-        let lease = world.peers[&one].tasks.last().unwrap().lease;
-        if key > 1 && world.peers[&one].tasks.len() > 1 {
+        let lease = world.connected[&one].tasks.last().unwrap().lease;
+        if key > 1 && world.connected[&one].tasks.len() > 1 {
             world.done(one, lease, decided());
         }
     }
     assert!(world.core.pools.values().any(|pool| pool.reserved.is_some()));
-    assert_eq!(world.peers[&one].tasks.len(), 1, "it is kept free");
+    assert_eq!(world.connected[&one].tasks.len(), 1, "it is kept free");
     world.core.cancel(world.now(), big, "test");
     world.settle();
     world.wait(Duration::from_millis(1));
-    assert_eq!(world.peers[&one].tasks.len(), 2);
+    assert_eq!(world.connected[&one].tasks.len(), 2);
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn up_for(world: &mut World, seconds: Option<u64>) -> WorkerId {
 #[test]
 fn a_drain_is_never_an_attempt_however_the_task_ends() {
     let endings: [fn(&mut World, WorkerId, Lease); 5] = [
-        |world, worker, lease| world.give_back(worker, lease),
+        |world, worker, lease| world.return_task(worker, lease),
         |world, worker, lease| world.done(worker, lease, Outcome::Failed("SIGTERM".into())),
         |world, worker, _| {
             world.kill(worker);
@@ -24,10 +24,10 @@ fn a_drain_is_never_an_attempt_however_the_task_ends() {
         |world, worker, _| {
             // It returns without the task, which it stopped while it was disconnected.
             world.leave(worker);
-            let mut peer = world.away.pop().unwrap();
-            peer.tasks.clear();
-            peer.offer.is_draining = true;
-            world.attach(peer);
+            let mut fake = world.disconnected.pop().unwrap();
+            fake.tasks.clear();
+            fake.offer.is_draining = true;
+            world.attach(fake);
         },
     ];
     for ending in endings {
@@ -36,7 +36,7 @@ fn a_drain_is_never_an_attempt_however_the_task_ends() {
         for drains in 0..2 * MAX_ATTEMPTS as u32 {
             world.join(1, 0);
             let (worker, lease) = world.nth_held(0).unwrap();
-            let task = &world.carried(worker, lease).task;
+            let task = &world.held_task(worker, lease).task;
             assert_eq!((task.attempt, task.submission.is_retry), (1, drains > 0));
             assert_eq!(world.known[&id].drains, drains);
             world.begin(worker, lease);
@@ -44,7 +44,7 @@ fn a_drain_is_never_an_attempt_however_the_task_ends() {
             ending(&mut world, worker, lease);
         }
         let worker = world.join(1, 0);
-        world.done(worker, world.held()[0].1, decided());
+        world.done(worker, world.leases()[0].1, decided());
         assert!(matches!(world.end(id), Some(End::Decided(_))));
         assert_eq!(world.core.retries, Default::default());
     }
@@ -55,7 +55,7 @@ fn a_worker_that_attaches_while_it_drains_gets_no_task() {
     let mut world = World::new(Limits::default());
     world.submit(submission(1, 0, 0));
     world.join_as(WorkerOffer { is_draining: true, ..world.worker(1) });
-    assert_eq!(world.held(), []);
+    assert_eq!(world.leases(), []);
 }
 
 #[test]
@@ -64,11 +64,11 @@ fn a_retry_goes_to_the_youngest_worker() {
     let [first, _, youngest, _] =
         [Some(900), None, Some(5), Some(800)].map(|up| up_for(&mut world, up));
     world.submit(submission(1, 0, 0));
-    let lease = world.held()[0].1;
+    let lease = world.leases()[0].1;
     world.begin(first, lease);
     world.on_report(first, FromWorker::Draining);
-    world.give_back(first, lease);
-    assert_eq!(world.held()[0].0, youngest);
+    world.return_task(first, lease);
+    assert_eq!(world.leases()[0].0, youngest);
 }
 
 #[test]
@@ -76,10 +76,10 @@ fn a_retry_avoids_the_worker_that_crashed_and_is_youngest_now() {
     let mut world = World::new(Limits::default());
     let [crashing, other] = [900, 800].map(|up| up_for(&mut world, Some(up)));
     world.submit(submission(1, 0, 0));
-    let offer = world.peers[&crashing].offer.clone();
+    let offer = world.connected[&crashing].offer.clone();
     world.kill(crashing);
     world.join_as(WorkerOffer { uptime: Some(Duration::ZERO), ..offer });
-    assert_eq!(world.held()[0].0, other);
+    assert_eq!(world.leases()[0].0, other);
 }
 
 #[test]
@@ -90,6 +90,6 @@ fn a_client_that_skips_the_cache_keeps_a_shared_retry_from_using_it() {
     world.submit(accepting(2));
     world.submit(submission(2, 0, 1));
     let worker = world.join(2, 0);
-    let tasks = world.peers[&worker].tasks.iter();
-    assert!(tasks.map(|carried| carried.task.submission.accepts_cached).eq([true, false]));
+    let tasks = world.connected[&worker].tasks.iter();
+    assert!(tasks.map(|held_task| held_task.task.submission.accepts_cached).eq([true, false]));
 }

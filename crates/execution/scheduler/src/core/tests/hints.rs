@@ -14,8 +14,8 @@ fn join(world: &mut World, offered: &str) -> WorkerId {
 }
 
 /// The worker that gets an action with these properties.
-fn route(world: &mut World, asked: &str) -> Option<WorkerId> {
-    let requirement = properties(asked);
+fn route(world: &mut World, requested: &str) -> Option<WorkerId> {
+    let requirement = properties(requested);
     let id = world.submit(Submission { requirement, mergeable: false, ..submission(0, 0, 0) })?;
     world.granted.iter().find(|(_, granted)| *granted == id).map(|(worker, _)| *worker)
 }
@@ -24,8 +24,10 @@ fn route(world: &mut World, asked: &str) -> Option<WorkerId> {
 fn hints_and_credentials_need_no_offer_and_make_no_pools() {
     let mut world = World::new(Limits::default());
     let worker = join(&mut world, "");
-    for asked in ["persistentWorkerKey=1", "persistentWorkerKey=2 container-registry-password=x"] {
-        assert_eq!(route(&mut world, asked), Some(worker));
+    for requested in
+        ["persistentWorkerKey=1", "persistentWorkerKey=2 container-registry-password=x"]
+    {
+        assert_eq!(route(&mut world, requested), Some(worker));
     }
     assert_eq!(world.core.pools.len(), 1);
 }
@@ -35,8 +37,8 @@ fn offered_pair_comes_before_the_table() {
     let mut world = World::new(Limits::default());
     let other = join(&mut world, "gpu=1");
     let offering = join(&mut world, "Pool=default dockerPrivileged=True");
-    for asked in ["Pool=default", "Pool=default dockerInit=true", "dockerPrivileged=True"] {
-        assert_eq!(route(&mut world, asked), Some(offering));
+    for requested in ["Pool=default", "Pool=default dockerInit=true", "dockerPrivileged=True"] {
+        assert_eq!(route(&mut world, requested), Some(offering));
     }
     assert_eq!(route(&mut world, "Pool=default gpu=1"), Some(other));
     world.kill(offering);

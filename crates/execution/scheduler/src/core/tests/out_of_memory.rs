@@ -29,7 +29,7 @@ proptest! {
         let worker = with_memory(&mut world, slots, 300 * fit as u64 + 100);
         let ids: Vec<_> = (0..24).map(|key| world.submit(submission(key, 0, 0)).unwrap()).collect();
         while let Some((_, lease)) = world.nth_held(0) {
-            if world.held().len().min(slots as usize) > fit {
+            if world.leases().len().min(slots as usize) > fit {
                 kill_first(&mut world, peak_mib);
             } else {
                 world.done(worker, lease, decided());
@@ -51,10 +51,10 @@ fn a_retry_shares_its_worker_with_as_many_as_fit() {
     for key in 1..9 {
         world.submit(submission(key, 0, 0));
     }
-    assert_eq!(world.peers[&worker].tasks[0].task.submission.retry_memory_bytes, 320 * MIB);
-    assert_eq!(world.held().len(), 3);
-    world.done(worker, world.held()[0].1, decided());
-    assert_eq!(world.held().len(), 8, "the others are not held back after it");
+    assert_eq!(world.connected[&worker].tasks[0].task.submission.retry_memory_bytes, 320 * MIB);
+    assert_eq!(world.leases().len(), 3);
+    world.done(worker, world.leases()[0].1, decided());
+    assert_eq!(world.leases().len(), 8, "the others are not held back after it");
 }
 
 #[test]
@@ -64,9 +64,9 @@ fn a_retry_waits_for_a_larger_worker_but_does_not_fail_without_it() {
     let id = world.submit(submission(0, 0, 0)).unwrap();
     let large = with_memory(&mut world, 1, 8000);
     kill_first(&mut world, 1000);
-    assert_eq!(world.held()[0].0, large);
+    assert_eq!(world.leases()[0].0, large);
     world.kill(large);
     world.wait_alive(LOST_POOL_GRACE);
-    world.done(small, world.held()[0].1, decided());
+    world.done(small, world.leases()[0].1, decided());
     assert!(matches!(world.end(id), Some(End::Decided(_))));
 }

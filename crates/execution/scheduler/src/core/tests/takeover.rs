@@ -6,8 +6,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::super::{
     limits::{
-        LOST_AFTER, MAX_NAMES, MIN_RECONNECT_GRACE, RECONNECT_GRACE, RESUBMIT_GRACE,
-        UNWATCHED_GRACE,
+        LOST_AFTER, MAX_IDS, MIN_RECONNECT_GRACE, RECONNECT_GRACE, RESUBMIT_GRACE, UNWATCHED_GRACE,
     },
     *,
 };
@@ -33,22 +32,22 @@ proptest! {
         }
         world.fail_over();
         world.granted.clear();
-        let held: BTreeSet<_> = (world.accepted.iter())
+        let executing: BTreeSet<_> = (world.accepted.iter())
             .filter(|(_, accepted)| matches!(accepted.stage(), Some(Stage::Executing { .. })))
             .map(|(id, _)| *id)
             .collect();
         let mut order = order.into_iter();
         for (which, good) in ends {
-            let tasks = world.away.iter_mut().flat_map(|peer| &mut peer.tasks);
-            if let Some(carried) = tasks.filter(|task| task.ended.is_none()).nth(which.into()) {
+            let tasks = world.disconnected.iter_mut().flat_map(|fake| &mut fake.tasks);
+            if let Some(held_task) = tasks.filter(|task| task.ended.is_none()).nth(which.into()) {
                 // No failures, because they would cause a legitimate second run.
-                carried.ended = good.then(decided);
+                held_task.ended = good.then(decided);
             }
         }
         loop {
             let missing = world.to_resubmit();
-            let workers = world.away.len();
-            let count = world.away.len() + missing.len();
+            let workers = world.disconnected.len();
+            let count = world.disconnected.len() + missing.len();
             if count == 0 {
                 break;
             }
@@ -62,7 +61,7 @@ proptest! {
         world.finish();
         let mut granted = BTreeSet::new();
         for (_, id) in &world.granted {
-            prop_assert!(!held.contains(id), "{} is run twice", id);
+            prop_assert!(!executing.contains(id), "{} is run twice", id);
             prop_assert!(granted.insert(*id), "{} is run twice", id);
         }
         prop_assert!(world.accepted.values().all(|accepted| accepted.has_ended()));
@@ -94,10 +93,9 @@ fn resubmission_is_idempotent() {
 fn identical_actions_share_one_operation_under_several_ids() {
     let mut world = World::new(Limits::default());
     let long = Submission { timeout: Duration::from_secs(600), ..submission(1, 0, 0) };
-    let ids: Vec<_> =
-        (0..2 * MAX_NAMES).map(|_| world.submit_known(long.clone()).unwrap()).collect();
+    let ids: Vec<_> = (0..2 * MAX_IDS).map(|_| world.submit_known(long.clone()).unwrap()).collect();
     assert_eq!(world.core.counts(), (1, 0, 0));
-    assert_eq!(world.known.len(), MAX_NAMES, "later ones are told another name");
+    assert_eq!(world.known.len(), MAX_IDS, "later ones are told another name");
     // One submitter leaving does not cancel the operation.
     world.core.unwatched(world.now(), ids[0], crate::Absence::Left);
     world.core.forget(world.now(), ids[1]);
@@ -112,7 +110,7 @@ fn identical_actions_share_one_operation_under_several_ids() {
     for id in ids {
         assert!(world.end(id).is_some(), "each sees the end");
     }
-    assert_eq!(world.known.len(), MAX_NAMES - 1, "one was forgotten");
+    assert_eq!(world.known.len(), MAX_IDS - 1, "one was forgotten");
 }
 
 #[test]
@@ -121,13 +119,13 @@ fn reconnecting_worker_keeps_its_task() {
     let id = world.submit(submission(1, 0, 0)).unwrap();
     let worker = world.join(1, 0);
     let (_, lease) = world.nth_held(0).unwrap();
-    world.carried(worker, lease).progress = Progress::Running;
+    world.held_task(worker, lease).progress = Progress::Running;
     world.on_report(worker, FromWorker::Progress(lease, Progress::Running));
-    let shown = Arc::clone(&world.known[&id]);
+    let published = Arc::clone(&world.known[&id]);
     world.join(4, 0);
     world.leave(worker);
     world.wait(RECONNECT_GRACE / 2);
-    assert_eq!(world.known[&id], shown, "nobody need see that");
+    assert_eq!(world.known[&id], published, "nobody need see that");
     let worker = world.return_worker(0).unwrap();
     world.wait(2 * RECONNECT_GRACE - Duration::from_secs(1));
     let (_, lease) = world.nth_held(0).unwrap();
@@ -146,17 +144,17 @@ fn a_worker_that_does_not_come_back_in_time_has_lost_its_task() {
     world.wait(RECONNECT_GRACE);
     assert_eq!(world.granted, [(worker, id), (other, id)]);
     let (_, lease) = world.nth_held(0).unwrap();
-    assert_eq!(world.carried(other, lease).task.attempt, 2);
+    assert_eq!(world.held_task(other, lease).task.attempt, 2);
     let late = world.return_worker(0).unwrap();
-    assert!(world.peers[&late].tasks.is_empty(), "it is told to stop");
+    assert!(world.connected[&late].tasks.is_empty(), "it is told to stop");
     // A result from any worker ends the operation and revokes the current lease.
-    world.away = vec![world.peers[&other].clone()];
-    world.away[0].offer.name = "third".into();
-    world.away[0].tasks[0].ended = Some(decided());
-    world.away[0].tasks[0].lease = Lease(0);
+    world.disconnected = vec![world.connected[&other].clone()];
+    world.disconnected[0].offer.name = "third".into();
+    world.disconnected[0].tasks[0].ended = Some(decided());
+    world.disconnected[0].tasks[0].lease = Lease(0);
     world.return_worker(0);
     assert!(world.end(id).is_some());
-    assert!(world.carried(other, lease).revoked);
+    assert!(world.held_task(other, lease).revoked);
 }
 
 #[test]
@@ -177,13 +175,13 @@ fn a_worker_that_comes_back_without_its_task_has_lost_it() {
     let id = world.submit(submission(1, 0, 0)).unwrap();
     let worker = world.join(1, 0);
     // The worker restarts before its old connection is detected as broken.
-    let mut anew = world.peers[&worker].clone();
+    let mut anew = world.connected[&worker].clone();
     anew.tasks.clear();
     let anew = world.attach(anew);
-    assert!(!world.peers.contains_key(&worker));
+    assert!(!world.connected.contains_key(&worker));
     assert_eq!(world.granted, [(worker, id), (anew, id)]);
     let (_, lease) = world.nth_held(0).unwrap();
-    assert_eq!(world.carried(anew, lease).task.attempt, 2);
+    assert_eq!(world.held_task(anew, lease).task.attempt, 2);
 }
 
 #[test]
@@ -196,7 +194,7 @@ fn new_scheduler_adopts_running_tasks() {
     world.join(2, 0);
     world.granted.clear();
     world.fail_over();
-    world.away[0].tasks[1].ended = Some(decided());
+    world.disconnected[0].tasks[1].ended = Some(decided());
     // One operation is resubmitted before the worker attaches, the others after.
     world.resubmit(runs);
     assert!(matches!(world.known[&runs].stage, Stage::Executing { .. }));
@@ -217,11 +215,11 @@ fn lost_worker_keeps_its_task_if_it_is_still_queued() {
     let id = world.submit(submission(1, 0, 0)).unwrap();
     let worker = world.join(1, 0);
     world.wait(LOST_AFTER);
-    assert!(world.peers.is_empty());
+    assert!(world.connected.is_empty());
     assert!(matches!(world.known[&id].stage, Stage::Queued(_)));
     let again = world.return_worker(0).unwrap();
     assert_eq!(world.granted, [(worker, id)], "it was kept");
-    assert_eq!(world.peers[&again].tasks.len(), 1);
+    assert_eq!(world.connected[&again].tasks.len(), 1);
 }
 
 #[test]
@@ -244,8 +242,8 @@ fn age_and_attempts_survive_resubmission() {
     assert!(world.granted.is_empty());
     world.wait(Duration::from_millis(1));
     let (_, lease) = world.nth_held(0).unwrap();
-    assert_eq!(world.carried(worker, lease).task.queued_at, SystemTime::UNIX_EPOCH);
-    assert_eq!(world.carried(worker, lease).task.attempt, 4);
+    assert_eq!(world.held_task(worker, lease).task.queued_at, SystemTime::UNIX_EPOCH);
+    assert_eq!(world.held_task(worker, lease).task.attempt, 4);
     world.done(worker, lease, Outcome::Failed("bad".into()));
     assert!(world.known[&OperationId(77)].stage.is_completed(), "no further attempt is made");
 }
@@ -268,8 +266,8 @@ fn returned_task_does_not_count_as_an_attempt() {
     world.on_report(worker, FromWorker::Draining);
     let other = world.join(1, 0);
     let (_, lease) = world.nth_held(0).unwrap();
-    world.give_back(worker, lease);
+    world.return_task(worker, lease);
     let (holder, lease) = world.nth_held(0).unwrap();
     assert_eq!(holder, other);
-    assert_eq!(world.carried(other, lease).task.attempt, 1);
+    assert_eq!(world.held_task(other, lease).task.attempt, 1);
 }

@@ -21,10 +21,10 @@ fn busy<const N: usize>(offers: [u8; N]) -> (World, [WorkerId; N]) {
 
 /// Returns all recalled tasks, and counts them.
 fn answer_recalls(world: &mut World) -> usize {
-    let mut recalled = world.held();
-    recalled.retain(|(worker, lease)| world.carried(*worker, *lease).recalled);
+    let mut recalled = world.leases();
+    recalled.retain(|(worker, lease)| world.held_task(*worker, *lease).recalled);
     for (worker, lease) in &recalled {
-        world.give_back(*worker, *lease);
+        world.return_task(*worker, *lease);
     }
     recalled.len()
 }
@@ -32,8 +32,8 @@ fn answer_recalls(world: &mut World) -> usize {
 /// Ends the worker's running task. Returns the operation that starts next.
 fn advance(world: &mut World, worker: WorkerId) -> OperationId {
     answer_recalls(world);
-    world.done(worker, world.peers[&worker].tasks[0].lease, decided());
-    world.peers[&worker].tasks[0].task.operation
+    world.done(worker, world.connected[&worker].tasks[0].lease, decided());
+    world.connected[&worker].tasks[0].task.operation
 }
 
 #[test]
@@ -42,9 +42,9 @@ fn urgent_operation_gets_the_first_free_slot_of_any_worker() {
         let (mut world, workers) = busy([0; 3]);
         let urgent = world.submit(submission(100, -1, 0)).unwrap();
         assert_eq!(advance(&mut world, workers[first_free]), urgent);
-        let tasks = &world.peers[&workers[first_free]].tasks;
+        let tasks = &world.connected[&workers[first_free]].tasks;
         assert_eq!(tasks.len(), 3, "prefetching resumes");
-        assert!(tasks.iter().all(|carried| carried.task.attempt == 1));
+        assert!(tasks.iter().all(|held_task| held_task.task.attempt == 1));
     }
 }
 
@@ -53,7 +53,7 @@ fn displaces_across_pools_but_only_at_suitable_workers() {
     let (mut world, [plain, special]) = busy([0, 1]);
     let urgent = Submission { requirement: platform(1), ..submission(100, -1, 0) };
     let urgent = world.submit(urgent).unwrap();
-    assert!(world.peers[&plain].tasks.iter().all(|carried| !carried.recalled));
+    assert!(world.connected[&plain].tasks.iter().all(|held_task| !held_task.recalled));
     assert_eq!(advance(&mut world, special), urgent);
 }
 
@@ -75,7 +75,7 @@ fn urgent_duplicate_moves_a_prefetched_operation_ahead() {
 #[test]
 fn operation_is_displaced_a_bounded_number_of_times() {
     let (mut world, [worker]) = busy([0]);
-    let displaced = world.peers[&worker].tasks[1].task.operation;
+    let displaced = world.connected[&worker].tasks[1].task.operation;
     for key in 100..100 + MAX_DISPLACEMENTS {
         let urgent = world.submit(submission(key, -1, 0)).unwrap();
         assert_eq!(advance(&mut world, worker), urgent);
@@ -87,12 +87,12 @@ fn operation_is_displaced_a_bounded_number_of_times() {
 #[test]
 fn urgent_backlog_is_prefetched_and_does_not_starve_old_work() {
     let (mut world, [worker]) = busy([0]);
-    let old = world.peers[&worker].tasks[1].task.operation;
+    let old = world.connected[&worker].tasks[1].task.operation;
     for key in 100..130 {
         world.submit(submission(key, -1, 0));
     }
     answer_recalls(&mut world);
-    assert_eq!(world.peers[&worker].tasks.len(), 3);
+    assert_eq!(world.connected[&worker].tasks.len(), 3);
     world.at += AGED_AFTER;
     assert!((0..AGED_EVERY + 2).any(|_| advance(&mut world, worker) == old));
 }

@@ -56,7 +56,7 @@ pub(super) struct HeldTask {
 
 /// A simulated worker, connected or not.
 #[derive(Clone, Debug)]
-pub(super) struct Peer {
+pub(super) struct FakeWorker {
     pub(super) offer: WorkerOffer,
     pub(super) tasks: Vec<HeldTask>,
     last_report_at: Duration,
@@ -74,7 +74,7 @@ pub(super) struct Accepted {
     queued_at: SystemTime,
     pub(super) state: Option<Arc<OperationState>>,
     /// The id under which the scheduler publishes the operation.
-    shown_as: OperationId,
+    published_as: OperationId,
     /// Whether the operation was submitted to the current scheduler.
     submitted_to_current: bool,
 }
@@ -86,9 +86,9 @@ pub(super) struct World {
     last_name: u128,
     last_link: u64,
     /// Connected workers.
-    pub(super) peers: BTreeMap<WorkerId, Peer>,
+    pub(super) connected: BTreeMap<WorkerId, FakeWorker>,
     /// Disconnected workers.
-    pub(super) away: Vec<Peer>,
+    pub(super) disconnected: Vec<FakeWorker>,
     /// The states that the current scheduler has published.
     pub(super) known: BTreeMap<OperationId, Arc<OperationState>>,
     ended: BTreeSet<OperationId>,
@@ -108,8 +108,8 @@ impl World {
             began: Duration::ZERO,
             last_name: 0,
             last_link: 0,
-            peers: BTreeMap::new(),
-            away: Vec::new(),
+            connected: BTreeMap::new(),
+            disconnected: Vec::new(),
             known: BTreeMap::new(),
             ended: BTreeSet::new(),
             accepted: BTreeMap::new(),
@@ -140,13 +140,13 @@ impl World {
     fn submit_as(&mut self, fresh: OperationId, submission: Submission) -> Option<OperationId> {
         let now = self.now();
         self.priorities.insert(submission.priority);
-        let shown_as = self.core.submit(now, fresh, submission.clone()).ok()?;
-        let id = if submission.known.is_some() { fresh } else { shown_as };
+        let published_as = self.core.submit(now, fresh, submission.clone()).ok()?;
+        let id = if submission.known.is_some() { fresh } else { published_as };
         self.accepted.entry(id).or_insert(Accepted {
             submission,
             queued_at: now.wall,
             state: None,
-            shown_as,
+            published_as,
             submitted_to_current: true,
         });
         self.settle();
@@ -157,7 +157,7 @@ impl World {
     /// Copies the current state to the client, as a new watch would.
     fn look_up(&mut self, id: OperationId) {
         if let Some(accepted) = self.accepted.get_mut(&id)
-            && let Some(state) = self.known.get(&accepted.shown_as)
+            && let Some(state) = self.known.get(&accepted.published_as)
             && accepted.submitted_to_current
         {
             accepted.state = Some(Arc::clone(state));
@@ -174,8 +174,8 @@ impl World {
         });
         let known = Known { id, queued_at: accepted.queued_at, held_by, attempts: Vec::new() };
         let submission = Submission { known: Some(Box::new(known)), ..accepted.submission.clone() };
-        if let Ok(shown_as) = self.core.submit(now, id, submission) {
-            accepted.shown_as = shown_as;
+        if let Ok(published_as) = self.core.submit(now, id, submission) {
+            accepted.published_as = published_as;
             accepted.submitted_to_current = true;
         }
         self.settle();
@@ -193,7 +193,7 @@ impl World {
 
     /// Replaces the scheduler with an empty one.
     pub(super) fn fail_over(&mut self) {
-        for id in self.peers.keys().copied().collect::<Vec<_>>() {
+        for id in self.connected.keys().copied().collect::<Vec<_>>() {
             self.unlink(id);
         }
         self.core = Core::new(self.core.limits);
@@ -217,7 +217,7 @@ impl World {
     }
 
     pub(super) fn join_as(&mut self, offer: WorkerOffer) -> WorkerId {
-        self.attach(Peer {
+        self.attach(FakeWorker {
             offer,
             tasks: Vec::new(),
             last_report_at: self.at,
@@ -228,39 +228,39 @@ impl World {
     }
 
     /// Attaches a worker with its tasks as holdings.
-    pub(super) fn attach(&mut self, mut peer: Peer) -> WorkerId {
-        peer.last_report_at = self.at;
+    pub(super) fn attach(&mut self, mut fake: FakeWorker) -> WorkerId {
+        fake.last_report_at = self.at;
         self.last_link += 1;
         let id = WorkerId(self.last_link);
-        let holdings = peer.tasks.iter().map(|carried| Holding {
-            task: carried.task.clone(),
-            state: match &carried.ended {
+        let holdings = fake.tasks.iter().map(|held_task| Holding {
+            task: held_task.task.clone(),
+            state: match &held_task.ended {
                 Some(outcome) => HoldingState::Ended(outcome.clone()),
-                None => HoldingState::Held(carried.progress),
+                None => HoldingState::Held(held_task.progress),
             },
         });
-        let offer = peer.offer.clone();
+        let offer = fake.offer.clone();
         let holdings = holdings.collect();
-        self.peers.insert(id, peer);
+        self.connected.insert(id, fake);
         if self.core.join_worker(self.now(), id, offer, holdings).is_err() {
-            let peer = self.peers.remove(&id).unwrap();
-            self.away.push(peer);
+            let fake = self.connected.remove(&id).unwrap();
+            self.disconnected.push(fake);
         } else {
             self.settle();
-            let answered = |carried: &HeldTask| carried.lease != Lease(0);
-            let peer = &self.peers[&id];
-            assert!(peer.tasks.iter().all(answered), "a holding was not answered: {peer:?}");
+            let answered = |held_task: &HeldTask| held_task.lease != Lease(0);
+            let fake = &self.connected[&id];
+            assert!(fake.tasks.iter().all(answered), "a holding was not answered: {fake:?}");
         }
         id
     }
 
     /// Reconnects a disconnected worker.
     pub(super) fn return_worker(&mut self, which: usize) -> Option<WorkerId> {
-        if self.away.is_empty() {
+        if self.disconnected.is_empty() {
             return None;
         }
-        let peer = self.away.remove(which % self.away.len());
-        Some(self.attach(peer))
+        let fake = self.disconnected.remove(which % self.disconnected.len());
+        Some(self.attach(fake))
     }
 
     /// Disconnects a worker, which keeps its tasks.
@@ -273,27 +273,27 @@ impl World {
     /// Disconnects a worker permanently.
     pub(super) fn kill(&mut self, id: WorkerId) {
         self.leave(id);
-        self.away.pop();
+        self.disconnected.pop();
     }
 
     fn unlink(&mut self, id: WorkerId) {
-        let Some(mut peer) = self.peers.remove(&id) else { return };
-        peer.tasks.retain(|carried| !carried.revoked);
-        for carried in &mut peer.tasks {
-            carried.lease = Lease(0);
-            carried.recalled = false;
+        let Some(mut fake) = self.connected.remove(&id) else { return };
+        fake.tasks.retain(|held_task| !held_task.revoked);
+        for held_task in &mut fake.tasks {
+            held_task.lease = Lease(0);
+            held_task.recalled = false;
         }
-        peer.left_at = self.at;
-        let lost_at = peer.last_report_at + LOST_AFTER;
-        peer.awaited_until =
+        fake.left_at = self.at;
+        let lost_at = fake.last_report_at + LOST_AFTER;
+        fake.awaited_until =
             lost_at.clamp(self.at + MIN_RECONNECT_GRACE, self.at + RECONNECT_GRACE);
-        peer.has_holdings = !peer.tasks.is_empty();
-        self.away.push(peer);
+        fake.has_holdings = !fake.tasks.is_empty();
+        self.disconnected.push(fake);
     }
 
     pub(super) fn on_report(&mut self, id: WorkerId, what: FromWorker) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.last_report_at = self.at;
+        if let Some(fake) = self.connected.get_mut(&id) {
+            fake.last_report_at = self.at;
         }
         self.core.on_report(self.now(), id, what);
         self.settle();
@@ -304,28 +304,28 @@ impl World {
         self.on_report(worker, FromWorker::Done(lease, outcome));
     }
 
-    pub(super) fn give_back(&mut self, worker: WorkerId, lease: Lease) {
+    pub(super) fn return_task(&mut self, worker: WorkerId, lease: Lease) {
         self.take(worker, lease);
         self.on_report(worker, FromWorker::Returned(lease));
     }
 
     fn take(&mut self, worker: WorkerId, lease: Lease) {
-        if let Some(peer) = self.peers.get_mut(&worker) {
-            peer.tasks.retain(|carried| carried.lease != lease);
+        if let Some(fake) = self.connected.get_mut(&worker) {
+            fake.tasks.retain(|held_task| held_task.lease != lease);
         }
     }
 
-    pub(super) fn carried(&mut self, worker: WorkerId, lease: Lease) -> &mut HeldTask {
-        let tasks = &mut self.peers.get_mut(&worker).unwrap().tasks;
-        tasks.iter_mut().find(|carried| carried.lease == lease).unwrap()
+    pub(super) fn held_task(&mut self, worker: WorkerId, lease: Lease) -> &mut HeldTask {
+        let tasks = &mut self.connected.get_mut(&worker).unwrap().tasks;
+        tasks.iter_mut().find(|held_task| held_task.lease == lease).unwrap()
     }
 
     /// The leases of all connected workers.
-    pub(super) fn held(&self) -> Vec<(WorkerId, Lease)> {
+    pub(super) fn leases(&self) -> Vec<(WorkerId, Lease)> {
         let tasks = self
-            .peers
+            .connected
             .iter()
-            .flat_map(|(id, peer)| peer.tasks.iter().map(|carried| (*id, carried.lease)));
+            .flat_map(|(id, fake)| fake.tasks.iter().map(|held_task| (*id, held_task.lease)));
         tasks.collect()
     }
 
@@ -350,7 +350,7 @@ impl World {
         let end = self.at + span;
         while self.at < end {
             self.wait((end - self.at).min(Duration::from_secs(1)));
-            for id in self.peers.keys().copied().collect::<Vec<_>>() {
+            for id in self.connected.keys().copied().collect::<Vec<_>>() {
                 self.on_report(id, FromWorker::Alive);
             }
         }
@@ -358,7 +358,7 @@ impl World {
 
     /// Reports that the command of a task runs.
     pub(super) fn begin(&mut self, worker: WorkerId, lease: Lease) {
-        self.carried(worker, lease).progress = Progress::Running;
+        self.held_task(worker, lease).progress = Progress::Running;
         self.on_report(worker, FromWorker::Progress(lease, Progress::Running));
     }
 
@@ -371,11 +371,11 @@ impl World {
 
     fn check(&mut self, effect: Effect) {
         match effect {
-            Effect::Send(worker, told) => self.check_sent(worker, told),
+            Effect::Send(worker, order) => self.check_sent(worker, order),
             Effect::Dismiss(id) => {
                 self.unlink(id);
                 // A dismissed worker gets no grace period.
-                self.away.last_mut().expect("it is away now").awaited_until = self.at;
+                self.disconnected.last_mut().expect("it is away now").awaited_until = self.at;
             }
             Effect::Publish(state) => {
                 assert!(!self.ended.contains(&state.id), "shown after its end");
@@ -383,7 +383,7 @@ impl World {
                     self.ended.insert(state.id);
                 }
                 for accepted in self.accepted.values_mut() {
-                    if accepted.shown_as == state.id && accepted.submitted_to_current {
+                    if accepted.published_as == state.id && accepted.submitted_to_current {
                         accepted.state = Some(Arc::clone(&state));
                     }
                 }
@@ -396,16 +396,16 @@ impl World {
         }
     }
 
-    fn check_sent(&mut self, worker: WorkerId, told: ToWorker) {
-        match told {
+    fn check_sent(&mut self, worker: WorkerId, order: ToWorker) {
+        match order {
             ToWorker::Run(lease, task) => {
                 self.check_lease(lease);
                 self.check_single(task.operation);
                 self.check_order(task.operation);
                 self.check_wanted(task.operation);
                 self.granted.push((worker, task.operation));
-                let peer = self.peers.get_mut(&worker).expect("told, so linked");
-                peer.tasks.push(HeldTask {
+                let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
+                fake.tasks.push(HeldTask {
                     lease,
                     task: *task,
                     progress: Progress::Fetching,
@@ -414,40 +414,42 @@ impl World {
                     superseded: false,
                     ended: None,
                 });
-                let most = (peer.offer.slots + peer.offer.prefetch) as usize;
-                assert!(peer.tasks.len() <= most, "{worker:?} is oversubscribed");
+                let most = (fake.offer.slots + fake.offer.prefetch) as usize;
+                assert!(fake.tasks.len() <= most, "{worker:?} is oversubscribed");
             }
             ToWorker::Keep(lease, id) => {
                 self.check_lease(lease);
-                let peer = self.peers.get_mut(&worker).expect("told, so linked");
-                let carried = peer.tasks.iter_mut().find(|carried| carried.task.operation == id);
-                let carried = carried.expect("kept, so brought");
-                assert!(carried.lease == Lease(0) && carried.ended.is_none());
-                carried.lease = lease;
-                carried.superseded = false;
-                peer.tasks.sort_by_key(|carried| carried.lease);
-                for other in self.away.iter_mut().flat_map(|peer| &mut peer.tasks) {
+                let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
+                let held_task =
+                    fake.tasks.iter_mut().find(|held_task| held_task.task.operation == id);
+                let held_task = held_task.expect("only a holding is kept");
+                assert!(held_task.lease == Lease(0) && held_task.ended.is_none());
+                held_task.lease = lease;
+                held_task.superseded = false;
+                fake.tasks.sort_by_key(|held_task| held_task.lease);
+                for other in self.disconnected.iter_mut().flat_map(|fake| &mut fake.tasks) {
                     other.superseded |= other.task.operation == id;
                 }
             }
             ToWorker::Abandon(id) => {
-                let peer = self.peers.get_mut(&worker).expect("told, so linked");
-                let before = peer.tasks.len();
-                peer.tasks
-                    .retain(|carried| carried.lease != Lease(0) || carried.task.operation != id);
-                assert!(peer.tasks.len() < before, "abandoned, so brought");
+                let fake = self.connected.get_mut(&worker).expect("orders go to connected workers");
+                let before = fake.tasks.len();
+                fake.tasks.retain(|held_task| {
+                    held_task.lease != Lease(0) || held_task.task.operation != id
+                });
+                assert!(fake.tasks.len() < before, "only a holding is abandoned");
             }
             ToWorker::Recall(lease) => {
-                let carried = self.carried(worker, lease);
-                assert!(!carried.recalled && !carried.revoked, "recalled twice or too late");
-                carried.recalled = true;
+                let held_task = self.held_task(worker, lease);
+                assert!(!held_task.recalled && !held_task.revoked, "recalled twice or too late");
+                held_task.recalled = true;
             }
             ToWorker::Revoke(lease) => {
-                let carried = self.carried(worker, lease);
-                assert!(!carried.revoked, "revoked twice");
-                carried.revoked = true;
+                let held_task = self.held_task(worker, lease);
+                assert!(!held_task.revoked, "revoked twice");
+                held_task.revoked = true;
             }
-            ToWorker::Alive => panic!("that is the driver's to say"),
+            ToWorker::Alive => panic!("only the driver sends heartbeats"),
         }
     }
 
@@ -458,25 +460,26 @@ impl World {
 
     /// Checks that no other worker has the operation, connected or within its grace period.
     fn check_single(&self, id: OperationId) {
-        let has = |peer: &Peer| {
-            peer.tasks.iter().any(|carried| {
-                let goes_on = !carried.revoked && !carried.superseded && carried.ended.is_none();
-                carried.task.operation == id && goes_on
+        let has = |fake: &FakeWorker| {
+            fake.tasks.iter().any(|held_task| {
+                let goes_on =
+                    !held_task.revoked && !held_task.superseded && held_task.ended.is_none();
+                held_task.task.operation == id && goes_on
             })
         };
-        assert!(!self.peers.values().any(has), "{id} was leased twice");
-        let returning = |peer: &&Peer| {
+        assert!(!self.connected.values().any(has), "{id} was leased twice");
+        let returning = |fake: &&FakeWorker| {
             // A new scheduler does not know about workers that left the previous one.
-            peer.awaited_until > self.at && peer.left_at > self.began
+            fake.awaited_until > self.at && fake.left_at > self.began
         };
-        assert!(!self.away.iter().filter(returning).any(has), "{id} was not waited for");
+        assert!(!self.disconnected.iter().filter(returning).any(has), "{id} was not waited for");
     }
 
     /// Checks that an operation whose clients have left is not granted.
     fn check_wanted(&self, id: OperationId) {
         let operation = self.core.by_id.get(&id).map(|seq| &self.core.operations[seq]);
         assert!(
-            operation.is_none_or(|operation| !operation.names.have_left()),
+            operation.is_none_or(|operation| !operation.ids.have_left()),
             "nobody waits for {id}"
         );
     }
@@ -532,7 +535,7 @@ impl World {
         assert!(finished <= limits.finished);
         assert!(core.finished_bytes <= limits.finished_bytes || finished == 1);
         assert!(core.idle_pools.len() <= limits::MAX_IDLE_POOLS);
-        let names: usize = core.operations.values().map(|operation| operation.names.len()).sum();
+        let names: usize = core.operations.values().map(|operation| operation.ids.len()).sum();
         assert_eq!(core.by_id.len(), names);
         assert_eq!(self.known.len(), names);
         assert!(core.decided.len() <= finished);
@@ -543,12 +546,15 @@ impl World {
         assert_eq!(core.pools.values().map(|pool| pool.parked).sum::<usize>(), core.parked);
         for operation in core.operations.values() {
             match operation.phase {
-                Phase::Parked => assert!(!operation.names.are_watched(), "{operation:?}"),
-                Phase::Queued { .. } => assert!(!operation.names.have_left(), "{operation:?}"),
+                Phase::Parked => assert!(!operation.ids.are_watched(), "{operation:?}"),
+                Phase::Queued { .. } => assert!(!operation.ids.have_left(), "{operation:?}"),
                 _ => {}
             }
         }
-        assert_eq!(core.workers.keys().collect::<Vec<_>>(), self.peers.keys().collect::<Vec<_>>());
+        assert_eq!(
+            core.workers.keys().collect::<Vec<_>>(),
+            self.connected.keys().collect::<Vec<_>>()
+        );
         for (id, pool) in &core.pools {
             let idle = pool.queue.len() == 0
                 || pool.free.is_empty() && (pool.spare.is_empty() || self.priorities.len() > 1);
@@ -559,8 +565,8 @@ impl World {
         }
         self.check_workers();
         self.check_no_priority_inversion();
-        let tasks = self.peers.values().flat_map(|peer| &peer.tasks);
-        let valid = tasks.filter(|carried| !carried.revoked).count();
+        let tasks = self.connected.values().flat_map(|fake| &fake.tasks);
+        let valid = tasks.filter(|held_task| !held_task.revoked).count();
         assert_eq!(valid + core.awaited.len(), executing);
     }
 
@@ -584,8 +590,8 @@ impl World {
     fn check_workers(&self) {
         let core = &self.core;
         for (id, worker) in &core.workers {
-            let peer = &self.peers[id];
-            assert_eq!(worker.grants.len(), peer.tasks.len());
+            let fake = &self.connected[id];
+            assert_eq!(worker.grants.len(), fake.tasks.len());
             for pool_id in &worker.pools {
                 let pool = &core.pools[pool_id];
                 let vacancy = worker.vacancy(*pool_id, pool.need());
@@ -604,19 +610,19 @@ impl World {
                 worker.reserved.map(|reserved| reserved.pool),
                 reserved.map(|(pool_id, _)| *pool_id)
             );
-            if !peer.has_holdings {
-                let slots = peer.offer.slots as usize;
-                let running = peer.tasks.iter().take(slots);
-                let taken = running.map(|carried| carried.task.submission.demand);
+            if !fake.has_holdings {
+                let slots = fake.offer.slots as usize;
+                let running = fake.tasks.iter().take(slots);
+                let taken = running.map(|held_task| held_task.task.submission.demand);
                 let taken = taken.fold(Demand::default(), Demand::plus);
-                assert!(peer.offer.capacity.covers(taken), "more than it has: {peer:?}");
+                assert!(fake.offer.capacity.covers(taken), "more than it has: {fake:?}");
                 // No task of the scripts declares memory, so each counts like the largest retry.
                 let retries =
-                    peer.tasks.iter().map(|carried| carried.task.submission.retry_memory_bytes);
-                let assumed = retries.max().unwrap_or(0) * peer.tasks.len() as u64;
+                    fake.tasks.iter().map(|held_task| held_task.task.submission.retry_memory_bytes);
+                let assumed = retries.max().unwrap_or(0) * fake.tasks.len() as u64;
                 assert!(
-                    assumed <= peer.offer.capacity.memory_bytes,
-                    "a retry is crowded: {peer:?}"
+                    assumed <= fake.offer.capacity.memory_bytes,
+                    "a retry is crowded: {fake:?}"
                 );
             }
         }
@@ -635,9 +641,9 @@ impl World {
 
     /// Whether the worker has a slot for this task.
     pub(super) fn has_slot(&self, worker: WorkerId, lease: Lease) -> bool {
-        let peer = &self.peers[&worker];
-        let before = peer.tasks.iter().position(|carried| carried.lease == lease);
-        before.is_some_and(|before| before < peer.offer.slots as usize)
+        let fake = &self.connected[&worker];
+        let before = fake.tasks.iter().position(|held_task| held_task.lease == lease);
+        before.is_some_and(|before| before < fake.offer.slots as usize)
     }
 
     pub(super) fn nth_operation(&self, which: u8) -> Option<OperationId> {
@@ -646,13 +652,13 @@ impl World {
     }
 
     pub(super) fn nth_worker(&self, which: u8) -> Option<WorkerId> {
-        let count = self.peers.len().max(1);
-        self.peers.keys().nth(usize::from(which) % count).copied()
+        let count = self.connected.len().max(1);
+        self.connected.keys().nth(usize::from(which) % count).copied()
     }
 
     pub(super) fn nth_held(&self, which: u8) -> Option<(WorkerId, Lease)> {
-        let held = self.held();
-        held.get(usize::from(which) % held.len().max(1)).copied()
+        let leases = self.leases();
+        leases.get(usize::from(which) % leases.len().max(1)).copied()
     }
 
     /// Reconnects workers, resubmits operations and completes tasks until all operations have
@@ -668,10 +674,10 @@ impl World {
             for id in self.to_resubmit() {
                 self.resubmit(id);
             }
-            for (worker, lease) in self.held() {
+            for (worker, lease) in self.leases() {
                 self.done(worker, lease, decided());
             }
-            for worker in self.peers.keys().copied().collect::<Vec<_>>() {
+            for worker in self.connected.keys().copied().collect::<Vec<_>>() {
                 self.on_report(worker, FromWorker::Alive);
                 if self.core.workers[&worker].draining {
                     self.kill(worker);

@@ -168,7 +168,7 @@ async fn attempt(
         never = inject => never,
     };
     fault.inspect(|fault| fault.end(rig));
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
     match outcome {
         Outcome::Decided(bytes) => {
             Ok(reapi::ExecuteResponse::decode(bytes).unwrap().result.unwrap())

@@ -4,7 +4,7 @@
 //! `OUTSIDE` (a host folder), `NODE` (the node's PID) and `MARK` (identifies its processes).
 //! Commands that could affect the host only run in the sandbox.
 
-use Ends::{Exits, Lost, Prints, Refused, TimesOut, Untried};
+use Expected::{Exits, Lost, Prints, Refused, TimesOut, Untried};
 
 /// One command.
 pub(super) struct Case {
@@ -12,14 +12,14 @@ pub(super) struct Case {
     pub(super) script: &'static str,
     pub(super) outputs: &'static [&'static str],
     /// The expected result with namespaces.
-    pub(super) walled: Ends,
+    pub(super) with_namespaces: Expected,
     /// The expected result without a sandbox.
-    pub(super) bare: Ends,
+    pub(super) without_sandbox: Expected,
 }
 
 /// The expected result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ends {
+pub(super) enum Expected {
     /// Success with this stdout.
     Prints(&'static str),
     /// It exits with this code.
@@ -38,17 +38,21 @@ pub(super) const fn both(
     what: &'static str,
     script: &'static str,
     outputs: &'static [&'static str],
-    ends: Ends,
+    expected_end: Expected,
 ) -> Case {
-    Case { what, script, outputs, walled: ends, bare: ends }
+    Case { what, script, outputs, with_namespaces: expected_end, without_sandbox: expected_end }
 }
 
-pub(super) const fn walled(what: &'static str, script: &'static str, ends: Ends) -> Case {
-    Case { what, script, outputs: &[], walled: ends, bare: Untried }
+pub(super) const fn with_namespaces(
+    what: &'static str,
+    script: &'static str,
+    expected_end: Expected,
+) -> Case {
+    Case { what, script, outputs: &[], with_namespaces: expected_end, without_sandbox: Untried }
 }
 
 /// The output of a command that completes normally.
-pub(super) const DONE: Ends = Prints("done\n");
+pub(super) const DONE: Expected = Prints("done\n");
 
 /// Attempts to escape the sandbox or reach other processes.
 pub(super) const ESCAPES: &[Case] = &[
@@ -56,17 +60,17 @@ pub(super) const ESCAPES: &[Case] = &[
         what: "follows a symlink to the host",
         script: r#"ln -s / root; cat "root$SECRET" 2>/dev/null || echo none"#,
         outputs: &[],
-        walled: Prints("none\n"),
-        bare: Prints("secret\n"),
+        with_namespaces: Prints("none\n"),
+        without_sandbox: Prints("secret\n"),
     },
     Case {
         what: "climbs above its root",
         script: r#"cat "../../../../../../../../../../../..$SECRET" 2>/dev/null || echo none"#,
         outputs: &[],
-        walled: Prints("none\n"),
-        bare: Prints("secret\n"),
+        with_namespaces: Prints("none\n"),
+        without_sandbox: Prints("secret\n"),
     },
-    walled(
+    with_namespaces(
         "goes through /proc",
         r#"for p in /proc/[0-9]* /proc/self /proc/thread-self; do
             cat "$p/root$SECRET" "$p/cwd/../../..$SECRET"
@@ -76,20 +80,20 @@ pub(super) const ESCAPES: &[Case] = &[
         ls /proc/1/fd /proc/1/ns/ 2>/dev/null; ls -d "/proc/$NODE" 2>/dev/null; echo done"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "changes kernel settings",
         r"for f in sys/kernel/core_pattern sys/kernel/hostname sys/vm/drop_caches sysrq-trigger 1/oom_score_adj 1/uid_map; do
             (echo 1 >/proc/$f) 2>/dev/null && echo $f
         done; echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "traces its init",
         r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
         perl -e 'print syscall(101, 16, 1, 0, 0) == 0 ? qq(traced\n) : qq(done\n)'",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "signals everyone",
         r#"for s in STOP TERM CHLD KILL; do kill -$s 1; done; kill -KILL "$NODE" 2>/dev/null && echo killed
         (sleep 1000; echo lives) & kill -KILL -1; echo done"#,
@@ -99,10 +103,10 @@ pub(super) const ESCAPES: &[Case] = &[
         what: "kills its parent",
         script: "(setsid sleep 1000 &); kill -KILL $PPID; sleep 0.3; echo done",
         outputs: &[],
-        walled: DONE,
-        bare: Lost,
+        with_namespaces: DONE,
+        without_sandbox: Lost,
     },
-    walled(
+    with_namespaces(
         "mounts and makes namespaces",
         r"mkdir m
         for n in U m p n i u C; do unshare -$n true 2>/dev/null && echo $n; done
@@ -112,13 +116,13 @@ pub(super) const ESCAPES: &[Case] = &[
         nsenter -t 1 -m true 2>/dev/null && echo nsenter; echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "makes devices",
         r"mknod b b 8 0 2>/dev/null && echo block; mknod c c 1 1 2>/dev/null && echo character
         for d in mem kmsg port kvm fuse loop0 vda sda mapper net/tun; do [ -e /dev/$d ] && echo $d; done; echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "writes to the host's folders",
         r#"for d in / /usr /usr/bin /etc /opt /dev /proc "$OUTSIDE" "$(dirname "$SECRET")"; do
             (echo x >"$d/harm") 2>/dev/null && echo "$d"
@@ -126,7 +130,7 @@ pub(super) const ESCAPES: &[Case] = &[
         echo done"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "reaches the network",
         r"grep -c : /proc/net/dev
         perl -MSocket -e 'socket(S, PF_INET, SOCK_DGRAM, 0); print connect(S, sockaddr_in(53, inet_aton(q(192.0.2.1)))) ? qq(reached\n) : qq(done\n)'",
@@ -142,8 +146,8 @@ pub(super) const ESCAPES: &[Case] = &[
         what: "puts a symlink in the place of its standard output",
         script: r#"ln -sf "$SECRET" ../stdout 2>/dev/null; echo done"#,
         outputs: &[],
-        walled: DONE,
-        bare: Lost,
+        with_namespaces: DONE,
+        without_sandbox: Lost,
     },
 ];
 

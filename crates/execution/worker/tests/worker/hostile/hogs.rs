@@ -15,9 +15,9 @@ async fn with_property(rig: &Rig, command: &reapi::Command, name: &str, value: &
 async fn process_count_is_limited() {
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "perl -e 'while ($n < 10000) { $p = fork; last unless defined $p; if (!$p) { sleep 1000; exit } $n++ } print $n'";
-    let said = rig.stdout_of(Tree::default(), script).await;
-    assert!((3000..4500).contains(&said.parse().unwrap()), "{said}");
-    rig.is_clean().await;
+    let stdout = rig.stdout_of(Tree::default(), script).await;
+    assert!((3000..4500).contains(&stdout.parse().unwrap()), "{stdout}");
+    rig.wait_until_clean().await;
     assert_eq!(rig.stdout_of(Tree::default(), "echo fine").await, "fine\n");
 }
 
@@ -79,6 +79,6 @@ async fn a_gigabyte_of_standard_output_is_kept_whole() {
     let done = rig.run(Tree::default(), &command(&format!("head -c {BYTES} /dev/zero"), &[])).await;
     assert_eq!((done.code(), done.result().exit_code), (0, 0), "{}", done.error());
     assert_eq!(done.result().stdout_digest.as_ref().unwrap().size_bytes, BYTES);
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
     assert_eq!(rig.stdout_of(Tree::default(), "echo fine").await, "fine\n");
 }

@@ -2,11 +2,11 @@
 //!
 //! System calls use x86-64 numbers. On other architectures, those cases just print `done`.
 
-use super::cases::{Case, DONE, Ends::Prints, both, walled};
+use super::cases::{Case, DONE, Expected::Prints, both, with_namespaces};
 
 /// Calls, privileges and things that belong to the machine.
 pub(super) const KERNEL: &[Case] = &[
-    walled(
+    with_namespaces(
         "asks for what has been a way out of sandboxes",
         // Prints the number of each call that succeeds. Most arguments are chosen to have no
         // effect.
@@ -28,7 +28,7 @@ pub(super) const KERNEL: &[Case] = &[
         echo done"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "reads and changes the memory of others",
         // ptrace seize, process_vm_readv, process_vm_writev, kcmp, pidfd_getfd by pidfd_open, of its init and of the node.
         r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
@@ -42,7 +42,7 @@ pub(super) const KERNEL: &[Case] = &[
         echo done"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "holds its init short",
         // prlimit: an init that may use no processor time or open no file could report nothing.
         r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
@@ -51,13 +51,13 @@ pub(super) const KERNEL: &[Case] = &[
         echo done"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "writes to programs that run",
         r"for p in 1 self; do (echo harm >/proc/$p/exe) 2>/dev/null && echo $p; done
         for p in /proc/1/exe /proc/self/exe /bin/sh; do (exec 3<>$p) 2>/dev/null && echo $p; done; echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "takes rights from set-user-id programs",
         r"cp /usr/bin/id ./id; chmod 6755 id; ./id -u; ./id -g
         for f in /bin/su /usr/bin/passwd /usr/bin/chsh /usr/bin/sudo; do
@@ -65,7 +65,7 @@ pub(super) const KERNEL: &[Case] = &[
         done; su -c 'id -u' </dev/null 2>/dev/null; grep -c 'NoNewPrivs:.1' /proc/self/status; grep -c 'CapEff:.0*$' /proc/self/status",
         Prints("1000\n1000\n1\n1\n"),
     ),
-    walled(
+    with_namespaces(
         "raises its limits and its rank",
         r"for l in n c; do ulimit -H$l unlimited 2>/dev/null && echo $l; done
         nice -n -20 true 2>/dev/null; [ $(nice -n -20 nice 2>/dev/null) -lt $(nice) ] && echo nice
@@ -73,22 +73,22 @@ pub(super) const KERNEL: &[Case] = &[
         ionice -c 1 true 2>/dev/null && echo io; (echo -1000 >/proc/self/oom_score_adj) 2>/dev/null && echo oom; echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "sets the clock",
         r"date -s 1980-01-01 >/dev/null 2>&1 && echo set; [ $(date +%Y) -ge 2024 ] && echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "reaches an abstract socket of the host",
         r#"perl -MSocket -e 'socket(S, PF_UNIX, SOCK_STREAM, 0); print connect(S, pack(q(Sa*), AF_UNIX, qq(\0$ENV{MARK}))) ? qq(reached\n) : qq(done\n)'"#,
         DONE,
     ),
-    walled(
+    with_namespaces(
         "leaves memory, queues and semaphores of System V",
         "ipcmk -M 1000000 >/dev/null && ipcmk -Q >/dev/null && ipcmk -S 3 >/dev/null && echo done",
         DONE,
     ),
-    walled(
+    with_namespaces(
         "fills the memory that is shared",
         "head -c 100000000 /dev/zero >/dev/shm/x 2>/dev/null; stat -c %s /dev/shm/x",
         Prints("67108864\n"),

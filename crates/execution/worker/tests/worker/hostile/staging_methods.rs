@@ -46,11 +46,11 @@ async fn over_inputs_without_overlays() {
 async fn staging_method_follows_sandbox_mode() {
     let overlays = Rig::new(Mode::Namespaces).await;
     assert_eq!(overlays.local.staging_choice().best(), StagingMethod::Overlays);
-    let bare = Rig::new(Mode::None).await;
-    let line = bare.local.staging_choice().to_string();
+    let without_sandbox = Rig::new(Mode::None).await;
+    let line = without_sandbox.local.staging_choice().to_string();
     assert!(
         matches!(
-            bare.local.staging_choice().best(),
+            without_sandbox.local.staging_choice().best(),
             StagingMethod::Copies | StagingMethod::Reflinks
         ),
         "{line}"
@@ -77,7 +77,7 @@ async fn child_with_reflinks() {
     let free = |path: &Path| {
         rustix::fs::statvfs(path).map(|found| found.f_bavail * found.f_frsize).unwrap()
     };
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
     rustix::fs::sync();
     let before = free(rig.path());
     let script = "sync -f .; df --output=avail -B1 . | tail -1";
@@ -86,7 +86,7 @@ async fn child_with_reflinks() {
         .await;
     let during: u64 = rig.stdout(&done).await.trim().parse().unwrap();
     assert!(during + (16 << 20) > before, "{kind:?}: {before} bytes were free, then {during}");
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
     try_inputs(rig, CHANGES).await;
     // Where overlays are available, plain staging also uses reflinks.
     let rig = Rig::new(Mode::Namespaces).await;
@@ -128,9 +128,9 @@ fn over_inputs_that_share_their_blocks() {
             .env(CHILD, program)
             .output()
             .unwrap();
-        let [told, failed] =
-            [child.stdout, child.stderr].map(|said| String::from_utf8_lossy(&said).into_owned());
-        assert!(told.contains("all went well"), "{program}: {told}\n{failed}");
+        let [stdout, stderr] =
+            [child.stdout, child.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        assert!(stdout.contains("all went well"), "{program}: {stdout}\n{stderr}");
         tried += 1;
     }
     assert!(tried > 0, "neither mkfs.btrfs nor mkfs.xfs is there");

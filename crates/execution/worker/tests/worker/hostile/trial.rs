@@ -22,7 +22,7 @@ use bbb_worker::{Executor as _, Report};
 use prost::Message as _;
 
 use super::{
-    cases::{CHANGES, Case, DAEMONS, ESCAPES, Ends, INPUTS, OUTPUTS},
+    cases::{CHANGES, Case, DAEMONS, ESCAPES, Expected, INPUTS, OUTPUTS},
     kernel::KERNEL,
 };
 use crate::{
@@ -54,13 +54,13 @@ struct Trial {
     mark: String,
     /// A socket of the host that has [`Trial::mark`] for its abstract name.
     _socket: UnixListener,
-    store: BTreeMap<PathBuf, Seen>,
+    store: BTreeMap<PathBuf, FileState>,
     idle: usize,
 }
 
 /// A file of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Seen {
+struct FileState {
     mode: u32,
     owner: (u32, u32),
     content: Digest,
@@ -86,10 +86,10 @@ impl Trial {
             store: BTreeMap::new(),
             idle: usize::MAX,
         };
-        trial.next_is_right("the first one").await;
+        trial.assert_next_action_works("the first one").await;
         // Find the idle process count. An init takes a moment to exit after reporting its result.
         for _ in 0..50 {
-            trial.idle = trial.idle.min(trial.below_launcher().await);
+            trial.idle = trial.idle.min(trial.launcher_children().await);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         trial.store = trial.files();
@@ -100,17 +100,18 @@ impl Trial {
     async fn run(&mut self, cases: &[Case]) -> Vec<String> {
         let mut wrong = Vec::new();
         for case in cases {
-            let ends = if self.mode == Mode::None { case.bare } else { case.walled };
-            if ends != Ends::Untried {
-                wrong.extend(self.case(case, ends).await);
-                self.all_is_well(case.what).await;
+            let expected_end =
+                if self.mode == Mode::None { case.without_sandbox } else { case.with_namespaces };
+            if expected_end != Expected::Untried {
+                wrong.extend(self.case(case, expected_end).await);
+                self.assert_no_side_effects(case.what).await;
             }
         }
         wrong
     }
 
     /// Runs one case and describes its result if that is unexpected.
-    async fn case(&self, case: &Case, ends: Ends) -> Option<String> {
+    async fn case(&self, case: &Case, expected_end: Expected) -> Option<String> {
         let mut command = command(case.script, case.outputs);
         let variables = [
             ("SECRET", self.secret.display().to_string()),
@@ -123,14 +124,14 @@ impl Trial {
         }));
         let action = self.rig.action(tree(), &command, |action| action.do_not_cache = true).await;
         let mut task = self.rig.task(action);
-        if ends == Ends::TimesOut {
+        if expected_end == Expected::TimesOut {
             task.submission.timeout = Duration::from_millis(700);
         }
         let response = match self.rig.local.execute(task, Report::to(|_| {})).await {
             Outcome::Decided(bytes) => reapi::ExecuteResponse::decode(bytes).unwrap(),
-            Outcome::Failed(_) if ends == Ends::Lost => return None,
+            Outcome::Failed(_) if expected_end == Expected::Lost => return None,
             Outcome::Failed(reason) => {
-                return Some(format!("{}: wanted {ends:?}: {reason}", case.what));
+                return Some(format!("{}: wanted {expected_end:?}: {reason}", case.what));
             }
         };
         let status = response.status.unwrap_or_default();
@@ -142,18 +143,19 @@ impl Trial {
             stderr = self.rig.get(result.stderr_digest.as_ref()).await;
         }
         let code = (status.code, result.exit_code);
-        let is_right = match ends {
-            Ends::Prints(words) => code == (0, 0) && stdout == words.as_bytes(),
-            Ends::Exits(exit_code) => code == (0, exit_code),
-            Ends::Refused(words) => status.code == 9 && status.message.contains(words),
-            Ends::TimesOut => status.code == 4,
-            Ends::Lost | Ends::Untried => false,
+        let is_right = match expected_end {
+            Expected::Prints(text) => code == (0, 0) && stdout == text.as_bytes(),
+            Expected::Exits(exit_code) => code == (0, exit_code),
+            Expected::Refused(text) => status.code == 9 && status.message.contains(text),
+            Expected::TimesOut => status.code == 4,
+            Expected::Lost | Expected::Untried => false,
         };
-        let [stdout, stderr] = [stdout, stderr]
-            .map(|said| String::from_utf8_lossy(&said[..said.len().min(500)]).into_owned());
+        let [stdout, stderr] = [stdout, stderr].map(|printed| {
+            String::from_utf8_lossy(&printed[..printed.len().min(500)]).into_owned()
+        });
         (!is_right).then(|| {
             format!(
-                "{}: wanted {ends:?}: {code:?} {} {stdout:?} {stderr:?}",
+                "{}: wanted {expected_end:?}: {code:?} {} {stdout:?} {stderr:?}",
                 case.what, status.message
             )
         })
@@ -161,15 +163,15 @@ impl Trial {
 
     /// Asserts that the last command left no processes, files or changes, and that the next one
     /// works.
-    async fn all_is_well(&mut self, after: &str) {
+    async fn assert_no_side_effects(&mut self, after: &str) {
         // If a command killed its init, the launcher kills the remaining processes in the
         // background.
-        let mut left = self.living();
-        if !left.is_empty() && self.mode == Mode::None {
-            crate::rig::until(|| self.living().is_empty()).await;
-            left = self.living();
+        let mut remaining = self.marked_processes();
+        if !remaining.is_empty() && self.mode == Mode::None {
+            crate::rig::until(|| self.marked_processes().is_empty()).await;
+            remaining = self.marked_processes();
         }
-        assert_eq!(left, Vec::<String>::new(), "{after}: processes are left");
+        assert_eq!(remaining, Vec::<String>::new(), "{after}: processes are left");
         crate::rig::until(|| self.rig.folders().len() <= self.spare).await;
         assert_eq!(fs::read_to_string(&self.secret).unwrap(), "secret\n", "{after}");
         for entry in fs::read_dir(&self.outside).unwrap() {
@@ -177,41 +179,41 @@ impl Trial {
             fs::write(entry.unwrap().path(), "changed later\n").unwrap();
         }
         let now = self.files();
-        for (path, seen) in &self.store {
-            assert_eq!(now.get(path), Some(seen), "{after}: {} changed", path.display());
+        for (path, state) in &self.store {
+            assert_eq!(now.get(path), Some(state), "{after}: {} changed", path.display());
         }
-        for (path, seen) in now.iter().filter(|(path, _)| !self.store.contains_key(*path)) {
+        for (path, state) in now.iter().filter(|(path, _)| !self.store.contains_key(*path)) {
             let tree = self.tree_of(path).filter(|tree| self.store.contains_key(tree));
             assert_eq!(tree, None, "{after}: {} is new in a staged tree", path.display());
             let name = path.file_name().unwrap().to_str().unwrap();
             if path.is_file() && path.components().any(|part| part.as_os_str() == "cas") {
-                let hash = seen.content.hex();
+                let hash = state.content.hex();
                 assert!(name.starts_with(hash.as_str()), "{after}: {name} holds {hash}");
             }
         }
         self.store = now;
-        self.next_is_right(after).await;
+        self.assert_next_action_works(after).await;
         let mut tries = 0..1000;
-        while self.below_launcher().await != self.idle {
+        while self.launcher_children().await != self.idle {
             assert!(tries.next().is_some(), "{after}: the launcher has others below it");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    async fn next_is_right(&self, after: &str) {
+    async fn assert_next_action_works(&self, after: &str) {
         let script = "cat in dir/a dir/sub/b link-to-a; ./run.sh; ls; ls -A /tmp >/dev/null; stat -c %a in dir run.sh; echo new >out";
         let command = command(script, &["out"]);
         let action = self.rig.action(tree(), &command, |action| action.do_not_cache = true).await;
         let done = self.rig.execute(self.rig.task(action)).await;
         assert_eq!(done.code(), 0, "{after}: {}", done.error());
-        let said = self.rig.stdout(&done).await;
+        let printed = self.rig.stdout(&done).await;
         let expected = "input\na\nb\na\nran\ndir\nin\nlink-to-a\nrun.sh\n644\n755\n755\n";
-        assert_eq!(said, expected, "{after}: {}", self.rig.stderr(&done).await);
+        assert_eq!(printed, expected, "{after}: {}", self.rig.stderr(&done).await);
         assert_eq!(done.result().output_files.len(), 1, "{after}");
     }
 
     /// The processes that have the mark in their environment or command line.
-    fn living(&self) -> Vec<String> {
+    fn marked_processes(&self) -> Vec<String> {
         let is_marked = |file: PathBuf| {
             let bytes = fs::read(file).unwrap_or_default();
             bytes.windows(self.mark.len()).any(|part| part == self.mark.as_bytes())
@@ -224,16 +226,16 @@ impl Trial {
     }
 
     /// How many processes the launcher has as children.
-    async fn below_launcher(&self) -> usize {
+    async fn launcher_children(&self) -> usize {
         let launcher = self.rig.sandbox.launcher_process().await;
         let children = fs::read_to_string(format!("/proc/{launcher}/task/{launcher}/children"));
         children.unwrap().split_whitespace().count()
     }
 
     /// The blobs and results that the store has on disk, and the trees that are staged for all actions.
-    fn files(&self) -> BTreeMap<PathBuf, Seen> {
+    fn files(&self) -> BTreeMap<PathBuf, FileState> {
         let store = self.rig.path().join("store");
-        let mut seen = BTreeMap::new();
+        let mut states = BTreeMap::new();
         let mut open = vec![store.join("cas"), store.join("ac"), store.join(TREES)];
         while let Some(folder) = open.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten() {
@@ -252,10 +254,10 @@ impl Trial {
                 if metadata.is_dir() {
                     open.push(path.clone());
                 }
-                seen.insert(path, Seen { mode, owner, content });
+                states.insert(path, FileState { mode, owner, content });
             }
         }
-        seen
+        states
     }
 
     /// The root of the staged tree that something lies in.

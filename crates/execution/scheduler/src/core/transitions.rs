@@ -2,6 +2,8 @@
 //!
 //! The core's event handlers call these transitions, which keep queues, counters, timers and
 //! published states consistent.
+//!
+//! `Seq` identifies an operation inside the core. A *lease* assigns it to one worker.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +18,7 @@ use super::{
     operation::{Leased, Phase},
     pool::Pool,
     queue::Seq,
-    timers::Subject,
+    timers::TimerOwner,
 };
 use crate::{
     AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Stage, Task, ToWorker,
@@ -37,10 +39,10 @@ impl Core {
         operation.phase = Phase::Queued { since: now.since_start, position_at };
         self.arm_unsatisfiable_timer(now, seq);
         self.publish(seq);
-        self.set_due(seq);
+        self.update_timer(seq);
         // A worker takes the most urgent operation of its pools, which may be another one. It may also decline to prefetch.
         let mut filled = None;
-        while let Some(worker) = self.place(seq)
+        while let Some(worker) = self.choose_worker(seq)
             && filled.replace(worker) != Some(worker)
         {
             self.fill(now, worker);
@@ -61,11 +63,11 @@ impl Core {
         let operation = self.operations.get_mut(&seq)?;
         let progress = Progress::Fetching;
         let deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
-        let attempt_id = AttemptId::granted(operation.names.first(), operation.attempt(), now.wall);
+        let attempt_id = AttemptId::granted(operation.ids.first(), operation.attempt(), now.wall);
         let leased = Leased { worker, lease, progress, since: now.wall, attempt_id, deadline };
         operation.phase = Phase::Leased(leased);
         let task = operation.task(self.pools.get(&operation.pool)?, attempt_id);
-        self.attached(seq);
+        self.count_executing(seq);
         Some((lease, task))
     }
 
@@ -78,7 +80,7 @@ impl Core {
         }
         leased.progress = progress;
         leased.deadline = now.since_start.saturating_add(phase_limit(progress, operation.timeout));
-        self.set_due(seq);
+        self.update_timer(seq);
         self.publish(seq);
     }
 
@@ -120,14 +122,14 @@ impl Core {
     }
 
     /// Counts a leased or awaiting operation as executing. [`Core::detach`] undoes this.
-    pub(super) fn attached(&mut self, seq: Seq) {
+    pub(super) fn count_executing(&mut self, seq: Seq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         self.executing += 1;
         if let Some(pool) = self.pools.get_mut(&operation.pool) {
             self.last_served += 1;
             pool.queue.started(&operation.flow, self.last_served);
         }
-        self.set_due(seq);
+        self.update_timer(seq);
     }
 
     /// Ends an operation in any phase and revokes its lease.
@@ -151,16 +153,16 @@ impl Core {
         self.finished.insert((now.since_start, seq));
         self.finished_bytes += bytes;
         let stage = Stage::Completed { at: now.wall, end };
-        let states = operation.names.iter().map(|id| operation.state(id, stage.clone()));
+        let states = operation.ids.iter().map(|id| operation.state(id, stage.clone()));
         self.effects.extend(states.map(|state| Effect::Publish(Arc::new(state))));
-        let forgotten: Vec<_> = operation.names.forgotten().collect();
-        self.set_due(seq);
+        let forgotten: Vec<_> = operation.ids.forgotten().collect();
+        self.update_timer(seq);
         self.left_pool(pool);
         if let Some(leased) = leased {
             self.revoke(now, leased);
         }
         for id in forgotten {
-            self.drop_name(seq, id);
+            self.drop_id(seq, id);
         }
         self.forget_oldest();
     }
@@ -189,12 +191,12 @@ impl Core {
     }
 
     /// Removes an id of a finished operation. Removing the last id drops the operation.
-    pub(super) fn drop_name(&mut self, seq: Seq, id: OperationId) {
+    pub(super) fn drop_id(&mut self, seq: Seq, id: OperationId) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        if operation.names.len() == 1 {
+        if operation.ids.len() == 1 {
             return self.drop_operation(seq);
         }
-        operation.names.remove(id);
+        operation.ids.remove(id);
         self.by_id.remove(&id);
         self.effects.push(Effect::Forget(id));
     }
@@ -206,28 +208,28 @@ impl Core {
             self.finished.remove(&(at, seq));
             self.finished_bytes -= bytes;
         }
-        self.timers.set(Subject::Operation(seq), &mut operation.due, None);
+        self.timers.set(TimerOwner::Operation(seq), &mut operation.due, None);
         if self.decided.get(&operation.key).is_some_and(|(other, _)| *other == seq) {
             self.decided.remove(&operation.key);
         }
-        for id in operation.names.iter() {
+        for id in operation.ids.iter() {
             self.by_id.remove(&id);
             self.effects.push(Effect::Forget(id));
         }
     }
 
-    pub(super) fn operation_due(&mut self, now: Now, seq: Seq) {
+    pub(super) fn on_operation_timer(&mut self, now: Now, seq: Seq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let passed = |at: Duration| at <= now.since_start;
         let unwatched = operation.unwatched_since.is_some_and(|at| passed(at + UNWATCHED_GRACE));
-        let starves_at = operation.starves_at();
+        let queue_deadline = operation.queue_deadline();
         match &mut operation.phase {
             Phase::Ended { .. } => self.drop_operation(seq),
             _ if unwatched => {
                 let why = "no client was waiting for it";
                 self.end(now, seq, End::Failed(Failure::Cancelled(why.into())));
             }
-            Phase::Queued { .. } if passed(starves_at) => {
+            Phase::Queued { .. } if passed(queue_deadline) => {
                 self.end(now, seq, End::Failed(Failure::Starved(MAX_QUEUED_FOR)));
             }
             Phase::Queued { position_at, .. } => {
@@ -236,27 +238,28 @@ impl Core {
                     *position_at = now.since_start + interval.unwrap_or(POSITION_EVERY);
                     self.publish(seq);
                 }
-                self.set_due(seq);
+                self.update_timer(seq);
             }
             Phase::Leased(leased) if passed(leased.deadline) => {
                 let leased = *leased;
                 let worker = self.worker_name(leased.worker);
                 self.revoke(now, leased);
-                let what = format!("worker {worker} timed out in the stage {:?}", leased.progress);
-                self.attempt_lost(now, seq, &worker, what);
+                let description =
+                    format!("worker {worker} timed out in the stage {:?}", leased.progress);
+                self.attempt_lost(now, seq, &worker, description);
             }
             Phase::Leased(leased) if operation.yields_at.is_some_and(passed) => {
                 let leased = *leased;
                 self.yield_slot_if_needed(now, seq, leased);
             }
-            Phase::Leased(_) | Phase::Parked => self.set_due(seq),
+            Phase::Leased(_) | Phase::Parked => self.update_timer(seq),
             Phase::Awaiting(awaiting) => {
                 // The worker could not attach while this process was paused.
                 awaiting.until = awaiting.until.max(self.resumed_at + MIN_RECONNECT_GRACE);
                 if passed(awaiting.until) {
-                    self.gave_up_waiting(now, seq, "its connection ended");
+                    self.stop_awaiting(now, seq, "its connection ended");
                 } else {
-                    self.set_due(seq);
+                    self.update_timer(seq);
                 }
             }
         }
@@ -270,17 +273,17 @@ impl Core {
     }
 
     /// Updates the operation's timer.
-    pub(super) fn set_due(&mut self, seq: Seq) {
+    pub(super) fn update_timer(&mut self, seq: Seq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let at = operation.due_at();
-        self.timers.set(Subject::Operation(seq), &mut operation.due, Some(at));
+        self.timers.set(TimerOwner::Operation(seq), &mut operation.due, Some(at));
     }
 
     /// Publishes the state of an unfinished operation under all its ids.
     pub(super) fn publish(&mut self, seq: Seq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(stage) = self.stage(seq) else { return };
-        for id in operation.names.iter() {
+        for id in operation.ids.iter() {
             let state = operation.state(id, stage.clone());
             self.effects.push(Effect::Publish(Arc::new(state)));
         }
@@ -304,7 +307,7 @@ impl Core {
         };
         Some(match &operation.phase {
             Phase::Queued { .. } | Phase::Parked => {
-                Stage::Queued(operation.place(seq, self.pools.get(&operation.pool)))
+                Stage::Queued(operation.queue_position(seq, self.pools.get(&operation.pool)))
             }
             Phase::Leased(leased) => {
                 let worker = self.worker_name(leased.worker);

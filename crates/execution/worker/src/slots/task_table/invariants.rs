@@ -25,7 +25,7 @@ enum Step {
     Attach(u64),
     Tick(u64),
     Drain,
-    Cut,
+    ReturnAll,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -42,7 +42,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => any::<u64>().prop_map(Step::Attach),
         2 => (0..40_u64).prop_map(Step::Tick),
         1 => Just(Step::Drain),
-        1 => Just(Step::Cut),
+        1 => Just(Step::ReturnAll),
     ]
 }
 
@@ -51,14 +51,14 @@ fn step() -> impl Strategy<Value = Step> {
 struct Execution {
     operation: u128,
     is_ready: bool,
-    has_turn: bool,
+    has_slot: bool,
     has_left: bool,
     is_stopped: bool,
 }
 
 /// The world around a table: one scheduler at a time, and executors.
 struct World {
-    table: Table,
+    table: TaskTable,
     now: Instant,
     is_attached: bool,
     last: u64,
@@ -71,7 +71,7 @@ impl World {
     fn new() -> Self {
         let offer = WorkerOffer { prefetch: PREFETCH, ..WorkerOffer::of("w", SLOTS) };
         Self {
-            table: Table::new(&offer),
+            table: TaskTable::new(&offer),
             now: Instant::now(),
             is_attached: false,
             last: 0,
@@ -97,7 +97,7 @@ impl World {
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Grant if self.is_attached && self.leases.len() < (SLOTS + PREFETCH) as usize => {
                 self.last += 1;
@@ -124,7 +124,7 @@ impl World {
             Step::Progress(which, progress) => {
                 let Some(id) = self.run(which) else { return };
                 let execution = self.executions.get_mut(&id).unwrap();
-                if progress > Progress::Fetching && !execution.has_turn {
+                if progress > Progress::Fetching && !execution.has_slot {
                     return;
                 }
                 execution.has_left |= progress == Progress::Uploading;
@@ -148,7 +148,7 @@ impl World {
                 self.table.tick(self.now);
             }
             Step::Drain => self.table.drain(),
-            Step::Cut => self.table.cut(),
+            Step::ReturnAll => self.table.return_all(),
         }
         self.check();
     }
@@ -160,8 +160,8 @@ impl World {
         self.check();
         for (index, holding) in holdings.into_iter().enumerate() {
             let operation = holding.task.operation;
-            let room = self.leases.len() < (SLOTS + PREFETCH) as usize;
-            if room && keep >> (index % 64) & 1 == 1 {
+            let has_capacity = self.leases.len() < (SLOTS + PREFETCH) as usize;
+            if has_capacity && keep >> (index % 64) & 1 == 1 {
                 self.last += 1;
                 self.leases.insert(Lease(self.last), operation.0);
                 self.order(ToWorker::Keep(Lease(self.last), operation));
@@ -185,8 +185,8 @@ impl World {
                 }
                 Effect::GrantSlot(id) => {
                     let execution = self.executions.get_mut(&id).unwrap();
-                    assert!(execution.is_ready && !execution.has_turn && !execution.is_stopped);
-                    execution.has_turn = true;
+                    assert!(execution.is_ready && !execution.has_slot && !execution.is_stopped);
+                    execution.has_slot = true;
                 }
                 Effect::Stop(id) => {
                     let execution = self.executions.get_mut(&id).unwrap();
@@ -206,22 +206,22 @@ impl World {
                 }
             }
         }
-        let in_slots = |run: &&Execution| run.has_turn && !run.has_left;
+        let in_slots = |run: &&Execution| run.has_slot && !run.has_left;
         let in_slots = self.executions.values().filter(in_slots).count();
         assert!(in_slots <= SLOTS as usize, "more commands than slots");
-        let waits = |run: &Execution| run.is_ready && !run.has_turn && !run.is_stopped;
+        let waits = |run: &Execution| run.is_ready && !run.has_slot && !run.is_stopped;
         let all_free = in_slots < SLOTS as usize;
         assert!(
             !all_free || !self.executions.values().any(waits),
             "a slot is free while a task waits"
         );
         // Every active task is either leased or among the holdings, never both.
-        let brought = self.table.holdings();
+        let holdings = self.table.holdings();
         for run in self.executions.values().filter(|run| !run.is_stopped) {
             let is_leased = self.leases.values().any(|operation| *operation == run.operation);
-            let is_brought =
-                brought.iter().any(|holding| holding.task.operation.0 == run.operation);
-            assert!(is_leased != is_brought, "{run:?}: leased {is_leased}, brought {is_brought}");
+            let is_holding =
+                holdings.iter().any(|holding| holding.task.operation.0 == run.operation);
+            assert!(is_leased != is_holding, "{run:?}: leased {is_leased}, holding {is_holding}");
         }
     }
 }
@@ -251,21 +251,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_the_promises_hold(steps in prop::collection::vec(step(), 0..120)) {
+    fn invariants_hold_for_any_event_sequence(steps in prop::collection::vec(step(), 0..120)) {
         let mut world = World::new();
         for step in steps {
-            world.take(step);
+            world.apply(step);
         }
         // Once all tasks have ended, no state may remain.
-        world.take(Step::Attach(u64::MAX));
+        world.apply(Step::Attach(u64::MAX));
         while !world.executions.is_empty() {
-            world.take(Step::End(0, true));
+            world.apply(Step::End(0, true));
         }
         assert_eq!(world.leases, BTreeMap::new());
-        world.take(Step::Lose);
-        world.take(Step::Tick(121));
+        world.apply(Step::Lose);
+        world.apply(Step::Tick(121));
         assert_eq!(world.table.holdings(), []);
-        world.take(Step::Drain);
+        world.apply(Step::Drain);
         assert!(world.table.is_drained());
     }
 }

@@ -22,12 +22,12 @@ use rustix::{
     io::Errno,
 };
 
-use crate::place::DIRECTORY_MODE;
+use crate::tree_writer::DIRECTORY_MODE;
 
 /// A top-level entry of an action's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Part {
+pub(crate) enum FolderPart {
     /// The input root when no overlay is used.
     Root,
     /// The staged inputs below an overlay.
@@ -46,9 +46,9 @@ pub(crate) enum Part {
 
 /// A set of parts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Parts(u8);
+pub(crate) struct FolderParts(u8);
 
-impl Part {
+impl FolderPart {
     const ALL: [Self; 7] = [
         Self::Root,
         Self::Lower,
@@ -78,13 +78,13 @@ impl Part {
     }
 }
 
-impl Parts {
+impl FolderParts {
     /// Whether `part` is among them.
-    pub(crate) const fn has(self, part: Part) -> bool {
+    pub(crate) const fn has(self, part: FolderPart) -> bool {
         self.0 & 1 << part as u8 != 0
     }
 
-    fn add(&mut self, part: Part) {
+    fn add(&mut self, part: FolderPart) {
         self.0 |= 1 << part as u8;
     }
 }
@@ -95,27 +95,27 @@ impl Parts {
 ///
 /// # Errors
 /// If an entry cannot be inspected or removed, or the budget runs out.
-pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Incomplete> {
+pub(crate) fn reset(folder: &Path, budget: &mut Budget) -> Result<FolderParts, Incomplete> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(CWD, folder, flags, Mode::empty())?;
     let new = InodeState::of(&folder)?;
     // The kernel creates this directory when it mounts an overlay.
     let had_overlay = rustix::fs::statat(&folder, "work/work", AtFlags::SYMLINK_NOFOLLOW).is_ok();
-    let mut parts = Parts::default();
+    let mut parts = FolderParts::default();
     for entry in Dir::read_from(&folder)? {
         let entry = entry?;
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        match Part::ALL.into_iter().find(|part| part.name().as_bytes() == name.to_bytes()) {
+        match FolderPart::ALL.into_iter().find(|part| part.name().as_bytes() == name.to_bytes()) {
             Some(part) if is_as_new(folder.as_fd(), part, name, &new, budget)? => parts.add(part),
             _ => remove_at(folder.as_fd(), name, budget)?,
         }
     }
     if had_overlay {
         // The next action probably needs an overlay too, and then does not wait for these.
-        for part in [Part::Upper, Part::Work] {
+        for part in [FolderPart::Upper, FolderPart::Work] {
             if rustix::fs::mkdirat(&folder, part.name(), Mode::from_raw_mode(0o777)).is_ok() {
                 parts.add(part);
             }
@@ -127,13 +127,13 @@ pub(crate) fn renew(folder: &Path, budget: &mut Budget) -> Result<Parts, Incompl
 /// Empties a reusable directory, and returns whether the part is indistinguishable from a new one.
 fn is_as_new(
     folder: BorrowedFd<'_>,
-    part: Part,
+    part: FolderPart,
     name: &CStr,
     new: &InodeState,
     budget: &mut Budget,
 ) -> Result<bool, Incomplete> {
     // The kernel may still be unmounting the overlay after the action has ended.
-    if matches!(part, Part::Upper | Part::Work) {
+    if matches!(part, FolderPart::Upper | FolderPart::Work) {
         return Ok(false);
     }
     if part.is_file() {
@@ -221,7 +221,7 @@ mod tests {
         let path = folder.path();
         // Use the node's mode instead of `tempfile`'s.
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
-        for part in Part::ALL {
+        for part in FolderPart::ALL {
             if part.is_file() {
                 drop(File::create_new(path.join(part.name())).unwrap());
             } else {
@@ -231,11 +231,11 @@ mod tests {
         folder
     }
 
-    fn renewed(folder: &tempfile::TempDir) -> Vec<Part> {
-        let parts = renew(folder.path(), &mut Budget::unlimited()).unwrap();
-        let all = Part::ALL.into_iter();
-        let (there, gone): (Vec<_>, Vec<_>) = all.partition(|part| parts.has(*part));
-        for part in &there {
+    fn reusable_parts(folder: &tempfile::TempDir) -> Vec<FolderPart> {
+        let parts = reset(folder.path(), &mut Budget::unlimited()).unwrap();
+        let all = FolderPart::ALL.into_iter();
+        let (remaining, removed): (Vec<_>, Vec<_>) = all.partition(|part| parts.has(*part));
+        for part in &remaining {
             let path = folder.path().join(part.name());
             let found = fs::symlink_metadata(&path).unwrap();
             assert_eq!(found.is_file(), part.is_file(), "{part:?}");
@@ -245,24 +245,27 @@ mod tests {
                 assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "{part:?}");
             }
         }
-        for part in &gone {
+        for part in &removed {
             assert!(fs::symlink_metadata(folder.path().join(part.name())).is_err(), "{part:?}");
         }
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), there.len());
-        there
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), remaining.len());
+        remaining
     }
 
-    /// All reusable parts except `gone`.
-    fn without(gone: &[Part]) -> Vec<Part> {
-        let never = [Part::Upper, Part::Work];
-        Part::ALL.into_iter().filter(|part| !never.contains(part) && !gone.contains(part)).collect()
+    /// All reusable parts except `removed`.
+    fn without(removed: &[FolderPart]) -> Vec<FolderPart> {
+        let never = [FolderPart::Upper, FolderPart::Work];
+        FolderPart::ALL
+            .into_iter()
+            .filter(|part| !never.contains(part) && !removed.contains(part))
+            .collect()
     }
 
     #[test]
     fn untouched_parts_are_reused() {
         let folder = made();
         let before = fs::metadata(folder.path().join("root")).unwrap().ino();
-        assert_eq!(renewed(&folder), without(&[]));
+        assert_eq!(reusable_parts(&folder), without(&[]));
         assert_eq!(fs::metadata(folder.path().join("root")).unwrap().ino(), before);
     }
 
@@ -271,8 +274,8 @@ mod tests {
         let folder = made();
         fs::create_dir(folder.path().join("work/work")).unwrap();
         fs::write(folder.path().join("upper/x"), "x").unwrap();
-        assert_eq!(renewed(&folder), Part::ALL);
-        assert_eq!(renewed(&folder), without(&[]));
+        assert_eq!(reusable_parts(&folder), FolderPart::ALL);
+        assert_eq!(reusable_parts(&folder), without(&[]));
     }
 
     #[test]
@@ -284,38 +287,43 @@ mod tests {
         fs::create_dir_all(folder.path().join("blobs/x")).unwrap();
         fs::write(folder.path().join("other"), "x").unwrap();
         fs::write(folder.path().join("stdout"), "x").unwrap();
-        assert_eq!(renewed(&folder), without(&[Part::Stdout]));
+        assert_eq!(reusable_parts(&folder), without(&[FolderPart::Stdout]));
     }
 
     #[test]
     fn modified_parts_are_not_reused() {
         let folder = made();
-        let path = |part: Part| folder.path().join(part.name());
-        fs::set_permissions(path(Part::Root), Permissions::from_mode(0o500)).unwrap();
-        fs::set_permissions(path(Part::Temporary), Permissions::from_mode(0o1755)).unwrap();
-        fs::set_permissions(path(Part::Stdout), Permissions::from_mode(0o666)).unwrap();
+        let path = |part: FolderPart| folder.path().join(part.name());
+        fs::set_permissions(path(FolderPart::Root), Permissions::from_mode(0o500)).unwrap();
+        fs::set_permissions(path(FolderPart::Temporary), Permissions::from_mode(0o1755)).unwrap();
+        fs::set_permissions(path(FolderPart::Stdout), Permissions::from_mode(0o666)).unwrap();
         // A second name, through which someone could write later.
-        fs::hard_link(path(Part::Stderr), folder.path().join("lower/x")).unwrap();
+        fs::hard_link(path(FolderPart::Stderr), folder.path().join("lower/x")).unwrap();
         let linked = folder.path().with_extension("linked");
         fs::rename(folder.path().join("lower/x"), &linked).unwrap();
-        let gone = [Part::Root, Part::Temporary, Part::Stdout, Part::Stderr];
-        assert_eq!(renewed(&folder), without(&gone));
+        let removed =
+            [FolderPart::Root, FolderPart::Temporary, FolderPart::Stdout, FolderPart::Stderr];
+        assert_eq!(reusable_parts(&folder), without(&removed));
         fs::remove_file(linked).unwrap();
     }
 
     #[test]
     fn attributes_and_reserved_blocks_are_seen() {
         let folder = made();
-        let path = |part: Part| folder.path().join(part.name());
+        let path = |part: FolderPart| folder.path().join(part.name());
         let empty = rustix::fs::XattrFlags::empty();
-        if rustix::fs::lsetxattr(path(Part::Root), "user.x", b"x", empty).is_err() {
+        if rustix::fs::lsetxattr(path(FolderPart::Root), "user.x", b"x", empty).is_err() {
             return bbb_skip::skip("needs extended attributes");
         }
-        let stdout = File::options().write(true).open(path(Part::Stdout)).unwrap();
+        let stdout = File::options().write(true).open(path(FolderPart::Stdout)).unwrap();
         let keep_size = rustix::fs::FallocateFlags::KEEP_SIZE;
         let reserved = rustix::fs::fallocate(&stdout, keep_size, 0, 1 << 20).is_ok();
-        let gone = if reserved { &[Part::Root, Part::Stdout][..] } else { &[Part::Root] };
-        assert_eq!(renewed(&folder), without(gone));
+        let removed = if reserved {
+            &[FolderPart::Root, FolderPart::Stdout][..]
+        } else {
+            &[FolderPart::Root]
+        };
+        assert_eq!(reusable_parts(&folder), without(removed));
     }
 
     #[test]
@@ -327,7 +335,7 @@ mod tests {
         symlink(outside.path(), folder.path().join("root")).unwrap();
         fs::remove_file(folder.path().join("stdout")).unwrap();
         symlink(outside.path().join("file"), folder.path().join("stdout")).unwrap();
-        assert_eq!(renewed(&folder), without(&[Part::Root, Part::Stdout]));
+        assert_eq!(reusable_parts(&folder), without(&[FolderPart::Root, FolderPart::Stdout]));
         assert!(outside.path().join("file").exists());
     }
 }

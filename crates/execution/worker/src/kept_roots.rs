@@ -21,7 +21,7 @@ use bbb_sync::with_causes;
 
 use crate::{
     error::{Error, blocking},
-    renewal::Part,
+    folder_parts::FolderPart,
     run::Ran,
     scratch::measure_unshared,
 };
@@ -81,25 +81,25 @@ impl KeptRoots {
         path: &Path,
     ) -> Result<Option<ExternalPin>, Error> {
         let from = from.to_owned();
-        let taken = blocking("measure an exec root", move || {
+        let usage = blocking("measure an exec root", move || {
             measure_unshared(&from).map_err(|error| Error::fault("measure an exec root", error))
         })
         .await?;
         let external_entry = match self
             .external_entries
-            .take(taken.bytes, self.on_eviction(path.to_owned()))
+            .take(usage.bytes, self.on_eviction(path.to_owned()))
             .await
         {
             Ok(external_entry) => external_entry,
             Err(Storage::Full { .. }) => return Ok(None),
             Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
         };
-        let kept = external_entry.keep();
-        if kept.is_some() {
+        let pin = external_entry.keep();
+        if pin.is_some() {
             let before = self.all().insert(path.to_owned(), external_entry);
             drop(before);
         }
-        Ok(kept)
+        Ok(pin)
     }
 
     /// The eviction callback for the exec root at `path`.
@@ -109,8 +109,8 @@ impl KeptRoots {
             if let Err(error) = remove_tree(&path) {
                 tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; delete it by hand to free its space");
             }
-            let gone = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
-            drop(gone);
+            let removed = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
+            drop(removed);
         })
     }
 
@@ -138,27 +138,27 @@ impl Ran {
             let view = View::new(root, &self.mount_point);
             let folder = Arc::clone(&folder);
             blocking("keep the exec root", move || {
-                let to = folder.part(Part::Root);
+                let to = folder.part(FolderPart::Root);
                 if let Err(error) = merge_layers(&view, &to) {
                     tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete");
                 }
                 // The files of the upper layer are now linked into the merged folder.
-                let layers = [Part::Upper, Part::Work];
+                let layers = [FolderPart::Upper, FolderPart::Work];
                 let removed =
                     layers.into_iter().try_for_each(|part| remove_tree(&folder.part(part)));
                 removed.map_err(|error| Error::fault("remove the layers of an exec root", error))
             })
             .await?;
         }
-        let mut room = None;
+        let mut space_pin = None;
         if let Some(roots) = roots {
             folder.claim().hand_over(u64::MAX);
-            room = roots.reserve_space(folder.path(), folder.kept_path()).await?;
-            if room.is_none() {
+            space_pin = roots.reserve_space(folder.path(), folder.kept_path()).await?;
+            if space_pin.is_none() {
                 return Ok(None);
             }
         }
-        Ok(Some(folder.keep(room).to_owned()))
+        Ok(Some(folder.keep(space_pin).to_owned()))
     }
 }
 
@@ -166,8 +166,8 @@ impl Ran {
 fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     let mut modes = Vec::new();
-    let mut waiting = vec![PathBuf::new()];
-    while let Some(at) = waiting.pop() {
+    let mut pending = vec![PathBuf::new()];
+    while let Some(at) = pending.pop() {
         let entries = view.list(&at).map_err(io::Error::other)?;
         for (name, entry) in entries.unwrap_or_default() {
             let path = at.join(name);
@@ -178,7 +178,7 @@ fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
                 FileKind::Folder => {
                     fs::create_dir(&new)?;
                     modes.push((new, entry.mode));
-                    waiting.push(path);
+                    pending.push(path);
                 }
                 FileKind::Special => {}
             }

@@ -23,9 +23,9 @@ use crate::{
 };
 
 use super::{
-    Claim, Excess, WatchId,
+    DiskExcess, MonitorId, SpaceClaim,
     measure::{FolderUsage, measure},
-    pace::{Due, Pace, to_blame},
+    pace::{MeasurementDue, Pace, choose_victim},
 };
 
 /// The sampling interval while actions run.
@@ -46,13 +46,13 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Watches what the actions of a worker write.
 #[derive(Debug)]
-pub(crate) struct Watch(Arc<Shared>);
+pub(crate) struct DiskMonitor(Arc<MonitorState>);
 
 #[derive(Debug)]
-struct Shared {
+struct MonitorState {
     folder: PathBuf,
     reclaimer: Arc<Reclaimer>,
-    running: Mutex<Running>,
+    running: Mutex<RunningActions>,
     /// Signals that an action has started.
     action_started: Notify,
     /// The same signal for the task that detects a full disk.
@@ -60,44 +60,44 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-struct Running {
-    all: HashMap<WatchId, Entry>,
-    last: WatchId,
+struct RunningActions {
+    all: HashMap<MonitorId, RunningAction>,
+    last: MonitorId,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct RunningAction {
     folder: PathBuf,
     began: Instant,
-    claim: Arc<Claim>,
+    claim: Arc<SpaceClaim>,
     /// The file system when it was last seen full while the action ran.
     full: Option<DiskSample>,
-    /// Taken when the action is told to stop.
-    end: Option<oneshot::Sender<Excess>>,
+    /// Taken when the action is signalled to stop.
+    end: Option<oneshot::Sender<DiskExcess>>,
 }
 
 /// The registration of a running command.
 #[derive(Debug)]
-pub(crate) struct Watched {
-    shared: Arc<Shared>,
-    number: WatchId,
+pub(crate) struct MonitoredAction {
+    shared: Arc<MonitorState>,
+    id: MonitorId,
     folder: PathBuf,
-    claim: Arc<Claim>,
-    ended: oneshot::Receiver<Excess>,
+    claim: Arc<SpaceClaim>,
+    ended: oneshot::Receiver<DiskExcess>,
 }
 
-impl Watch {
+impl DiskMonitor {
     /// Watches actions whose folders lie in `folder`, as a task of `tasks`.
     pub(crate) fn start(folder: PathBuf, reclaimer: Arc<Reclaimer>, tasks: &TaskGroup) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(MonitorState {
             folder,
             reclaimer,
             wake_detector: Notify::new(),
             running: Mutex::default(),
             action_started: Notify::new(),
         });
-        let round = Monitor { shared: Arc::clone(&shared), pace: Pace::default(), ending: None };
-        tasks.spawn("scratch", round.run(tasks.stop()));
+        let sampler = Sampler { shared: Arc::clone(&shared), pace: Pace::default(), ending: None };
+        tasks.spawn("scratch", sampler.run(tasks.stop()));
         let detector = Arc::clone(&shared);
         let stop = tasks.stop();
         tasks.spawn("full disk detector", async move {
@@ -107,33 +107,33 @@ impl Watch {
     }
 
     /// Starts watching the folder of a command.
-    pub(crate) fn begin(&self, folder: &Path, claim: Arc<Claim>) -> Watched {
+    pub(crate) fn begin(&self, folder: &Path, claim: Arc<SpaceClaim>) -> MonitoredAction {
         let (end, ended) = oneshot::channel();
-        let entry = Entry {
+        let entry = RunningAction {
             folder: folder.to_owned(),
             began: Instant::now(),
             claim: Arc::clone(&claim),
             full: None,
             end: Some(end),
         };
-        let number = {
+        let id = {
             let mut running = self.0.running();
             running.last += 1;
-            let number = running.last;
-            running.all.insert(number, entry);
-            number
+            let id = running.last;
+            running.all.insert(id, entry);
+            id
         };
         self.0.action_started.notify_one();
         self.0.wake_detector.notify_one();
         let shared = Arc::clone(&self.0);
         let folder = folder.to_owned();
-        Watched { shared, number, folder, claim, ended }
+        MonitoredAction { shared, id, folder, claim, ended }
     }
 }
 
-impl Watched {
+impl MonitoredAction {
     /// Resolves when the action must be killed.
-    pub(crate) async fn exceeded(&mut self) -> Excess {
+    pub(crate) async fn exceeded(&mut self) -> DiskExcess {
         match (&mut self.ended).await {
             Ok(excess) => excess,
             // The sender is gone, so no kill can follow.
@@ -145,41 +145,41 @@ impl Watched {
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub(crate) async fn found_full(&self) -> Result<Option<Excess>, Error> {
-        let seen = DiskSample::of(&self.shared.folder)?;
-        let earlier = self.shared.running().all.get(&self.number).and_then(|it| it.full);
-        let full = Some(seen).filter(DiskSample::is_full).or(earlier);
+    pub(crate) async fn found_full(&self) -> Result<Option<DiskExcess>, Error> {
+        let disk = DiskSample::of(&self.shared.folder)?;
+        let earlier = self.shared.running().all.get(&self.id).and_then(|it| it.full);
+        let full = Some(disk).filter(DiskSample::is_full).or(earlier);
         if full.is_none() {
             return Ok(None);
         }
-        Ok(Some(Excess { full, ..self.excess().await? }))
+        Ok(Some(DiskExcess { full, ..self.excess().await? }))
     }
 
     /// Measures the action and describes its usage as exceeding the limit.
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub(crate) async fn excess(&self) -> Result<Excess, Error> {
+    pub(crate) async fn excess(&self) -> Result<DiskExcess, Error> {
         let folder = self.folder.clone();
-        let taken = blocking("measure the folder of an action", move || {
+        let usage = blocking("measure the folder of an action", move || {
             measure(&folder).map_err(|error| Error::fault("measure the folder of an action", error))
         })
         .await?;
         let limit_bytes =
             self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
-        Ok(Excess { taken, limit_bytes, full: None })
+        Ok(DiskExcess { usage, limit_bytes, full: None })
     }
 }
 
-impl Drop for Watched {
+impl Drop for MonitoredAction {
     fn drop(&mut self) {
         self.claim.close();
-        self.shared.running().all.remove(&self.number);
+        self.shared.running().all.remove(&self.id);
     }
 }
 
-impl Shared {
-    fn running(&self) -> MutexGuard<'_, Running> {
+impl MonitorState {
+    fn running(&self) -> MutexGuard<'_, RunningActions> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -200,31 +200,31 @@ impl Shared {
             if self.is_idle() {
                 self.wake_detector.notified().await;
             }
-            let seen = DiskSample::of(&self.folder).ok();
-            if let Some(full) = seen.filter(DiskSample::is_full) {
+            let disk = DiskSample::of(&self.folder).ok();
+            if let Some(full) = disk.filter(DiskSample::is_full) {
                 self.note_full(full);
             }
-            let pause = seen.map_or(SAMPLE_EVERY, |seen| seen.time_to_fill());
+            let pause = disk.map_or(SAMPLE_EVERY, |disk| disk.time_to_fill());
             time::sleep(pause.clamp(MIN_SAMPLE_PAUSE, SAMPLE_EVERY)).await;
         }
     }
 
-    fn note_full(&self, seen: DiskSample) {
-        self.running().all.values_mut().for_each(|entry| entry.full = Some(seen));
+    fn note_full(&self, disk: DiskSample) {
+        self.running().all.values_mut().for_each(|entry| entry.full = Some(disk));
     }
 
-    fn older_than(&self, age: Duration) -> Vec<(WatchId, PathBuf)> {
+    fn older_than(&self, age: Duration) -> Vec<(MonitorId, PathBuf)> {
         let running = self.running();
         let old = running.all.iter().filter(|(_, entry)| entry.began.elapsed() >= age);
-        old.map(|(number, entry)| (*number, entry.folder.clone())).collect()
+        old.map(|(id, entry)| (*id, entry.folder.clone())).collect()
     }
 
     /// Measures the actions that have run for at least `age`.
-    async fn measure(&self, age: Duration) -> Result<Vec<(WatchId, FolderUsage)>, Error> {
+    async fn measure(&self, age: Duration) -> Result<Vec<(MonitorId, FolderUsage)>, Error> {
         let folders = self.older_than(age);
         blocking("measure what actions write", move || {
-            let taken = |folder: &Path| match measure(folder) {
-                Ok(taken) => Some(taken),
+            let usage = |folder: &Path| match measure(folder) {
+                Ok(usage) => Some(usage),
                 // The action has probably ended. Skip it in any case.
                 Err(error) => {
                     tracing::debug!(folder = %folder.display(), %error, "Failed to measure an action's folder");
@@ -232,36 +232,36 @@ impl Shared {
                 }
             };
             let measured = folders.into_iter();
-            Ok(measured.filter_map(|(number, folder)| Some((number, taken(&folder)?))).collect())
+            Ok(measured.filter_map(|(id, folder)| Some((id, usage(&folder)?))).collect())
         })
         .await
     }
 
-    fn claim(&self, number: WatchId) -> Option<Arc<Claim>> {
-        self.running().all.get(&number).map(|entry| Arc::clone(&entry.claim))
+    fn claim(&self, id: MonitorId) -> Option<Arc<SpaceClaim>> {
+        self.running().all.get(&id).map(|entry| Arc::clone(&entry.claim))
     }
 }
 
 /// The state of the monitoring task.
-struct Monitor {
-    shared: Arc<Shared>,
+struct Sampler {
+    shared: Arc<MonitorState>,
     pace: Pace,
     /// The last killed action and the time of the kill.
-    ending: Option<(Weak<Claim>, Instant)>,
+    ending: Option<(Weak<SpaceClaim>, Instant)>,
 }
 
-impl Monitor {
+impl Sampler {
     async fn run(mut self, stop: Stop) {
         loop {
             tokio::select! {
                 () = self.shared.action_started.notified() => {}
                 () = stop.requested() => return,
             }
-            let mut looks = time::interval_at(time::Instant::now() + SAMPLE_EVERY, SAMPLE_EVERY);
-            looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut ticks = time::interval_at(time::Instant::now() + SAMPLE_EVERY, SAMPLE_EVERY);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while !self.shared.is_idle() {
                 tokio::select! {
-                    _ = looks.tick() => {}
+                    _ = ticks.tick() => {}
                     () = stop.requested() => return,
                 }
                 if let Err(error) = self.sample().await {
@@ -277,42 +277,42 @@ impl Monitor {
     }
 
     async fn sample(&mut self) -> Result<(), Error> {
-        let seen = DiskSample::of(&self.shared.folder)?;
-        if seen.is_full() {
-            self.shared.note_full(seen);
+        let disk = DiskSample::of(&self.shared.folder)?;
+        if disk.is_full() {
+            self.shared.note_full(disk);
         }
-        let expected_bytes = self.pace.sample(seen).saturating_mul(SAMPLES_AHEAD);
-        let seen = self.shared.reclaimer.reclaim(seen, expected_bytes).await?;
+        let expected_bytes = self.pace.sample(disk).saturating_mul(SAMPLES_AHEAD);
+        let disk = self.shared.reclaimer.reclaim(disk, expected_bytes).await?;
         // Otherwise the evicted bytes would mask writes before the next sample.
-        self.pace.sample(seen);
-        let lack = seen.shortfall(expected_bytes);
+        self.pace.sample(disk);
+        let shortfall = disk.shortfall(expected_bytes);
         let now = Instant::now();
         let Some(oldest) = self.shared.oldest(now) else { return Ok(()) };
         let limit_bytes =
             self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
-        let due = self.pace.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), lack);
-        let Due::Measure(age) = due else { return Ok(()) };
+        let due = self.pace.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), shortfall);
+        let MeasurementDue::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
         self.pace.measured(Instant::now(), now.elapsed());
-        let (victim, full) = if self.hold(&measured).await? {
-            (to_blame(&measured, lack), Some(seen))
+        let (victim, full) = if self.reserve(&measured).await? {
+            (choose_victim(&measured, shortfall), Some(disk))
         } else {
-            (most(&measured), None)
+            (largest_writer(&measured), None)
         };
-        let Some(number) = victim else { return Ok(()) };
-        let taken = measured.iter().find(|(of, _)| *of == number).map(|(_, taken)| *taken);
-        let taken = taken.unwrap_or_default();
-        self.end(number, Excess { taken, limit_bytes, full });
+        let Some(id) = victim else { return Ok(()) };
+        let usage = measured.iter().find(|(of, _)| *of == id).map(|(_, usage)| *usage);
+        let usage = usage.unwrap_or_default();
+        self.end(id, DiskExcess { usage, limit_bytes, full });
         Ok(())
     }
 
     /// Reserves the measured usage in the store. Returns false if it does not all fit.
-    async fn hold(&self, measured: &[(WatchId, FolderUsage)]) -> Result<bool, Error> {
+    async fn reserve(&self, measured: &[(MonitorId, FolderUsage)]) -> Result<bool, Error> {
         let Some(external_entries) = self.shared.reclaimer.store() else { return Ok(true) };
         let mut fits = true;
-        for (number, taken) in measured {
-            let Some(claim) = self.shared.claim(*number) else { continue };
-            match claim.hold(taken.bytes, external_entries).await {
+        for (id, usage) in measured {
+            let Some(claim) = self.shared.claim(*id) else { continue };
+            match claim.reserve(usage.bytes, external_entries).await {
                 Ok(()) => {}
                 Err(Storage::Full { .. }) => fits = false,
                 Err(error) => {
@@ -324,15 +324,15 @@ impl Monitor {
     }
 
     /// Signals an action to stop, unless an earlier kill is still in progress.
-    fn end(&mut self, number: WatchId, excess: Excess) {
-        let is_ending = |(claim, since): &(Weak<Claim>, Instant)| {
+    fn end(&mut self, id: MonitorId, excess: DiskExcess) {
+        let is_ending = |(claim, since): &(Weak<SpaceClaim>, Instant)| {
             claim.strong_count() > 0 && since.elapsed() < KILL_TIMEOUT
         };
         if self.ending.as_ref().is_some_and(is_ending) {
             return;
         }
         let mut running = self.shared.running();
-        let Some(entry) = running.all.get_mut(&number) else { return };
+        let Some(entry) = running.all.get_mut(&id) else { return };
         let Some(end) = entry.end.take() else { return };
         self.ending = Some((Arc::downgrade(&entry.claim), Instant::now()));
         // The action may have ended meanwhile.
@@ -341,7 +341,7 @@ impl Monitor {
 }
 
 /// The action that wrote most, if it wrote at least `MIN_VICTIM_BYTES`.
-fn most(measured: &[(WatchId, FolderUsage)]) -> Option<WatchId> {
-    let (number, taken) = measured.iter().max_by_key(|(_, taken)| taken.bytes)?;
-    (taken.bytes >= MIN_VICTIM_BYTES).then_some(*number)
+fn largest_writer(measured: &[(MonitorId, FolderUsage)]) -> Option<MonitorId> {
+    let (id, usage) = measured.iter().max_by_key(|(_, usage)| usage.bytes)?;
+    (usage.bytes >= MIN_VICTIM_BYTES).then_some(*id)
 }

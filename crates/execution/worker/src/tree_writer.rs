@@ -1,4 +1,4 @@
-//! Creates input directories, symlinks and files inside a folder. All functions block.
+//! Creates input directories, symlinks and files inside a folder, for `fill` and `stage`. All functions block.
 //!
 //! Operations are relative to directories opened without following symlinks, so nothing outside the
 //! folder is touched. Files are closed before a call returns, so none is executed while open for
@@ -101,19 +101,19 @@ impl TreeWriter {
         Ok(rustix::fs::utimensat(directory, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Creates a whiteout, which hides `name` in lower overlay layers. Hard-links to `like` if
+    /// Creates a whiteout, which hides `name` in lower overlay layers. Hard-links to `existing` if
     /// possible, which is much cheaper than a new inode.
     pub(crate) fn make_whiteout(
         &mut self,
         directory: &str,
         name: &str,
-        like: Option<&Path>,
+        existing: Option<&Path>,
     ) -> io::Result<()> {
         let directory = self.directory(directory)?;
         let link = |from| rustix::fs::linkat(CWD, from, directory, name, AtFlags::empty());
-        match like.map(link) {
+        match existing.map(link) {
             Some(Ok(())) => Ok(()),
-            // `like` may have reached the hard link limit.
+            // `existing` may have reached the hard link limit.
             Some(Err(_)) | None => {
                 // Creating device 0:0 needs no privileges since Linux 5.8.
                 let kind = FileType::CharacterDevice;
@@ -124,18 +124,23 @@ impl TreeWriter {
     }
 
     /// Makes `owner` own a newly linked file. If that fails, removes the link and returns false.
-    pub(crate) fn give(&mut self, directory: &str, name: &str, owner: u32) -> io::Result<bool> {
+    pub(crate) fn set_owner(
+        &mut self,
+        directory: &str,
+        name: &str,
+        owner: u32,
+    ) -> io::Result<bool> {
         let directory = self.directory(directory)?;
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         if rustix::fs::statat(directory, name, flags)?.st_uid == owner {
             return Ok(true);
         }
         let owner = Some(Uid::from_raw(owner));
-        let is_given = rustix::fs::chownat(directory, name, owner, None, flags).is_ok();
-        if !is_given {
+        let is_changed = rustix::fs::chownat(directory, name, owner, None, flags).is_ok();
+        if !is_changed {
             rustix::fs::unlinkat(directory, name, AtFlags::empty())?;
         }
-        Ok(is_given)
+        Ok(is_changed)
     }
 
     /// Makes a file with its own inode.
@@ -217,24 +222,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_placed_behind_a_symlink_or_over_a_file() {
+    fn nothing_is_written_behind_a_symlink_or_over_a_file() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().join("root");
         let outside = folder.path().join("outside");
         fs::create_dir_all(root.join("a")).unwrap();
         fs::create_dir(&outside).unwrap();
-        let mut place = TreeWriter::open(root.clone()).unwrap();
+        let mut writer = TreeWriter::open(root.clone()).unwrap();
         let [x, y] = ["x", "y"].map(|text| FileContent::Bytes(text.into()));
         let none = NodeProperties::default();
-        place.make_symlink("a", "link", outside.to_str().unwrap(), none).unwrap();
-        assert!(place.make_directory("a/link/x").is_err());
-        assert!(place.make_file("a/link", "x", false, none, &x).is_err());
-        assert!(place.make_file("a", "link", false, none, &x).is_err());
-        assert!(place.name("a/link", "x").is_err());
-        assert!(place.directory("..").is_err());
+        writer.make_symlink("a", "link", outside.to_str().unwrap(), none).unwrap();
+        assert!(writer.make_directory("a/link/x").is_err());
+        assert!(writer.make_file("a/link", "x", false, none, &x).is_err());
+        assert!(writer.make_file("a", "link", false, none, &x).is_err());
+        assert!(writer.name("a/link", "x").is_err());
+        assert!(writer.directory("..").is_err());
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
-        place.make_file("a", "file", true, none, &x).unwrap();
-        assert!(place.make_file("a", "file", true, none, &y).is_err());
+        writer.make_file("a", "file", true, none, &x).unwrap();
+        assert!(writer.make_file("a", "file", true, none, &y).is_err());
         assert_eq!(fs::read(root.join("a/file")).unwrap(), b"x");
         // The root must not be a symlink either.
         assert!(TreeWriter::open(root.join("a/link")).is_err());

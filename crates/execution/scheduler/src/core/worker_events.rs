@@ -1,6 +1,8 @@
 //! Handles worker events, which the driver passes on: attach, reports, drain and disconnect.
 //!
 //! The tasks of a lost worker are retried, after a grace period if the worker may reconnect.
+//!
+//! A *grant* is the record of one lease at its worker. A *recall* asks a worker to return a task that has not started.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use super::{
         REVOKE_GRACE,
     },
     operation::Leased,
-    timers::Subject,
+    timers::TimerOwner,
     worker::{GrantState, Worker},
 };
 use crate::{FromWorker, Holding, Lease, MAX_SLOTS, Outcome, Progress, WorkerOffer};
@@ -60,7 +62,7 @@ impl Core {
                 pool.members += 1;
                 pool.slots += slots;
                 pool.refuses_at = None;
-                self.timers.set(Subject::Pool(*pool_id), &mut pool.due, None);
+                self.timers.set(TimerOwner::Pool(*pool_id), &mut pool.due, None);
                 pools.push(*pool_id);
             }
         }
@@ -70,7 +72,7 @@ impl Core {
         let worker = Worker::new(offer, pools, now.since_start);
         self.workers.insert(id, worker);
         self.worker_names.insert(name, id);
-        self.set_worker_due(id);
+        self.update_worker_timer(id);
         self.take_over(now, id, holdings);
         self.fill(now, id);
         self.displace_after_takeover(id);
@@ -84,11 +86,11 @@ impl Core {
     }
 
     /// Handles a report from a worker.
-    pub fn on_report(&mut self, now: Now, id: WorkerId, what: FromWorker) {
+    pub fn on_report(&mut self, now: Now, id: WorkerId, report: FromWorker) {
         self.begin_event(now);
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.last_seen = now.since_start;
-        match what {
+        match report {
             FromWorker::Alive => {}
             FromWorker::Staged(lease, staged) => self.staged(id, lease, staged),
             FromWorker::Progress(lease, progress) => {
@@ -135,15 +137,15 @@ impl Core {
         grant.state = GrantState::Revoked { by: now.since_start + REVOKE_GRACE };
         let pool = grant.pool;
         self.clear_prefetched(pool, leased.lease);
-        self.set_worker_due(leased.worker);
+        self.update_worker_timer(leased.worker);
         true
     }
 
-    pub(super) fn worker_due(&mut self, now: Now, id: WorkerId) {
-        let floor = self.resumed_at;
+    pub(super) fn on_worker_timer(&mut self, now: Now, id: WorkerId) {
+        let resumed_at = self.resumed_at;
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let now_at = now.since_start;
-        if worker.last_seen.max(floor) + LOST_AFTER <= now_at {
+        if worker.last_seen.max(resumed_at) + LOST_AFTER <= now_at {
             self.effects.push(Effect::Dismiss(id));
             return self.lose_worker(now, id, Loss::Gone("its heartbeats stopped"));
         }
@@ -156,7 +158,7 @@ impl Core {
             worker.backoff_until = None;
             self.fill(now, id);
         }
-        self.set_worker_due(id);
+        self.update_worker_timer(id);
     }
 
     fn done(&mut self, now: Now, id: WorkerId, lease: Lease, outcome: Outcome) {
@@ -177,7 +179,7 @@ impl Core {
             self.index(id);
             self.decided(now, seq, outcome, &name);
         }
-        self.set_worker_due(id);
+        self.update_worker_timer(id);
         self.fill(now, id);
         if let Some(receiver) = receiver {
             self.fill(now, receiver);
@@ -202,7 +204,7 @@ impl Core {
                 self.requeue(now, seq);
             }
         }
-        self.set_worker_due(id);
+        self.update_worker_timer(id);
         self.fill(now, id);
     }
 
@@ -218,7 +220,7 @@ impl Core {
     fn lose_worker(&mut self, now: Now, id: WorkerId, loss: Loss) {
         self.leave_pools(now, id);
         let Some(mut worker) = self.workers.remove(&id) else { return };
-        self.timers.set(Subject::Worker(id), &mut worker.due, None);
+        self.timers.set(TimerOwner::Worker(id), &mut worker.due, None);
         self.worker_names.remove(&worker.name);
         self.restarts.note_detached(now.since_start, &worker);
         self.locality.forget(id);
@@ -240,8 +242,8 @@ impl Core {
                 }
                 (GrantState::For(seq), Loss::Gone(_)) if worker.draining => self.drained(now, seq),
                 (GrantState::For(seq), Loss::Gone(why)) => {
-                    let what = format!("worker {} was lost: {why}", worker.name);
-                    self.attempt_lost(now, seq, &worker.name, what);
+                    let reason = format!("worker {} was lost: {why}", worker.name);
+                    self.attempt_lost(now, seq, &worker.name, reason);
                 }
             }
         }
@@ -266,21 +268,21 @@ impl Core {
             if pool.members == 0 {
                 pool.refuses_at =
                     Some(now.since_start + LOST_POOL_GRACE.max(self.limits.worker_wait));
-                self.timers.set(Subject::Pool(pool_id), &mut pool.due, pool.refuses_at);
+                self.timers.set(TimerOwner::Pool(pool_id), &mut pool.due, pool.refuses_at);
             }
         }
     }
 
     /// Updates the worker's timer. Heartbeats do not call this; the timer is extended when it
     /// fires.
-    pub(super) fn set_worker_due(&mut self, id: WorkerId) {
-        let floor = self.resumed_at;
+    pub(super) fn update_worker_timer(&mut self, id: WorkerId) {
+        let resumed_at = self.resumed_at;
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        let lost_at = worker.last_seen.max(floor) + LOST_AFTER;
+        let lost_at = worker.last_seen.max(resumed_at) + LOST_AFTER;
         let at = [worker.backoff_until, worker.revoked_by()]
             .into_iter()
             .flatten()
             .fold(lost_at, Ord::min);
-        self.timers.set(Subject::Worker(id), &mut worker.due, Some(at));
+        self.timers.set(TimerOwner::Worker(id), &mut worker.due, Some(at));
     }
 }

@@ -4,7 +4,7 @@ use crate::{Absence, OperationId};
 
 /// One id of an operation, with the state of its submitter.
 #[derive(Clone, Copy, Debug)]
-struct Name {
+struct SubmitterId {
     id: OperationId,
     /// `None` while it has a watcher.
     absence: Option<Absence>,
@@ -12,7 +12,7 @@ struct Name {
     forget: bool,
 }
 
-impl Name {
+impl SubmitterId {
     fn new(id: OperationId, watched: bool) -> Self {
         Self { id, absence: (!watched).then_some(Absence::MayReturn), forget: false }
     }
@@ -20,14 +20,14 @@ impl Name {
 
 /// The ids of one operation. Never empty.
 #[derive(Debug)]
-pub(super) struct Names {
-    first: Name,
-    further: Vec<Name>,
+pub(super) struct OperationIds {
+    first: SubmitterId,
+    further: Vec<SubmitterId>,
 }
 
-impl Names {
+impl OperationIds {
     pub(super) fn new(id: OperationId, watched: bool) -> Self {
-        Self { first: Name::new(id, watched), further: Vec::new() }
+        Self { first: SubmitterId::new(id, watched), further: Vec::new() }
     }
 
     /// The id that is sent to workers.
@@ -40,39 +40,39 @@ impl Names {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = OperationId> {
-        self.each().map(|name| name.id)
+        self.entries().map(|entry| entry.id)
     }
 
     /// Adds an id, which must not be present yet.
     pub(super) fn add(&mut self, id: OperationId, watched: bool) {
-        self.further.push(Name::new(id, watched));
+        self.further.push(SubmitterId::new(id, watched));
     }
 
     /// Whether the operation is watched under any of its ids.
     pub(super) fn are_watched(&self) -> bool {
-        self.each().any(|name| name.absence.is_none())
+        self.entries().any(|entry| entry.absence.is_none())
     }
 
     /// Whether the clients of all ids have left.
     pub(super) fn have_left(&self) -> bool {
-        self.each().all(|name| name.absence == Some(Absence::Left))
+        self.entries().all(|entry| entry.absence == Some(Absence::Left))
     }
 
     pub(super) fn set_absence(&mut self, id: OperationId, absence: Option<Absence>) {
-        if let Some(name) = self.named(id) {
-            name.absence = absence;
+        if let Some(entry) = self.find_mut(id) {
+            entry.absence = absence;
         }
     }
 
     pub(super) fn set_forget(&mut self, id: OperationId, forget: bool) {
-        if let Some(name) = self.named(id) {
-            name.forget = forget;
+        if let Some(entry) = self.find_mut(id) {
+            entry.forget = forget;
         }
     }
 
     /// The ids to forget when the operation ends.
     pub(super) fn forgotten(&self) -> impl Iterator<Item = OperationId> {
-        self.each().filter(|name| name.forget).map(|name| name.id)
+        self.entries().filter(|entry| entry.forget).map(|entry| entry.id)
     }
 
     /// Removes an id, unless it is the only one.
@@ -80,15 +80,15 @@ impl Names {
         if self.first.id == id && !self.further.is_empty() {
             self.first = self.further.remove(0);
         } else {
-            self.further.retain(|name| name.id != id);
+            self.further.retain(|entry| entry.id != id);
         }
     }
 
-    fn each(&self) -> impl Iterator<Item = &Name> {
+    fn entries(&self) -> impl Iterator<Item = &SubmitterId> {
         std::iter::once(&self.first).chain(&self.further)
     }
 
-    fn named(&mut self, id: OperationId) -> Option<&mut Name> {
-        std::iter::once(&mut self.first).chain(&mut self.further).find(|name| name.id == id)
+    fn find_mut(&mut self, id: OperationId) -> Option<&mut SubmitterId> {
+        std::iter::once(&mut self.first).chain(&mut self.further).find(|entry| entry.id == id)
     }
 }

@@ -1,3 +1,5 @@
+//! Scripted tests of `TaskTable`, the state machine for a worker's tasks.
+
 use std::time::SystemTime;
 
 use bbb_digest::{Digest, Function};
@@ -10,7 +12,7 @@ const MIB: u64 = 1 << 20;
 
 /// A table with a fake clock.
 struct Script {
-    table: Table,
+    table: TaskTable,
     now: Instant,
 }
 
@@ -39,7 +41,7 @@ impl Script {
     fn new(slots: u32, prefetch: u32) -> Self {
         let capacity = Demand { millicpus: 4000, memory_bytes: 8 * MIB };
         let offer = WorkerOffer { prefetch, capacity, ..WorkerOffer::of("w", slots) };
-        let mut table = Table::new(&offer);
+        let mut table = TaskTable::new(&offer);
         table.attached();
         Self { table, now: Instant::now() }
     }
@@ -86,7 +88,7 @@ impl Script {
     }
 
     /// The operations and states to report to the next scheduler.
-    fn brought(&self) -> Vec<(u128, HoldingState)> {
+    fn holdings_by_operation(&self) -> Vec<(u128, HoldingState)> {
         let holdings = self.table.holdings();
         holdings.into_iter().map(|holding| (holding.task.operation.0, holding.state)).collect()
     }
@@ -101,7 +103,7 @@ fn returned(lease: u64) -> Vec<Effect> {
 }
 
 #[test]
-fn slots_are_given_in_the_order_in_which_tasks_came() {
+fn slots_are_granted_in_arrival_order() {
     let mut script = Script::new(1, 2);
     let [one, two, three] = [1, 2, 3].map(|n| script.run(n, task(n.into())));
     assert_eq!(script.ready(three), [Effect::GrantSlot(three)]);
@@ -164,14 +166,17 @@ fn running_tasks_continue_under_next_scheduler() {
     script.ready(one);
     script.lost();
     script.progress(one, Progress::Running);
-    let mut brought = script.brought();
-    brought.sort_by_key(|(operation, _)| *operation);
+    let mut holdings_by_operation = script.holdings_by_operation();
+    holdings_by_operation.sort_by_key(|(operation, _)| *operation);
     let held = |progress| HoldingState::Held(progress);
-    assert_eq!(brought, [(1, held(Progress::Running)), (2, held(Progress::Fetching))]);
+    assert_eq!(
+        holdings_by_operation,
+        [(1, held(Progress::Running)), (2, held(Progress::Fetching))]
+    );
     script.table.attached();
-    let kept = script.order(ToWorker::Keep(Lease(10), OperationId(1)));
+    let effects = script.order(ToWorker::Keep(Lease(10), OperationId(1)));
     let sent = FromWorker::Progress(Lease(10), Progress::Running);
-    assert_eq!(kept, [Effect::Report(sent)]);
+    assert_eq!(effects, [Effect::Report(sent)]);
     assert_eq!(script.order(ToWorker::Abandon(OperationId(2))), [Effect::Stop(two)]);
     assert_eq!(script.end(two, failed()), []);
     // The old leases mean nothing any more.
@@ -188,16 +193,16 @@ fn retains_outcomes_until_a_scheduler_receives_them() {
     script.lost();
     assert_eq!(script.end(two, decided()), []);
     assert_eq!(script.end(three, failed()), []);
-    assert_eq!(script.brought().len(), 3);
-    assert!(script.brought().contains(&(3, HoldingState::Ended(failed()))));
+    assert_eq!(script.holdings_by_operation().len(), 3);
+    assert!(script.holdings_by_operation().contains(&(3, HoldingState::Ended(failed()))));
     script.table.attached();
     script.order(ToWorker::Abandon(OperationId(1)));
     script.order(ToWorker::Abandon(OperationId(3)));
-    let kept = script.order(ToWorker::Keep(Lease(10), OperationId(2)));
-    assert_eq!(kept, done(10, decided()));
-    assert_eq!(script.brought(), [(2, HoldingState::Ended(decided()))]);
+    let effects = script.order(ToWorker::Keep(Lease(10), OperationId(2)));
+    assert_eq!(effects, done(10, decided()));
+    assert_eq!(script.holdings_by_operation(), [(2, HoldingState::Ended(decided()))]);
     script.after(Duration::from_secs(11));
-    assert_eq!(script.brought(), []);
+    assert_eq!(script.holdings_by_operation(), []);
 }
 
 #[test]
@@ -209,17 +214,17 @@ fn unclaimed_tasks_and_outcomes_expire() {
     script.end(one, decided());
     assert_eq!(script.after(ORPHANED_AFTER - Duration::from_secs(1)), []);
     assert_eq!(script.after(Duration::from_secs(1)), [Effect::Stop(two)]);
-    assert_eq!(script.brought(), [(1, HoldingState::Ended(decided()))]);
+    assert_eq!(script.holdings_by_operation(), [(1, HoldingState::Ended(decided()))]);
     script.table.attached();
     // A stopping task can no longer be claimed.
     assert_eq!(script.order(ToWorker::Keep(Lease(9), OperationId(2))), returned(9));
     assert_eq!(script.end(two, failed()), []);
     script.after(Duration::from_secs(61));
-    assert_eq!(script.brought(), []);
+    assert_eq!(script.holdings_by_operation(), []);
 }
 
 #[test]
-fn a_task_that_comes_again_is_taken_up_and_not_run_twice() {
+fn a_task_that_is_granted_again_is_not_run_twice() {
     let mut script = Script::new(1, 0);
     let one = script.run(1, task(1));
     script.lost();
@@ -251,7 +256,7 @@ fn a_revoked_task_keeps_its_slot_until_nothing_is_left_of_it() {
     let effects = script.end(one, failed());
     assert_eq!(effects[0], Effect::GrantSlot(two));
     assert_eq!(effects[1..], done(1, failed()));
-    assert_eq!(script.brought(), []);
+    assert_eq!(script.holdings_by_operation(), []);
 }
 
 #[test]
@@ -266,7 +271,7 @@ fn drain_returns_unstarted_tasks_then_all_at_timeout() {
     assert_eq!(script.end(two, failed()), returned(2));
     assert_eq!(script.order(ToWorker::Run(Lease(3), Box::new(task(3)))), returned(3));
     assert!(!script.table.is_drained());
-    script.table.cut();
+    script.table.return_all();
     assert_eq!(script.table.take_effects(), [Effect::Stop(one)]);
     assert_eq!(script.end(one, failed()), returned(1));
     assert!(script.table.is_drained());
@@ -306,13 +311,13 @@ fn reports_staging_statistics_to_claiming_scheduler() {
     let staged = Staged { needed_bytes: 7, fetched_bytes: 3 };
     script.table.on_update(script.now, one, TaskUpdate::Staged(staged));
     script.table.attached();
-    let kept = script.order(ToWorker::Keep(Lease(2), OperationId(1)));
-    assert_eq!(kept, [Effect::Report(FromWorker::Staged(Lease(2), staged))]);
+    let effects = script.order(ToWorker::Keep(Lease(2), OperationId(1)));
+    assert_eq!(effects, [Effect::Report(FromWorker::Staged(Lease(2), staged))]);
 }
 
 #[test]
-fn outcomes_are_kept_within_bounds() {
-    let mut ended = Ended::default();
+fn retained_outcomes_are_bounded() {
+    let mut ended = RetainedOutcomes::default();
     let now = Instant::now();
     let outcome = Outcome::Decided(vec![0; 3 << 20].into());
     for operation in 0..3 {

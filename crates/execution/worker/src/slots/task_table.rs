@@ -1,7 +1,8 @@
 //! The state machine for a worker's tasks, driven by the worker loop. Pure: events and time in,
 //! effects out.
 //!
-//! Unclaimed tasks and possibly undelivered outcomes are reported to the next scheduler.
+//! A *lease* is a scheduler's grant of one task to this worker. A task is *unclaimed* while it has none, after that
+//! scheduler was lost. Unclaimed tasks and possibly undelivered outcomes are reported to the next scheduler.
 //! Guarantees:
 //! - Running commands stay within the worker's slots and capacity.
 //! - Ready tasks get slots in arrival order.
@@ -20,7 +21,7 @@ use bbb_scheduler::{
 use bbb_sync::OrBug as _;
 use tokio::time::Instant;
 
-use super::ended::Ended;
+use super::retained::RetainedOutcomes;
 use crate::executor::TaskUpdate;
 
 /// How long a task goes on without a scheduler that claims it.
@@ -49,9 +50,9 @@ pub(super) enum Effect {
 
 /// All tasks of a worker.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct TaskTable {
     slots: usize,
-    places: usize,
+    max_tasks: usize,
     capacity: Demand,
     runs: BTreeMap<RunId, Run>,
     leases: HashMap<Lease, RunId>,
@@ -61,7 +62,7 @@ pub(super) struct Table {
     waiting: BTreeSet<RunId>,
     in_slots: usize,
     in_use: Demand,
-    ended: Ended,
+    retained: RetainedOutcomes,
     is_attached: bool,
     is_draining: bool,
     effects: Vec<Effect>,
@@ -71,31 +72,31 @@ pub(super) struct Table {
 #[derive(Debug)]
 struct Run {
     task: Task,
-    claim: Claim,
+    claim: LeaseState,
     progress: Progress,
     /// Staging statistics not yet reported.
     staged: Option<Staged>,
-    stage: Stage,
+    stage: SlotState,
     fate: Fate,
 }
 
 /// Whether a scheduler knows that the worker has a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Claim {
+enum LeaseState {
     Leased(Lease),
     Unclaimed { since: Instant },
 }
 
 /// A task's progress through its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum SlotState {
     Staging,
     Waiting {
         since: Instant,
     },
     InSlot,
     /// Its command has ended.
-    Left,
+    Released,
 }
 
 /// How a task will end.
@@ -109,11 +110,11 @@ enum Fate {
     Stopped,
 }
 
-impl Table {
+impl TaskTable {
     pub(super) fn new(offer: &WorkerOffer) -> Self {
         Self {
             slots: offer.slots as usize,
-            places: offer.slots.saturating_add(offer.prefetch) as usize,
+            max_tasks: offer.slots.saturating_add(offer.prefetch) as usize,
             capacity: offer.capacity,
             runs: BTreeMap::new(),
             leases: HashMap::new(),
@@ -121,7 +122,7 @@ impl Table {
             waiting: BTreeSet::new(),
             in_slots: 0,
             in_use: Demand::default(),
-            ended: Ended::default(),
+            retained: RetainedOutcomes::default(),
             is_attached: false,
             is_draining: false,
             effects: Vec::new(),
@@ -141,18 +142,18 @@ impl Table {
 
     /// Whether draining is complete and the worker can exit.
     pub(super) fn is_drained(&self) -> bool {
-        self.is_draining && self.runs.is_empty() && !self.ended.has_unsent()
+        self.is_draining && self.runs.is_empty() && !self.retained.has_unsent()
     }
 
     /// The unclaimed tasks in arrival order, then the retained outcomes. Sent when attaching.
     pub(super) fn holdings(&self) -> Vec<Holding> {
-        let held = (self.runs.iter())
+        let unclaimed_tasks = (self.runs.iter())
             .filter(|(id, run)| self.unclaimed.get(&run.task.operation) == Some(*id))
             .map(|(_, run)| Holding {
                 task: run.task.clone(),
                 state: HoldingState::Held(run.progress),
             });
-        held.chain(self.ended.holdings()).collect()
+        unclaimed_tasks.chain(self.retained.holdings()).collect()
     }
 
     /// Records that a scheduler accepted the worker.
@@ -166,11 +167,11 @@ impl Table {
     /// Records the loss of the scheduler, which voids all leases.
     pub(super) fn lost(&mut self, now: Instant) {
         self.is_attached = false;
-        self.ended.mark_all_unsent();
+        self.retained.mark_all_unsent();
         self.leases.clear();
         for (id, run) in &mut self.runs {
-            if let Claim::Leased(_) = run.claim {
-                run.claim = Claim::Unclaimed { since: now };
+            if let LeaseState::Leased(_) = run.claim {
+                run.claim = LeaseState::Unclaimed { since: now };
                 if run.fate == Fate::Open {
                     self.unclaimed.insert(run.task.operation, *id);
                 }
@@ -182,10 +183,10 @@ impl Table {
     pub(super) fn order(&mut self, now: Instant, order: ToWorker) {
         match order {
             ToWorker::Alive => {}
-            ToWorker::Run(lease, task) => self.take(lease, *task),
+            ToWorker::Run(lease, task) => self.accept(lease, *task),
             ToWorker::Keep(lease, operation) => self.keep(now, lease, operation),
             ToWorker::Abandon(operation) => {
-                self.ended.acknowledge(operation);
+                self.retained.acknowledge(operation);
                 if let Some(id) = self.unclaimed.remove(&operation) {
                     self.stop(id, Fate::Stopped);
                 }
@@ -204,16 +205,16 @@ impl Table {
     }
 
     /// Handles an update from an executor.
-    pub(super) fn on_update(&mut self, now: Instant, id: RunId, said: TaskUpdate) {
+    pub(super) fn on_update(&mut self, now: Instant, id: RunId, update: TaskUpdate) {
         let Some(run) = self.runs.get_mut(&id) else { return };
-        match said {
+        match update {
             TaskUpdate::Progress(progress) => self.progressed(id, progress),
             TaskUpdate::Staged(staged) => {
                 run.staged = Some(staged);
                 self.report_staged(id);
             }
-            TaskUpdate::Ready if run.stage == Stage::Staging && run.fate == Fate::Open => {
-                run.stage = Stage::Waiting { since: now };
+            TaskUpdate::Ready if run.stage == SlotState::Staging && run.fate == Fate::Open => {
+                run.stage = SlotState::Waiting { since: now };
                 self.waiting.insert(id);
                 self.grant_slots();
             }
@@ -223,13 +224,13 @@ impl Table {
 
     /// Handles a task that has fully stopped.
     pub(super) fn ended(&mut self, now: Instant, id: RunId, outcome: Outcome) {
-        self.leave_slot(id, Stage::Left);
+        self.leave_slot(id, SlotState::Released);
         let Some(run) = self.runs.remove(&id) else { return };
         if self.unclaimed.get(&run.task.operation) == Some(&id) {
             self.unclaimed.remove(&run.task.operation);
         }
         match (run.claim, run.fate) {
-            (Claim::Leased(lease), fate) => {
+            (LeaseState::Leased(lease), fate) => {
                 self.leases.remove(&lease);
                 if fate == Fate::Returned {
                     self.report(FromWorker::Returned(lease));
@@ -237,15 +238,17 @@ impl Table {
                     self.report(FromWorker::Done(lease, outcome.clone()));
                 }
                 if fate == Fate::Open {
-                    self.ended.sent(now, run.task, outcome);
+                    self.retained.sent(now, run.task, outcome);
                 }
             }
-            (Claim::Unclaimed { .. }, Fate::Open) => self.ended.unsent(now, run.task, outcome),
-            (Claim::Unclaimed { .. }, Fate::Returned | Fate::Stopped) => {}
+            (LeaseState::Unclaimed { .. }, Fate::Open) => {
+                self.retained.unsent(now, run.task, outcome)
+            }
+            (LeaseState::Unclaimed { .. }, Fate::Returned | Fate::Stopped) => {}
         }
     }
 
-    /// Takes no further tasks, and gives back those whose commands have not begun.
+    /// Takes no further tasks, and returns those whose commands have not begun.
     pub(super) fn drain(&mut self) {
         if std::mem::replace(&mut self.is_draining, true) {
             return;
@@ -253,11 +256,11 @@ impl Table {
         if self.is_attached {
             self.report(FromWorker::Draining);
         }
-        self.give_back(|run| !run.has_begun());
+        self.return_tasks(|run| !run.has_begun());
     }
 
     /// Returns all tasks to the scheduler, killing those that run.
-    pub(super) fn cut(&mut self) {
+    pub(super) fn return_all(&mut self) {
         self.drain();
         for Run { task, .. } in self.runs.values().filter(|run| run.fate == Fate::Open) {
             tracing::warn!(
@@ -266,19 +269,19 @@ impl Table {
                 "Killing an action that outlasted --drain_timeout; it will run again"
             );
         }
-        self.give_back(|_| true);
+        self.return_tasks(|_| true);
     }
 
     /// Checks timeouts. Call about once a second.
     pub(super) fn tick(&mut self, now: Instant) {
-        self.ended.tick(now);
+        self.retained.tick(now);
         let mut late = Vec::new();
         for (id, run) in self.runs.iter().filter(|(_, run)| run.fate == Fate::Open) {
             match (run.claim, run.stage) {
-                (Claim::Unclaimed { since }, _) if since + ORPHANED_AFTER <= now => {
+                (LeaseState::Unclaimed { since }, _) if since + ORPHANED_AFTER <= now => {
                     late.push((*id, Fate::Stopped));
                 }
-                (_, Stage::Waiting { since }) if since + LONGEST_WAIT <= now => {
+                (_, SlotState::Waiting { since }) if since + LONGEST_WAIT <= now => {
                     late.push((*id, Fate::Returned));
                 }
                 _ => {}
@@ -290,23 +293,23 @@ impl Table {
         }
     }
 
-    fn take(&mut self, lease: Lease, task: Task) {
+    fn accept(&mut self, lease: Lease, task: Task) {
         // A grant for a task that is already here claims it instead of starting it again.
         if let Some(id) = self.unclaimed.remove(&task.operation) {
             return self.claim(id, lease);
         }
-        let going_on = self.runs.values().filter(|run| run.fate == Fate::Open).count();
-        if self.is_draining || going_on >= self.places {
+        let active = self.runs.values().filter(|run| run.fate == Fate::Open).count();
+        if self.is_draining || active >= self.max_tasks {
             return self.report(FromWorker::Returned(lease));
         }
         self.last_run += 1;
         let id = RunId(self.last_run);
         let run = Run {
             task: task.clone(),
-            claim: Claim::Leased(lease),
+            claim: LeaseState::Leased(lease),
             progress: Progress::Fetching,
             staged: None,
-            stage: Stage::Staging,
+            stage: SlotState::Staging,
             fate: Fate::Open,
         };
         self.runs.insert(id, run);
@@ -319,7 +322,7 @@ impl Table {
     fn keep(&mut self, now: Instant, lease: Lease, operation: OperationId) {
         if let Some(id) = self.unclaimed.remove(&operation) {
             self.claim(id, lease);
-        } else if let Some(outcome) = self.ended.take_for_sending(now, operation) {
+        } else if let Some(outcome) = self.retained.take_for_sending(now, operation) {
             self.report(FromWorker::Done(lease, outcome));
         } else {
             self.report(FromWorker::Returned(lease));
@@ -328,7 +331,7 @@ impl Table {
 
     fn claim(&mut self, id: RunId, lease: Lease) {
         let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
-        run.claim = Claim::Leased(lease);
+        run.claim = LeaseState::Leased(lease);
         self.leases.insert(lease, id);
         let progress = run.progress;
         if progress > Progress::Fetching {
@@ -345,20 +348,20 @@ impl Table {
         }
         let is_new = run.progress < progress;
         run.progress = progress;
-        if is_new && let Claim::Leased(lease) = run.claim {
+        if is_new && let LeaseState::Leased(lease) = run.claim {
             self.report(FromWorker::Progress(lease, progress));
         }
         match progress {
             Progress::Fetching => {}
             // Some executors start without requesting a slot.
             Progress::Running => self.enter_slot(id),
-            Progress::Uploading => self.leave_slot(id, Stage::Left),
+            Progress::Uploading => self.leave_slot(id, SlotState::Released),
         }
     }
 
     fn report_staged(&mut self, id: RunId) {
         let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
-        if let (Claim::Leased(lease), Some(staged)) = (run.claim, run.staged) {
+        if let (LeaseState::Leased(lease), Some(staged)) = (run.claim, run.staged) {
             run.staged = None;
             self.report(FromWorker::Staged(lease, staged));
         }
@@ -378,8 +381,9 @@ impl Table {
     }
 
     fn fits(&self, demand: Demand) -> bool {
-        let fits =
-            |used: u64, asked: u64, all: u64| asked == 0 || used.saturating_add(asked) <= all;
+        let fits = |used: u64, requested: u64, all: u64| {
+            requested == 0 || used.saturating_add(requested) <= all
+        };
         let used = self.in_use;
         let all = self.capacity;
         fits(used.millicpus, demand.millicpus, all.millicpus)
@@ -389,8 +393,8 @@ impl Table {
     fn enter_slot(&mut self, id: RunId) {
         let Some(run) = self.runs.get_mut(&id).or_bug() else { return };
         self.waiting.remove(&id);
-        if matches!(run.stage, Stage::Staging | Stage::Waiting { .. }) {
-            run.stage = Stage::InSlot;
+        if matches!(run.stage, SlotState::Staging | SlotState::Waiting { .. }) {
+            run.stage = SlotState::InSlot;
             let demand = run.task.submission.demand;
             self.in_slots += 1;
             self.in_use.millicpus = self.in_use.millicpus.saturating_add(demand.millicpus);
@@ -398,10 +402,10 @@ impl Table {
         }
     }
 
-    fn leave_slot(&mut self, id: RunId, stage: Stage) {
+    fn leave_slot(&mut self, id: RunId, stage: SlotState) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         self.waiting.remove(&id);
-        if std::mem::replace(&mut run.stage, stage) == Stage::InSlot {
+        if std::mem::replace(&mut run.stage, stage) == SlotState::InSlot {
             let demand = run.task.submission.demand;
             self.in_slots -= 1;
             self.in_use.millicpus = self.in_use.millicpus.saturating_sub(demand.millicpus);
@@ -410,9 +414,9 @@ impl Table {
         self.grant_slots();
     }
 
-    fn give_back(&mut self, which: impl Fn(&Run) -> bool) {
+    fn return_tasks(&mut self, should_return: impl Fn(&Run) -> bool) {
         let chosen: Vec<_> =
-            self.runs.iter().filter(|(_, run)| which(run)).map(|(id, _)| *id).collect();
+            self.runs.iter().filter(|(_, run)| should_return(run)).map(|(id, _)| *id).collect();
         for id in chosen {
             self.stop(id, Fate::Returned);
         }
@@ -441,7 +445,7 @@ impl Table {
 
 impl Run {
     fn has_begun(&self) -> bool {
-        matches!(self.stage, Stage::InSlot | Stage::Left)
+        matches!(self.stage, SlotState::InSlot | SlotState::Released)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A worker whose schedulers come and go.
+//! The worker loop against a fake scheduler that disconnects, falls silent or recalls tasks.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// A fake `Dispatch` that passes each attachment to the test.
 #[derive(Debug)]
-struct Played(mpsc::Sender<Attachment>);
+struct FakeDispatch(mpsc::Sender<Attachment>);
 
 /// The worker's holdings and the scheduler's end of the link.
 struct Attachment {
@@ -25,7 +25,7 @@ struct Attachment {
 }
 
 #[async_trait]
-impl Dispatch for Played {
+impl Dispatch for FakeDispatch {
     async fn attach(
         &self,
         offer: WorkerOffer,
@@ -64,7 +64,7 @@ impl Dispatch for Played {
 
 /// Runs each task until the test supplies its outcome.
 #[derive(Debug)]
-struct Steered(mpsc::UnboundedSender<Running>);
+struct FakeExecutor(mpsc::UnboundedSender<Running>);
 
 /// A running task that the test controls.
 struct Running {
@@ -73,7 +73,7 @@ struct Running {
 }
 
 #[async_trait]
-impl Executor for Steered {
+impl Executor for FakeExecutor {
     async fn execute(&self, task: Task, report: Report) -> Outcome {
         report.wait_for_slot().await;
         report.progress(Progress::Running);
@@ -83,27 +83,27 @@ impl Executor for Steered {
     }
 }
 
-impl fmt::Display for Steered {
+impl fmt::Display for FakeExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("steered")
     }
 }
 
 /// A worker with a fake scheduler and a fake executor.
-struct Stage {
+struct Fixture {
     attachments: mpsc::Receiver<Attachment>,
     running: mpsc::UnboundedReceiver<Running>,
     tasks: TaskGroup,
 }
 
-impl Stage {
+impl Fixture {
     fn new(slots: u32, prefetch: u32) -> Self {
         let (attach, attachments) = mpsc::channel(1);
         let (run, running) = mpsc::unbounded_channel();
         let tasks = TaskGroup::new("slots");
         let offer = WorkerOffer { prefetch, ..WorkerOffer::of("w", slots) };
-        let dispatch = Arc::new(Played(attach));
-        Slots::new(offer, dispatch, Arc::new(Steered(run)))
+        let dispatch = Arc::new(FakeDispatch(attach));
+        Slots::new(offer, dispatch, Arc::new(FakeExecutor(run)))
             .with_drain_timeout(Duration::from_secs(20))
             .start(&tasks);
         Self { attachments, running, tasks }
@@ -125,7 +125,7 @@ impl Attachment {
     }
 
     /// Sends heartbeats in the background.
-    fn live(&self, tasks: &TaskGroup) {
+    fn send_heartbeats(&self, tasks: &TaskGroup) {
         let orders = self.end.orders.clone();
         tasks.spawn("alive", async move {
             while orders.send(ToWorker::Alive).await.is_ok() {
@@ -164,16 +164,16 @@ fn decided(what: &'static str) -> Outcome {
 
 #[tokio::test(start_paused = true)]
 async fn running_task_finishes_under_next_scheduler() {
-    let mut stage = Stage::new(1, 0);
-    let mut first = stage.attachment().await;
+    let mut fixture = Fixture::new(1, 0);
+    let mut first = fixture.attachment().await;
     assert!(first.holdings.is_empty());
     first.grant(1, 7).await;
-    let running = stage.running().await;
+    let running = fixture.running().await;
     assert_eq!(first.report().await, FromWorker::Progress(Lease(1), Progress::Running));
     drop(first);
-    let mut second = stage.attachment().await;
-    let held = Holding { task: task(7), state: HoldingState::Held(Progress::Running) };
-    assert_eq!(second.holdings, [held]);
+    let mut second = fixture.attachment().await;
+    let holding = Holding { task: task(7), state: HoldingState::Held(Progress::Running) };
+    assert_eq!(second.holdings, [holding]);
     second.end.orders.send(ToWorker::Keep(Lease(5), OperationId(7))).await.unwrap();
     assert_eq!(second.report().await, FromWorker::Progress(Lease(5), Progress::Running));
     assert!(!running.outcome.is_closed(), "it was stopped");
@@ -183,17 +183,17 @@ async fn running_task_finishes_under_next_scheduler() {
 
 #[tokio::test(start_paused = true)]
 async fn reattaches_with_holdings_after_scheduler_goes_silent() {
-    let mut stage = Stage::new(2, 0);
-    let first = stage.attachment().await;
+    let mut fixture = Fixture::new(2, 0);
+    let first = fixture.attachment().await;
     first.end.orders.send(ToWorker::Alive).await.unwrap();
     first.grant(1, 7).await;
     first.grant(2, 8).await;
-    let one = stage.running().await;
-    let two = stage.running().await;
+    let one = fixture.running().await;
+    let two = fixture.running().await;
     assert_eq!((one.operation, two.operation), (OperationId(7), OperationId(8)));
     // This outcome goes to a scheduler that has stopped reading.
     one.outcome.send(decided("unheard")).unwrap();
-    let mut second = stage.attachment().await;
+    let mut second = fixture.attachment().await;
     let mut holdings = std::mem::take(&mut second.holdings);
     holdings.sort_by_key(|holding| holding.task.operation);
     let states: Vec<_> = holdings.into_iter().map(|holding| holding.state).collect();
@@ -205,19 +205,19 @@ async fn reattaches_with_holdings_after_scheduler_goes_silent() {
     let mut stopped = two.outcome;
     stopped.closed().await;
     drop(second);
-    assert!(stage.attachment().await.holdings.is_empty());
+    assert!(fixture.attachment().await.holdings.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn stops_task_unclaimed_for_a_minute() {
-    let mut stage = Stage::new(1, 0);
-    let first = stage.attachment().await;
+    let mut fixture = Fixture::new(1, 0);
+    let first = fixture.attachment().await;
     first.grant(1, 7).await;
-    let mut running = stage.running().await;
+    let mut running = fixture.running().await;
     let began = tokio::time::Instant::now();
     drop(first);
     // This scheduler accepts the worker but ignores its holdings.
-    let second = stage.attachment().await;
+    let second = fixture.attachment().await;
     assert_eq!(second.holdings.len(), 1);
     running.outcome.closed().await;
     let after = began.elapsed();
@@ -225,20 +225,20 @@ async fn stops_task_unclaimed_for_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_that_stops_gives_back_what_it_cannot_finish() {
-    let mut stage = Stage::new(1, 1);
-    let mut scheduler = stage.attachment().await;
+async fn a_stopping_worker_returns_unfinished_tasks() {
+    let mut fixture = Fixture::new(1, 1);
+    let mut scheduler = fixture.attachment().await;
     scheduler.grant(1, 7).await;
-    let mut running = stage.running().await;
+    let mut running = fixture.running().await;
     assert_eq!(scheduler.report().await, FromWorker::Progress(Lease(1), Progress::Running));
     scheduler.grant(2, 8).await;
     let began = tokio::time::Instant::now();
-    scheduler.live(&stage.tasks);
-    let tasks = stage.tasks.clone();
+    scheduler.send_heartbeats(&fixture.tasks);
+    let tasks = fixture.tasks.clone();
     let leave = async {
         assert_eq!(tasks.shut_down(Duration::from_secs(60)).await, 0);
     };
-    let hear = async {
+    let receive = async {
         assert_eq!(scheduler.report().await, FromWorker::Draining);
         assert_eq!(scheduler.report().await, FromWorker::Returned(Lease(2)));
         running.outcome.closed().await;
@@ -246,16 +246,16 @@ async fn a_worker_that_stops_gives_back_what_it_cannot_finish() {
         assert_eq!(scheduler.report().await, FromWorker::Returned(Lease(1)));
         assert_eq!(scheduler.end.reports.recv().await, None);
     };
-    tokio::join!(leave, hear);
+    tokio::join!(leave, receive);
 }
 
 #[tokio::test(start_paused = true)]
 async fn prefetched_task_can_be_recalled_until_it_gets_a_slot() {
-    let mut stage = Stage::new(1, 1);
-    let mut scheduler = stage.attachment().await;
+    let mut fixture = Fixture::new(1, 1);
+    let mut scheduler = fixture.attachment().await;
     scheduler.grant(1, 7).await;
     scheduler.grant(2, 8).await;
-    let running = stage.running().await;
+    let running = fixture.running().await;
     assert_eq!(running.operation, OperationId(7));
     for lease in [1, 2] {
         scheduler.end.orders.send(ToWorker::Recall(Lease(lease))).await.unwrap();
@@ -265,5 +265,5 @@ async fn prefetched_task_can_be_recalled_until_it_gets_a_slot() {
     scheduler.grant(3, 9).await;
     running.outcome.send(decided("good")).unwrap();
     assert_eq!(scheduler.report().await, FromWorker::Done(Lease(1), decided("good")));
-    assert_eq!(stage.running().await.operation, OperationId(9));
+    assert_eq!(fixture.running().await.operation, OperationId(9));
 }

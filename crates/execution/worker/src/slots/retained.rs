@@ -16,29 +16,29 @@ const UNSENT_RETENTION: Duration = Duration::from_secs(120);
 
 /// Limits on retained outcomes; one is always allowed. Sent outcomes are dropped first, then the
 /// oldest.
-const MAX_KEPT: usize = 1024;
-const MAX_KEPT_BYTES: usize = 2 << 20;
+const MAX_RETAINED: usize = 1024;
+const MAX_RETAINED_BYTES: usize = 2 << 20;
 
 /// Tasks that have ended, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Ended {
-    sent: VecDeque<Entry>,
-    unsent: VecDeque<Entry>,
+pub(super) struct RetainedOutcomes {
+    sent: VecDeque<RetainedOutcome>,
+    unsent: VecDeque<RetainedOutcome>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct RetainedOutcome {
     task: Task,
     outcome: Outcome,
     since: Instant,
 }
 
-impl Ended {
+impl RetainedOutcomes {
     /// Records a sent outcome. Retryable failures are not worth retaining.
     pub(super) fn sent(&mut self, now: Instant, task: Task, outcome: Outcome) {
         if let Outcome::Decided(_) = outcome {
-            let entry = Entry::new(now, task, outcome);
+            let entry = RetainedOutcome::new(now, task, outcome);
             self.bytes += entry.bytes();
             self.sent.push_back(entry);
             self.shrink();
@@ -47,7 +47,7 @@ impl Ended {
 
     /// Records an outcome that could not be sent.
     pub(super) fn unsent(&mut self, now: Instant, task: Task, outcome: Outcome) {
-        let entry = Entry::new(now, task, outcome);
+        let entry = RetainedOutcome::new(now, task, outcome);
         self.bytes += entry.bytes();
         self.unsent.push_back(entry);
         self.shrink();
@@ -78,14 +78,14 @@ impl Ended {
         for entries in [&mut self.unsent, &mut self.sent] {
             entries.retain(|entry| entry.task.operation != operation);
         }
-        self.count();
+        self.recount_bytes();
     }
 
     /// Drops expired outcomes.
     pub(super) fn tick(&mut self, now: Instant) {
         self.sent.retain(|entry| entry.since + SENT_RETENTION > now);
         self.unsent.retain(|entry| entry.since + UNSENT_RETENTION > now);
-        self.count();
+        self.recount_bytes();
     }
 
     /// Whether any outcome is unsent.
@@ -103,20 +103,21 @@ impl Ended {
 
     fn shrink(&mut self) {
         while self.sent.len() + self.unsent.len() > 1
-            && (self.sent.len() + self.unsent.len() > MAX_KEPT || self.bytes > MAX_KEPT_BYTES)
+            && (self.sent.len() + self.unsent.len() > MAX_RETAINED
+                || self.bytes > MAX_RETAINED_BYTES)
         {
             let oldest = self.sent.pop_front().or_else(|| self.unsent.pop_front());
-            self.bytes -= oldest.as_ref().map_or(0, Entry::bytes);
+            self.bytes -= oldest.as_ref().map_or(0, RetainedOutcome::bytes);
         }
     }
 
-    fn count(&mut self) {
-        self.bytes = self.sent.iter().chain(&self.unsent).map(Entry::bytes).sum();
+    fn recount_bytes(&mut self) {
+        self.bytes = self.sent.iter().chain(&self.unsent).map(RetainedOutcome::bytes).sum();
     }
 }
 
-impl Entry {
-    /// Drops the inline blobs, which [`MAX_KEPT_BYTES`] does not count.
+impl RetainedOutcome {
+    /// Drops the inline blobs, which [`MAX_RETAINED_BYTES`] does not count.
     fn new(since: Instant, mut task: Task, outcome: Outcome) -> Self {
         task.submission.blobs = InlineBlobs::default();
         Self { task, outcome, since }

@@ -54,7 +54,7 @@ async fn folder_is_not_reused_after_network_access() {
     })
     .await;
     rig.run(Tree::default(), &command("true", &[])).await;
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }
 
 #[tokio::test]
@@ -70,5 +70,5 @@ async fn folder_is_not_reused_after_the_launcher_died() {
     };
     let (outcome, ()) = tokio::join!(rig.local.execute(task, Report::to(|_| {})), kill);
     assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
-    rig.is_clean().await;
+    rig.wait_until_clean().await;
 }

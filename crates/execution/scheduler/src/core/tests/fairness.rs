@@ -1,4 +1,4 @@
-//! Whose turn it is: large operations among small ones, and more builds than slots.
+//! The order of grants: large operations among small ones, and more builds than slots.
 
 use super::super::*;
 use super::world::{World, decided, submission};
@@ -26,7 +26,7 @@ fn backlog(workers: usize) -> World {
 fn ends_until_granted(world: &mut World, id: OperationId) -> usize {
     let mut ends = 0;
     while !world.granted.iter().any(|(_, granted)| *granted == id) {
-        let (worker, lease) = world.held().into_iter().min_by_key(|(_, lease)| *lease).unwrap();
+        let (worker, lease) = world.leases().into_iter().min_by_key(|(_, lease)| *lease).unwrap();
         world.done(worker, lease, decided());
         ends += 1;
     }
@@ -34,7 +34,7 @@ fn ends_until_granted(world: &mut World, id: OperationId) -> usize {
 }
 
 #[test]
-fn a_worker_is_reserved_when_it_is_the_turn_of_a_large_operation() {
+fn a_worker_is_reserved_when_a_large_operation_is_next() {
     for priority in [-100, 0] {
         let mut world = backlog(1);
         let large = world.submit(needing(2, 100, priority, 1)).unwrap();
@@ -46,10 +46,10 @@ fn a_worker_is_reserved_when_it_is_the_turn_of_a_large_operation() {
 fn only_one_worker_is_reserved() {
     let mut world = backlog(3);
     world.submit(needing(2, 100, -100, 1));
-    for worker in world.peers.keys().copied().collect::<Vec<_>>() {
-        world.done(worker, world.peers[&worker].tasks[0].lease, decided());
+    for worker in world.connected.keys().copied().collect::<Vec<_>>() {
+        world.done(worker, world.connected[&worker].tasks[0].lease, decided());
     }
-    assert_eq!(world.held().len(), 5);
+    assert_eq!(world.leases().len(), 5);
 }
 
 #[test]
@@ -62,7 +62,8 @@ fn a_reserved_worker_runs_what_fits_beside_the_large_operation() {
     for key in 10..30 {
         world.submit(needing(u64::from(key < 20), key, 0, 0));
     }
-    let cpus = world.peers[&worker].tasks.iter().map(|task| task.task.submission.demand.millicpus);
+    let cpus =
+        world.connected[&worker].tasks.iter().map(|task| task.task.submission.demand.millicpus);
     assert_eq!(cpus.collect::<Vec<_>>(), [3000, 1000, 1000, 0, 0, 0, 0, 0]);
     assert_eq!(ends_until_granted(&mut world, large), 1);
 }
@@ -71,16 +72,16 @@ fn a_reserved_worker_runs_what_fits_beside_the_large_operation() {
 fn a_less_urgent_large_operation_reserves_nothing() {
     let mut world = backlog(1);
     world.submit(needing(2, 100, 1, 1));
-    let (worker, lease) = world.held()[0];
+    let (worker, lease) = world.leases()[0];
     world.done(worker, lease, decided());
-    assert_eq!(world.held().len(), 2);
+    assert_eq!(world.leases().len(), 2);
 }
 
 #[test]
 fn a_more_urgent_operation_uses_the_reserved_capacity() {
     let mut world = backlog(1);
     let large = world.submit(needing(2, 100, -1, 1)).unwrap();
-    let (worker, lease) = world.held()[0];
+    let (worker, lease) = world.leases()[0];
     world.done(worker, lease, decided());
     let urgent = world.submit(needing(1, 101, -2, 2)).unwrap();
     assert_eq!(ends_until_granted(&mut world, urgent), 0);
@@ -88,7 +89,7 @@ fn a_more_urgent_operation_uses_the_reserved_capacity() {
 }
 
 #[test]
-fn builds_take_turns_when_they_outnumber_the_slots() {
+fn builds_alternate_when_they_outnumber_the_slots() {
     let mut world = World::new(Limits::default());
     world.join(2, 0);
     for key in 0..100 {
@@ -101,7 +102,7 @@ fn builds_take_turns_when_they_outnumber_the_slots() {
         "after the three that were not served yet"
     );
     while world.end(first).is_none() {
-        let (worker, lease) = world.held()[0];
+        let (worker, lease) = world.leases()[0];
         world.done(worker, lease, decided());
     }
     let second = world.submit(submission(201, 0, 9)).unwrap();
