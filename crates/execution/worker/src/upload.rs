@@ -251,7 +251,7 @@ fn add_directory(
                     digest: digests[*index],
                     is_executable: *is_executable,
                     properties: *properties,
-                })
+                });
             }
             OutputNode::Symlink { target, properties } => directory.symlinks.push(SymlinkNode {
                 name,

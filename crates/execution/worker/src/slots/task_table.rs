@@ -242,7 +242,7 @@ impl TaskTable {
                 }
             }
             (LeaseState::Unclaimed { .. }, Fate::Open) => {
-                self.retained.unsent(now, run.task, outcome)
+                self.retained.unsent(now, run.task, outcome);
             }
             (LeaseState::Unclaimed { .. }, Fate::Returned | Fate::Stopped) => {}
         }
