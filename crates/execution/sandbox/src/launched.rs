@@ -7,19 +7,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 
 use crate::error::{Error, StartError};
-use crate::hidden::{Covers, Plan};
+use crate::hidden::{HiddenPaths, HidingPlan};
 use crate::launcher::{self, mounts};
-use crate::link::{Answer, Link};
-use crate::message::{Call, Ending, Facts, OomKill, Order, Settings};
+use crate::link::Link;
+use crate::message::{Call, Features, Order, Pipes, Settings};
 use crate::probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
-use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status, Usage};
+use crate::process::{self, Process, Spawned};
+use crate::request::{DEFAULT_SEARCH_PATH, ExecRoot, Exit, Request, Staging, Status};
 use crate::trial::Trial;
-use crate::wire::Wire;
+use crate::wire;
 use crate::{Config, Mode, Sandbox};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
@@ -30,13 +30,13 @@ pub struct Launched {
     probe: Probe,
     /// The next order id. Ids are never reused, so a late report cannot match another order.
     next: AtomicU64,
-    current: tokio::sync::Mutex<Current>,
+    current: tokio::sync::Mutex<CurrentLauncher>,
 }
 
 /// The launcher that gets new orders. An earlier one exits when its last run has dropped its link.
-struct Current {
+struct CurrentLauncher {
     link: Arc<Link>,
-    plan: Plan,
+    plan: HidingPlan,
 }
 
 /// Starts the launcher and probes which features this machine supports.
@@ -106,14 +106,14 @@ impl Launched {
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
             required_folders: config.extra_system_folders.clone(),
-            covers: Covers::default(),
+            hidden_paths: HiddenPaths::default(),
             shared_memory_bytes: config.shared_memory_bytes,
         };
-        let current = start_link(&config, &settings, &Covers::default()).await?;
+        let current = start_link(&config, &settings, &HiddenPaths::default()).await?;
         let mut notes = notes;
-        let facts = current.link.facts().clone();
+        let features = current.link.features().clone();
         let forbids_network = config.forbids_network;
-        notes.extend(facts.notes.iter().cloned());
+        notes.extend(features.notes.iter().cloned());
         let mut launched = Launched {
             config,
             settings,
@@ -122,16 +122,16 @@ impl Launched {
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
                 input_owner: Err("actions run as the owner of the files".into()),
-                actor: actor(&facts, namespaces),
-                limits: enforcement(&facts, namespaces),
-                groups: facts.groups,
+                actor: actor(&features, namespaces),
+                limits: enforcement(&features, namespaces),
+                groups: features.groups,
                 forbids_network,
                 notes,
             },
             next: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
-        launched.probe_staging(facts.input_owner).await?;
+        launched.probe_staging(features.input_owner).await?;
         Ok(launched)
     }
 
@@ -162,8 +162,8 @@ impl Launched {
         let folder =
             self.config.folders[0].join(format!(".sandbox-trial-{}-{number}", std::process::id()));
         let outcome = match trial.stage(&folder) {
-            // Without `check_machine`: an unrelated out-of-memory kill must not turn off overlays or namespaces.
-            Ok(request) => self.execute(request).await.map(|ending| exit(&ending)),
+            // Unchecked: an unrelated out-of-memory kill must not turn off overlays or namespaces.
+            Ok(request) => async { self.submit(request, None).await?.wait_unchecked().await }.await,
             Err(error) => {
                 let _ = crate::remove_tree(&folder);
                 return Err(error.to_string());
@@ -185,8 +185,12 @@ impl Launched {
         }
     }
 
-    /// Has the launcher run `request`, and waits for the report.
-    async fn execute(&self, mut request: Request) -> Result<Ending, Error> {
+    /// Sends `request` to the launcher. With `pipes`, the command gets those as its stdin and stdout.
+    async fn submit(&self, mut request: Request, pipes: Option<Pipes>) -> Result<Process, Error> {
+        if pipes.is_some() {
+            // The caller's path is unused and need not be valid.
+            request.stdout.clone_from(&request.stderr);
+        }
         validate(&request, self.probe.mode, &self.config.folders)?;
         if request.network && self.config.forbids_network {
             return Err(Error::Invalid("the host's network is forbidden".into()));
@@ -199,29 +203,21 @@ impl Launched {
                 format!("exec root cannot be at {point}: the system's own folders are read-only");
             return Err(Error::Invalid(reason));
         }
-        let hold = request.hold.take();
+        let guard = request.guard.take();
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let frame = Call::Run(Box::new(order(id, request)))
-            .to_frame()
+        let frame = wire::to_frame(&Call::Run(Box::new(order(id, request, pipes.is_some()))))
             .map_err(|_| Error::Invalid("arguments, environment and paths are too long".into()))?;
         let link = self.link().await?;
         // The launcher died after the check above. Nothing ran, and the next run restarts it.
-        let answered = link.send(id, frame, hold).ok_or(StartError::Ended)?;
-        let mut guard = Guard { link: &link, id, is_armed: true };
-        let answer = answered.await;
-        guard.is_armed = false;
-        match answer {
-            Ok(Answer::Ended(ending)) => Ok(ending),
-            Ok(Answer::Failed { what, source }) => Err(Error::Setup { what, source }),
-            Ok(Answer::Lost) | Err(_) => Err(Error::Lost),
-        }
+        let receiver = link.send(id, frame, pipes, guard).ok_or(StartError::Ended)?;
+        Ok(Process::new(link, id, receiver))
     }
 
     /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
     async fn link(&self) -> Result<Arc<Link>, Error> {
         let mut current = self.current.lock().await;
         if current.link.is_lost() || current.plan.is_outdated() {
-            *current = start_link(&self.config, &self.settings, &current.plan.covers).await?;
+            *current = start_link(&self.config, &self.settings, &current.plan.hidden_paths).await?;
         }
         Ok(Arc::clone(&current.link))
     }
@@ -235,9 +231,16 @@ impl Launched {
 #[async_trait]
 impl Sandbox for Launched {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
-        let ending = self.execute(request).await?;
-        check_machine(&ending)?;
-        Ok(exit(&ending))
+        self.submit(request, None).await?.wait().await
+    }
+
+    async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
+        let (stdin, stdout, pipes) = process::open_pipes().map_err(|source| Error::Setup {
+            what: "create pipes to the command".into(),
+            source,
+        })?;
+        let process = self.submit(request, Some(pipes)).await?;
+        Ok(Spawned { stdin, stdout, process })
     }
 
     fn probe(&self) -> &Probe {
@@ -245,36 +248,22 @@ impl Sandbox for Launched {
     }
 }
 
-fn actor(facts: &Facts, namespaces: bool) -> Actor {
-    match (namespaces, facts.input_owner, facts.user) {
+fn actor(features: &Features, namespaces: bool) -> Actor {
+    match (namespaces, features.input_owner, features.user) {
         (true, Some(_), user) => Actor::Unprivileged(user),
         (true, None, 0) => Actor::RootWithoutCapabilities,
         (_, _, user) => Actor::Node(user),
     }
 }
 
-fn enforcement(facts: &Facts, namespaces: bool) -> Enforcement {
-    let or = |kept: bool, other: Enforced| if kept { Enforced::Action } else { other };
+fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
+    let or =
+        |is_for_action: bool, other: Enforced| if is_for_action { Enforced::Action } else { other };
     Enforcement {
-        memory: or(facts.memory, Enforced::Process),
+        memory: or(features.memory, Enforced::Process),
         // Without a control group, processes are counted per user namespace.
-        processes: or(facts.processes || namespaces, Enforced::Not),
-        cpu: or(facts.cpu, Enforced::Not),
-    }
-}
-
-/// Kills a run whose future was dropped.
-struct Guard<'a> {
-    link: &'a Link,
-    id: u64,
-    is_armed: bool,
-}
-
-impl Drop for Guard<'_> {
-    fn drop(&mut self) {
-        if self.is_armed {
-            self.link.cancel(self.id);
-        }
+        processes: or(features.processes || namespaces, Enforced::Not),
+        cpu: or(features.cpu, Enforced::Not),
     }
 }
 
@@ -282,26 +271,26 @@ impl Drop for Guard<'_> {
 async fn start_link(
     config: &Config,
     settings: &Settings,
-    previous: &Covers,
-) -> Result<Current, StartError> {
+    previous: &HiddenPaths,
+) -> Result<CurrentLauncher, StartError> {
     let config = config.clone();
     let mut settings = settings.clone();
     let previous = previous.clone();
     let start = move || {
-        let mut plan = Plan::default();
+        let mut plan = HidingPlan::default();
         if settings.namespaces {
             let hidden = [config.hidden.as_slice(), &config.folders].concat();
             check_disjoint(&settings.required_folders, &hidden)?;
-            plan = Plan::new(&hidden, &settings.system_folders, &previous);
+            plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
         }
-        settings.covers = plan.covers.clone();
+        settings.hidden_paths = plan.hidden_paths.clone();
         let link = Link::start(config.launcher.as_deref(), &settings)?;
-        if link.facts().user != 0 {
+        if link.features().user != 0 {
             plan.unwatch(launcher::root_only_paths());
         }
-        Ok(Current { link: Arc::new(link), plan })
+        Ok(CurrentLauncher { link: Arc::new(link), plan })
     };
     tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
 }
@@ -310,8 +299,9 @@ async fn start_link(
 fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartError> {
     for folder in shown {
         let Ok(real) = fs::canonicalize(folder) else { continue };
-        let holds = |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
-        if let Some(hidden) = hidden.iter().find(holds) {
+        let contains_folder =
+            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
+        if let Some(hidden) = hidden.iter().find(contains_folder) {
             let why = format!("the node hides {} from them", hidden.display());
             let what = format!("show a folder to actions: {}", folder.display());
             return Err(StartError::Show { what, source: std::io::Error::other(why) });
@@ -384,7 +374,7 @@ fn is_plain(path: &Path, is_absolute: bool) -> bool {
             .all(|part| matches!(part, Component::Normal(name) if !name.as_bytes().contains(&0)))
 }
 
-fn order(id: u64, mut request: Request) -> Order {
+fn order(id: u64, mut request: Request, has_pipes: bool) -> Order {
     if !request.environment.iter().any(|(name, _)| name == "PATH") {
         request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
     }
@@ -399,47 +389,10 @@ fn order(id: u64, mut request: Request) -> Order {
         temporary: request.temporary,
         stdout: request.stdout,
         stderr: request.stderr,
+        has_pipes,
         network: request.network,
         timeout: request.timeout,
         grace: request.grace,
         limits: request.limits,
-    }
-}
-
-/// Fails if a fault of the machine may have changed the result, whatever the exit code is.
-fn check_machine(ending: &Ending) -> Result<(), Error> {
-    if let Some(errno) = ending.stream_error {
-        return Err(Error::Stream(std::io::Error::from_raw_os_error(errno)));
-    }
-    match ending.oom_kill {
-        Some(OomKill::Machine) => Err(Error::OutOfMemory(Box::new(exit(ending)))),
-        Some(OomKill::Unattributed) => Err(Error::PossiblyOutOfMemory(Box::new(exit(ending)))),
-        Some(OomKill::OwnLimit) | None => Ok(()),
-    }
-}
-
-fn exit(ending: &Ending) -> Exit {
-    let status = match ending.wait_status {
-        status if libc::WIFSIGNALED(status) => Status::Signaled(libc::WTERMSIG(status)),
-        status => Status::Exited(libc::WEXITSTATUS(status)),
-    };
-    Exit {
-        status,
-        timed_out: ending.timed_out,
-        out_of_memory: ending.oom_kill == Some(OomKill::OwnLimit),
-        started: SystemTime::UNIX_EPOCH + ending.started,
-        usage: Usage {
-            wall: ending.wall,
-            user: ending.user,
-            system: ending.system,
-            max_rss_bytes: ending.max_rss_bytes,
-            peak_memory_bytes: ending.peak_memory_bytes,
-            read_bytes: ending.read_bytes,
-            written_bytes: ending.written_bytes,
-            minor_faults: ending.minor_faults,
-            major_faults: ending.major_faults,
-            voluntary_switches: ending.voluntary_switches,
-            involuntary_switches: ending.involuntary_switches,
-        },
     }
 }

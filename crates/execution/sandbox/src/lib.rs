@@ -7,6 +7,7 @@
 //! - [`start`] probes the machine, starts the [`launcher`] process and returns a [`Sandbox`].
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
 //!   action.
+//! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
 //! - [`View`] reads an exec root after the action, without following symlinks out of it.
 //!
 //! # With namespaces ([`Mode::Namespaces`])
@@ -42,6 +43,7 @@ mod link;
 mod message;
 mod own_process;
 mod probe;
+mod process;
 pub mod removal;
 mod request;
 mod sys;
@@ -58,31 +60,36 @@ pub use launched::{Launched, start};
 pub use launcher::{is_mount_point, killed_together};
 pub use own_process::conceal_secrets;
 pub use probe::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS};
+pub use process::{Process, Spawned};
 pub use removal::remove_tree;
 pub use request::{
     DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, Limits, Request,
     Staging, Status, Uncovered, Usage,
 };
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
-pub use view::{Entry, Kind, Origin, View, ViewError};
+pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
 
 /// Runs commands.
 #[async_trait]
 pub trait Sandbox: Send + Sync {
     /// Runs one command and returns after all its processes have exited.
     ///
-    /// Dropping the future kills the action in the background; [`Request::hold`] is dropped when
+    /// Dropping the future kills the action in the background; [`Request::guard`] is dropped when
     /// that is done.
     ///
     /// # Errors
-    /// A failure of the command itself is an [`Exit`], not an error. [`Error::may_have_happened`]
-    /// says whether the command may have run.
+    /// A failure of the command itself is an [`Exit`], not an error. Each variant of [`Error`] says
+    /// whether the command may have run.
     async fn run(&self, request: Request) -> Result<Exit, Error>;
 
-    /// How exec roots are to be staged.
-    fn staging(&self) -> Staging {
-        self.probe().staging
-    }
+    /// Starts a command with pipes to its stdin and stdout, and returns without waiting for it.
+    ///
+    /// Isolation and limits are those of [`Sandbox::run`], and [`Request::timeout`] bounds the command's whole life.
+    /// [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not apply to the pipe.
+    ///
+    /// # Errors
+    /// If the request is invalid, or no launcher can be started. [`Process::wait`] reports all later failures.
+    async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
 
     /// The features detected at startup.
     fn probe(&self) -> &Probe;

@@ -1,5 +1,6 @@
 //! The node's connection to one launcher process: spawns it, sends calls and routes reports to the
-//! waiting runs. Used by `launched`.
+//! waiting runs. Used by `launched`. An *order* is the call to run one command; its *init* is the process that the
+//! launcher forks for it.
 //!
 //! A writer thread and a reader thread keep blocking I/O off the async runtime. The reader ends
 //! when the launcher and all inits have closed the report pipe, so a lost launcher's actions are
@@ -7,8 +8,9 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::io::{self, PipeReader, Write};
-use std::os::fd::OwnedFd;
+use std::io::{self, IoSlice, PipeReader, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -16,24 +18,29 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::sync::oneshot;
 
 use crate::error::StartError;
 use crate::launcher;
-use crate::message::{Call, Ending, Facts, Report, Settings};
-use crate::wire::{self, Wire};
+use crate::message::{Call, Ending, Features, Pipes, Report, Settings};
+use crate::wire;
 
-/// The first answer to an order.
-#[derive(Debug)]
-pub(crate) enum Answer {
+/// How an order ended, by the first report about it.
+#[derive(Clone, Debug)]
+pub(crate) enum RunOutcome {
     Ended(Ending),
-    Failed { what: String, source: io::Error },
+    /// The step `what` failed with the error number `code`, before the command ran.
+    Failed {
+        what: String,
+        code: i32,
+    },
     Lost,
 }
 
 struct PendingRun {
-    answer: Option<oneshot::Sender<Answer>>,
-    _hold: Option<Arc<dyn Any + Send + Sync>>,
+    outcome: Option<oneshot::Sender<RunOutcome>>,
+    _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// Unfinished orders by id. `None` once the launcher has exited.
@@ -42,10 +49,10 @@ type Pending = Mutex<Option<HashMap<u64, PendingRun>>>;
 /// A running launcher. Dropping it ends the launcher and all its actions.
 pub(crate) struct Link {
     /// Frames to be written. Unbounded, but no run puts more than two in: its order and its cancellation.
-    frames: Sender<Vec<u8>>,
+    frames: Sender<(Vec<u8>, Option<Pipes>)>,
     pending: Arc<Pending>,
     process: u32,
-    facts: Facts,
+    features: Features,
 }
 
 impl Link {
@@ -60,22 +67,22 @@ impl Link {
             .stdout(Stdio::from(writer))
             .spawn()
             .map_err(StartError::Execute)?;
-        let frame = Call::Configure(settings.clone())
-            .to_frame()
+        let frame = wire::to_frame(&Call::Configure(settings.clone()))
             .map_err(|_| StartError::Config("folders are too many or too long".into()))?;
-        let mut child = Reaped(child);
-        let facts = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports)) {
-            Ok(Some(body)) => match Report::from_body(&body) {
-                Ok(Report::Ready(facts)) => facts,
+        let mut child = ReapedOnDrop(child);
+        let features = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports))
+        {
+            Ok(Some(body)) => match wire::from_body::<Report>(&body) {
+                Ok(Report::Ready(features)) => features,
                 Ok(Report::Failed { what, code, .. }) => {
                     return Err(StartError::Setup {
                         what,
                         source: io::Error::from_raw_os_error(code),
                     });
                 }
-                Ok(Report::BadPath { is_shown, what, code }) => {
+                Ok(Report::BadPath { is_required, what, code }) => {
                     let source = io::Error::from_raw_os_error(code);
-                    return Err(if is_shown {
+                    return Err(if is_required {
                         StartError::Show { what, source }
                     } else {
                         StartError::Hide { what, source }
@@ -88,25 +95,25 @@ impl Link {
         let (frames, to_write) = channel();
         let pending = Arc::new(Mutex::new(Some(HashMap::new())));
         let process = child.0.id();
-        let held = Arc::clone(&pending);
+        let reader_pending = Arc::clone(&pending);
         thread::Builder::new()
             .name("sandbox-reports".into())
             .spawn(move || {
-                read(reports, &held);
+                read(reports, &reader_pending);
                 child.wait();
-                fail_pending(&held);
+                fail_pending(&reader_pending);
             })
             .map_err(StartError::Execute)?;
         thread::Builder::new()
             .name("sandbox-calls".into())
             .spawn(move || write(&ours, &to_write))
             .map_err(StartError::Execute)?;
-        Ok(Link { frames, pending, process, facts })
+        Ok(Link { frames, pending, process, features })
     }
 
     /// The launcher's startup report.
-    pub(crate) fn facts(&self) -> &Facts {
-        &self.facts
+    pub(crate) fn features(&self) -> &Features {
+        &self.features
     }
 
     /// The launcher's process id.
@@ -119,43 +126,44 @@ impl Link {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Sends the encoded order `id`, and retains `hold` until all processes of the action have
+    /// Sends the encoded order `id`, and retains `guard` until all processes of the action have
     /// exited. Returns `None` without sending if the launcher has exited.
     pub(crate) fn send(
         &self,
         id: u64,
         frame: Vec<u8>,
-        hold: Option<Arc<dyn Any + Send + Sync>>,
-    ) -> Option<oneshot::Receiver<Answer>> {
-        let (answer, answered) = oneshot::channel();
+        pipes: Option<Pipes>,
+        guard: Option<Arc<dyn Any + Send + Sync>>,
+    ) -> Option<oneshot::Receiver<RunOutcome>> {
+        let (outcome, receiver) = oneshot::channel();
         self.pending
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .as_mut()?
-            .insert(id, PendingRun { answer: Some(answer), _hold: hold });
+            .insert(id, PendingRun { outcome: Some(outcome), _guard: guard });
         // If the writer has exited, the reader will soon report the launcher as lost.
-        let _ = self.frames.send(frame);
-        Some(answered)
+        let _ = self.frames.send((frame, pipes));
+        Some(receiver)
     }
 
     /// Asks the launcher to kill the action `id`.
     pub(crate) fn cancel(&self, id: u64) {
-        if let Ok(frame) = Call::Cancel(id).to_frame() {
-            let _ = self.frames.send(frame);
+        if let Ok(frame) = wire::to_frame(&Call::Cancel(id)) {
+            let _ = self.frames.send((frame, None));
         }
     }
 }
 
 /// A child process that is killed and reaped on drop.
-struct Reaped(Child);
+struct ReapedOnDrop(Child);
 
-impl Reaped {
+impl ReapedOnDrop {
     fn wait(&mut self) {
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Reaped {
+impl Drop for ReapedOnDrop {
     fn drop(&mut self) {
         // No effect if the child was already reaped.
         let _ = self.0.kill();
@@ -163,37 +171,47 @@ impl Drop for Reaped {
     }
 }
 
-fn write(mut to: &UnixStream, frames: &Receiver<Vec<u8>>) {
-    while let Ok(frame) = frames.recv() {
-        if to.write_all(&frame).is_err() {
+fn write(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Option<Pipes>)>) {
+    while let Ok((frame, pipes)) = frames.recv() {
+        let sent = pipes.map_or(Ok(0), |pipes| send_with_pipes(to, &frame, &pipes));
+        if sent.and_then(|sent| to.write_all(&frame[sent..])).is_err() {
+            // The launcher exits at end-of-file, so that pending runs fail instead of waiting for ever.
             return;
         }
     }
 }
 
+/// Sends `pipes` and the start of `frame`. Returns the number of bytes sent.
+fn send_with_pipes(to: &UnixStream, frame: &[u8], pipes: &Pipes) -> io::Result<usize> {
+    let descriptors = [pipes.stdin.as_fd(), pipes.stdout.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
+    let frame = [IoSlice::new(frame)];
+    let send = || rustix::net::sendmsg(to, &frame, &mut ancillary, SendFlags::NOSIGNAL);
+    Ok(rustix::io::retry_on_intr(send)?)
+}
+
 fn read(mut reports: PipeReader, pending: &Pending) {
     while let Ok(Some(body)) = wire::read_body(&mut reports) {
-        let Ok(report) = Report::from_body(&body) else { return };
+        let Ok(report) = wire::from_body::<Report>(&body) else { return };
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(pending) = pending.as_mut() else { return };
         match report {
             Report::Ready(_) | Report::BadPath { .. } => {}
             Report::Failed { id, what, code } => {
-                if let Some(waiting) = pending.get_mut(&id) {
-                    waiting.notify(Answer::Failed {
-                        what,
-                        source: io::Error::from_raw_os_error(code),
-                    });
+                if let Some(run) = pending.get_mut(&id) {
+                    run.notify(RunOutcome::Failed { what, code });
                 }
             }
             Report::Ended { id, ending } => {
-                if let Some(mut waiting) = pending.remove(&id) {
-                    waiting.notify(Answer::Ended(*ending));
+                if let Some(mut run) = pending.remove(&id) {
+                    run.notify(RunOutcome::Ended(*ending));
                 }
             }
             Report::Gone(id) => {
-                if let Some(mut waiting) = pending.remove(&id) {
-                    waiting.notify(Answer::Lost);
+                if let Some(mut run) = pending.remove(&id) {
+                    run.notify(RunOutcome::Lost);
                 }
             }
         }
@@ -202,15 +220,15 @@ fn read(mut reports: PipeReader, pending: &Pending) {
 
 fn fail_pending(pending: &Pending) {
     let lost = pending.lock().unwrap_or_else(PoisonError::into_inner).take();
-    for mut waiting in lost.unwrap_or_default().into_values() {
-        waiting.notify(Answer::Lost);
+    for mut run in lost.unwrap_or_default().into_values() {
+        run.notify(RunOutcome::Lost);
     }
 }
 
 impl PendingRun {
-    fn notify(&mut self, answer: Answer) {
-        if let Some(sender) = self.answer.take() {
-            let _ = sender.send(answer);
+    fn notify(&mut self, outcome: RunOutcome) {
+        if let Some(sender) = self.outcome.take() {
+            let _ = sender.send(outcome);
         }
     }
 }

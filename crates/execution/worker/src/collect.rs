@@ -18,9 +18,9 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_reapi::{FileName, NodeProperties, Output, OutputPath, Outputs};
-use bbb_sandbox::{Entry, ExecRoot, Kind, Origin, View};
+use bbb_sandbox::{ExecRoot, FileKind, Origin, View, ViewEntry};
 
-use crate::{error::Error, fetch::LoadedAction, inputs::Node};
+use crate::{error::Error, inputs::Node, load::LoadedAction};
 
 /// How many nodes the outputs of one action may have.
 const MAX_NODES: usize = 1 << 20;
@@ -50,10 +50,10 @@ pub(crate) struct OutputContext<'a> {
 
 /// The outputs found in an exec root.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct OutputScan {
     /// The outputs that exist, in declaration order.
     pub(crate) outputs: Vec<FoundOutput>,
-    /// All output files, indexed by [`Found::File`].
+    /// All output files, indexed by [`OutputNode::File`].
     pub(crate) files: Vec<OutputFile>,
     /// Messages about omitted outputs.
     pub(crate) notes: Vec<String>,
@@ -70,15 +70,15 @@ pub(crate) struct Survey {
 pub(crate) struct FoundOutput {
     /// As the command spells it.
     pub(crate) path: Box<str>,
-    pub(crate) declared: Declared,
+    pub(crate) declared: DeclaredKind,
     /// Whether it is a directory, or a symlink to one inside the exec root.
     pub(crate) leads_to_directory: bool,
-    pub(crate) found: Found,
+    pub(crate) found: OutputNode,
 }
 
 /// The kind that the command declared for an output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Declared {
+pub(crate) enum DeclaredKind {
     Path,
     File,
     Directory,
@@ -86,9 +86,9 @@ pub(crate) enum Declared {
 
 /// An output, or a node inside an output directory.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum OutputNode {
     File { index: usize, is_executable: bool, properties: NodeProperties },
-    Directory { entries: Vec<(FileName, Found)>, properties: NodeProperties },
+    Directory { entries: Vec<(FileName, OutputNode)>, properties: NodeProperties },
     Symlink { target: String, properties: NodeProperties },
 }
 
@@ -98,48 +98,54 @@ pub(crate) enum OutputFile {
     /// An unmodified input, which needs neither hashing nor copying.
     Unchanged(Digest),
     /// Made by the action.
-    Made(PathBuf),
+    Created(PathBuf),
 }
 
-impl Survey {
+impl OutputScan {
     /// Looks up all outputs that the command declares.
-    pub(crate) fn take(context: &OutputContext<'_>) -> Result<Self, Error> {
-        let mut survey = Self::default();
-        let declared: Vec<(&Output, Declared)> = match &context.loaded.command.outputs {
-            Outputs::Paths(paths) => paths.iter().map(|path| (path, Declared::Path)).collect(),
+    pub(crate) fn of(context: &OutputContext<'_>) -> Result<Self, Error> {
+        let mut scan = Self::default();
+        let declared: Vec<(&Output, DeclaredKind)> = match &context.loaded.command.outputs {
+            Outputs::Paths(paths) => paths.iter().map(|path| (path, DeclaredKind::Path)).collect(),
             Outputs::Legacy { files, directories } => (files.iter())
-                .map(|path| (path, Declared::File))
-                .chain(directories.iter().map(|path| (path, Declared::Directory)))
+                .map(|path| (path, DeclaredKind::File))
+                .chain(directories.iter().map(|path| (path, DeclaredKind::Directory)))
                 .collect(),
         };
         for (output, declared) in declared {
             let at = Path::new(output.path.as_str());
             let Some(entry) = context.view.look_up(at).map_err(unreadable)? else { continue };
             let kind = match &entry.kind {
-                Kind::Link(target) => end_of_link(context, at, target),
+                FileKind::Link(target) => end_of_link(context, at, target),
                 kind => Some(kind.clone()),
             };
-            survey.check_kind(&output.declared, declared, &entry, kind.as_ref());
-            if let Some(found) = survey.node(context, at, &entry, 0)? {
+            scan.check_kind(&output.declared, declared, &entry, kind.as_ref());
+            if let Some(found) = scan.node(context, at, &entry, 0)? {
                 let path = output.declared.clone();
-                let leads_to_directory = matches!(kind, Some(Kind::Folder));
-                survey.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
+                let leads_to_directory = matches!(kind, Some(FileKind::Folder));
+                scan.outputs.push(FoundOutput { path, declared, leads_to_directory, found });
             }
         }
-        Ok(survey)
+        Ok(scan)
     }
 
     /// Whether a directory is among the outputs.
     pub(crate) fn has_directories(&self) -> bool {
-        self.outputs.iter().any(|output| matches!(output.found, Found::Directory { .. }))
+        self.outputs.iter().any(|output| matches!(output.found, OutputNode::Directory { .. }))
     }
 
     /// Records a problem if `kind`, which the output is or links to, is not the declared kind.
-    fn check_kind(&mut self, path: &str, declared: Declared, entry: &Entry, kind: Option<&Kind>) {
-        let is_link = matches!(entry.kind, Kind::Link(_));
+    fn check_kind(
+        &mut self,
+        path: &str,
+        declared: DeclaredKind,
+        entry: &ViewEntry,
+        kind: Option<&FileKind>,
+    ) {
+        let is_link = matches!(entry.kind, FileKind::Link(_));
         let (wrong, right) = match (declared, kind) {
-            (Declared::File, Some(Kind::Folder)) => ("a directory", "a file"),
-            (Declared::Directory, Some(Kind::File)) => ("a file", "a directory"),
+            (DeclaredKind::File, Some(FileKind::Folder)) => ("a directory", "a file"),
+            (DeclaredKind::Directory, Some(FileKind::File)) => ("a file", "a directory"),
             _ => return,
         };
         let link = if is_link { "a symlink to " } else { "" };
@@ -151,9 +157,9 @@ impl Survey {
         &mut self,
         context: &OutputContext<'_>,
         at: &Path,
-        entry: &Entry,
+        entry: &ViewEntry,
         depth: usize,
-    ) -> Result<Option<Found>, Error> {
+    ) -> Result<Option<OutputNode>, Error> {
         self.nodes += 1;
         if self.nodes > MAX_NODES || depth > MAX_DEPTH {
             self.record_problem(format!(
@@ -163,20 +169,22 @@ impl Survey {
         }
         let properties = properties(context.loaded, entry);
         match &entry.kind {
-            Kind::File if entry.origin.path().as_os_str().len() >= MAX_PATH_LEN => {
+            FileKind::File if entry.origin.path().as_os_str().len() >= MAX_PATH_LEN => {
                 self.record_problem(format!("an output has a path of over {MAX_PATH_LEN} bytes"));
                 Ok(None)
             }
-            Kind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
-            Kind::File => {
+            FileKind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
+            FileKind::File => {
                 self.files.push(output_file(context, entry));
                 let index = self.files.len() - 1;
                 let is_executable = entry.mode & 0o111 != 0;
-                Ok(Some(Found::File { index, is_executable, properties }))
+                Ok(Some(OutputNode::File { index, is_executable, properties }))
             }
-            Kind::Link(target) if !self.reserve_text(target) => Ok(None),
-            Kind::Link(target) => match target.to_str() {
-                Some(target) => Ok(Some(Found::Symlink { target: target.to_owned(), properties })),
+            FileKind::Link(target) if !self.reserve_text(target) => Ok(None),
+            FileKind::Link(target) => match target.to_str() {
+                Some(target) => {
+                    Ok(Some(OutputNode::Symlink { target: target.to_owned(), properties }))
+                }
                 None => {
                     self.record_problem(format!(
                         "the target of symlink {} is not UTF-8",
@@ -185,11 +193,11 @@ impl Survey {
                     Ok(None)
                 }
             },
-            Kind::Folder => {
+            FileKind::Folder => {
                 let entries = self.entries(context, at, depth)?;
-                Ok(Some(Found::Directory { entries, properties }))
+                Ok(Some(OutputNode::Directory { entries, properties }))
             }
-            Kind::Special => {
+            FileKind::Special => {
                 let what = "is a socket, FIFO or device and was left out";
                 if self.notes.len() < MAX_NOTES {
                     self.notes.push(format!("output {} {what}", at.display()));
@@ -206,7 +214,7 @@ impl Survey {
         context: &OutputContext<'_>,
         at: &Path,
         depth: usize,
-    ) -> Result<Vec<(FileName, Found)>, Error> {
+    ) -> Result<Vec<(FileName, OutputNode)>, Error> {
         let mut entries = Vec::new();
         for (name, entry) in context.view.list(at).map_err(unreadable)?.unwrap_or_default() {
             let at = at.join(&name);
@@ -229,13 +237,13 @@ impl Survey {
     /// Counts `text` against `MAX_TEXT_BYTES` and returns whether it fits.
     fn reserve_text(&mut self, text: &OsStr) -> bool {
         self.text_bytes = self.text_bytes.saturating_add(text.len());
-        let reserve_text = self.text_bytes <= MAX_TEXT_BYTES;
-        if !reserve_text {
+        let fits = self.text_bytes <= MAX_TEXT_BYTES;
+        if !fits {
             self.record_problem(format!(
                 "names, paths and targets of outputs have more than {MAX_TEXT_BYTES} bytes"
             ));
         }
-        reserve_text
+        fits
     }
 
     /// Records `problem` unless one is already recorded.
@@ -245,7 +253,7 @@ impl Survey {
 }
 
 /// The kind of a symlink's final target, if it exists inside the root.
-fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<Kind> {
+fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option<FileKind> {
     // The same limit as the kernel's.
     const MAX_LINKS: usize = 40;
     let mut from = at.to_owned();
@@ -259,7 +267,7 @@ fn end_of_link(context: &OutputContext<'_>, at: &Path, target: &OsStr) -> Option
         };
         // A target that cannot be resolved (a loop, an overlong name) still makes a valid symlink.
         match context.view.look_up(&from).ok().flatten().map(|entry| entry.kind) {
-            Some(Kind::Link(next)) => target = next,
+            Some(FileKind::Link(next)) => target = next,
             kind => return kind,
         }
     }
@@ -270,9 +278,9 @@ fn unreadable(error: bbb_sandbox::ViewError) -> Error {
     Error::fault("scan the outputs", error)
 }
 
-fn properties(loaded: &LoadedAction, entry: &Entry) -> NodeProperties {
+fn properties(loaded: &LoadedAction, entry: &ViewEntry) -> NodeProperties {
     let command = &loaded.command;
-    let is_link = matches!(entry.kind, Kind::Link(_));
+    let is_link = matches!(entry.kind, FileKind::Link(_));
     let mtime = entry.modified.max(SystemTime::UNIX_EPOCH);
     NodeProperties {
         unix_mode: (command.wants_unix_mode && !is_link).then_some(entry.mode & 0o777),
@@ -281,11 +289,11 @@ fn properties(loaded: &LoadedAction, entry: &Entry) -> NodeProperties {
 }
 
 /// Classifies an output file. A file from a lower overlay layer is an unmodified input.
-fn output_file(context: &OutputContext<'_>, entry: &Entry) -> OutputFile {
+fn output_file(context: &OutputContext<'_>, entry: &ViewEntry) -> OutputFile {
     let path = entry.origin.path();
     match unchanged(context, &entry.origin) {
         Some(digest) => OutputFile::Unchanged(digest),
-        None => OutputFile::Made(path.to_owned()),
+        None => OutputFile::Created(path.to_owned()),
     }
 }
 
@@ -307,11 +315,11 @@ mod tests {
 
     #[test]
     fn output_text_size_is_bounded() {
-        let mut survey = Survey::default();
+        let mut scan = OutputScan::default();
         let half = "x".repeat(MAX_TEXT_BYTES / 2);
-        assert!(survey.reserve_text(half.as_ref()) && survey.reserve_text(half.as_ref()));
-        assert_eq!(survey.problem, None);
-        assert!(!survey.reserve_text("x".as_ref()) && !survey.reserve_text(half.as_ref()));
-        assert!(survey.problem.unwrap().contains("targets"));
+        assert!(scan.reserve_text(half.as_ref()) && scan.reserve_text(half.as_ref()));
+        assert_eq!(scan.problem, None);
+        assert!(!scan.reserve_text("x".as_ref()) && !scan.reserve_text(half.as_ref()));
+        assert!(scan.problem.unwrap().contains("targets"));
     }
 }

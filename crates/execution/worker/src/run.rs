@@ -1,11 +1,14 @@
-//! The third stage: runs the command in the sandbox.
+//! The third stage: runs the command of a staged action. [`Runner`] is its interface.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use async_trait::async_trait;
+use bbb_lifecycle::TaskGroup;
 use bbb_platform::{Options, names::INPUT_ROOT};
 use bbb_reapi::Invalid;
 use bbb_sandbox::{
@@ -20,8 +23,10 @@ use tokio::sync::oneshot;
 use crate::{
     cleanup::SharedFolder,
     error::Error,
-    renewal::Part,
-    scratch::{Excess, Watch, Watched},
+    folder_parts::FolderPart,
+    reclaim::Reclaimer,
+    scratch::{DiskExcess, DiskMonitor, MonitoredAction},
+    settings::Settings,
     stage::Prepared,
     whole_root,
 };
@@ -29,75 +34,123 @@ use crate::{
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
 const SLACK: Duration = Duration::from_secs(60);
 
+/// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
+#[async_trait]
+pub trait Runner: Send + Sync + 'static {
+    /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
+    ///
+    /// On success the outputs are in [`Prepared::root`], and no process can still write there. Dropping the future
+    /// stops the command.
+    ///
+    /// # Errors
+    /// If the command could not be run, or a fault of the machine may have changed its result. A command that fails
+    /// is no error.
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error>;
+}
+
 /// A finished command.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub struct Ran {
     pub(crate) prepared: Prepared,
     /// The path at which the command saw the exec root.
     pub(crate) mount_point: PathBuf,
     pub(crate) exit: Exit,
     /// Set if the command wrote more than the available space.
-    pub(crate) excess: Option<Excess>,
+    pub(crate) excess: Option<DiskExcess>,
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
 }
 
-/// The sandbox settings for all commands of a worker.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SandboxPolicy<'a> {
-    /// Resource limits per command.
-    pub(crate) limits: Limits,
-    /// Whether commands get the host's network by default.
-    pub(crate) network: bool,
-    /// The default mount point of the input root.
-    pub(crate) input_root: Option<&'a Path>,
+impl Ran {
+    /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
+    pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
+        Self { prepared, mount_point, exit, excess: None, memory_fault: None }
+    }
 }
 
-impl Prepared {
-    /// Runs the command until it exits or writes too much.
-    pub(crate) async fn run(
-        self,
-        sandbox: &dyn Sandbox,
-        policy: SandboxPolicy<'_>,
-        watch: &Watch,
-    ) -> Result<Ran, Error> {
-        let probe = sandbox.probe();
-        let options = &self.loaded.options;
-        let mount_point = mount_point(options, policy.input_root, probe.mode)?;
-        let limits = bounded(policy.limits, options, probe.limits);
-        let (alive, gone) = oneshot::channel();
-        let network = network(options, policy.network, probe)?;
-        let mut request = self.request(network, limits, mount_point.clone(), alive);
-        if mount_point == Path::new("/") {
-            request.uncovered = whole_root::plan(&self.loaded.inputs, &self.loaded.command)?;
+/// The innermost runner: runs each command in a new sandbox, and kills it if it writes too much.
+pub struct SandboxRunner {
+    sandbox: Arc<dyn Sandbox>,
+    disk_monitor: DiskMonitor,
+    /// Resource limits per command.
+    limits: Limits,
+    /// Whether commands get the host's network by default.
+    network: bool,
+    /// The default mount point of the input root.
+    input_root: Option<PathBuf>,
+}
+
+impl SandboxRunner {
+    /// Creates a runner whose disk monitoring runs in `tasks`.
+    pub(crate) fn start(
+        settings: &Settings,
+        sandbox: Arc<dyn Sandbox>,
+        reclaimer: Arc<Reclaimer>,
+        tasks: &TaskGroup,
+    ) -> Self {
+        Self {
+            sandbox,
+            disk_monitor: DiskMonitor::start(settings.folder.clone(), reclaimer, tasks),
+            limits: settings.limits,
+            network: settings.network,
+            input_root: settings.input_root.clone(),
         }
-        let limit =
-            self.loaded.task.submission.timeout.saturating_add(request.grace).saturating_add(SLACK);
-        let mut watched = watch.begin(self.folder.path(), Arc::clone(self.folder.claim()));
+    }
+
+    /// Lowers the size limit of each file that a command writes to at most `file_bytes`.
+    pub(crate) fn limit_file_size(&mut self, file_bytes: u64) {
+        let limit = &mut self.limits.file_bytes;
+        *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
+    }
+}
+
+#[async_trait]
+impl Runner for SandboxRunner {
+    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+        let probe = self.sandbox.probe();
+        let options = &prepared.loaded.options;
+        let mount_point = mount_point(options, self.input_root.as_deref(), probe.mode)?;
+        let limits = action_limits(self.limits, options, probe.limits);
+        let (alive, all_exited) = oneshot::channel();
+        let network = network(options, self.network, probe)?;
+        let mut request = prepared.request(network, limits, mount_point.clone(), alive);
+        if mount_point == Path::new("/") {
+            request.uncovered =
+                whole_root::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
+        }
+        let limit = prepared
+            .loaded
+            .task
+            .submission
+            .timeout
+            .saturating_add(request.grace)
+            .saturating_add(SLACK);
+        let mut monitored =
+            self.disk_monitor.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive the run.
-        self.folder.set_reusable(false);
+        prepared.folder.set_reusable(false);
         let ran = tokio::select! {
             biased;
-            ran = tokio::time::timeout(limit, sandbox.run(request)) => ran,
+            ran = tokio::time::timeout(limit, self.sandbox.run(request)) => ran,
             // Dropping the sandbox's future kills the command.
-            excess = watched.exceeded() => return self.ended(excess, gone, started, mount_point).await,
+            excess = monitored.exceeded() => return prepared.await_kill(excess, all_exited, started, mount_point).await,
         };
         match ran {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
                 // On the host network, the action could have passed open files to other processes.
-                self.folder.set_reusable(!network);
-                let excess = blame(&exit, &watched).await?;
-                Ok(Ran { prepared: self, mount_point, exit, excess, memory_fault: None })
+                prepared.folder.set_reusable(!network);
+                let excess = check_disk_usage(&exit, &monitored).await?;
+                Ok(Ran { prepared, mount_point, exit, excess, memory_fault: None })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
-                if self.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
+                if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
-                Ok(Ran { prepared: self, mount_point, exit, excess: None, memory_fault })
+                Ok(Ran { prepared, mount_point, exit, excess: None, memory_fault })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 let peak_bytes =
@@ -110,7 +163,9 @@ impl Prepared {
             Ok(Err(error)) => Err(Error::fault("run the command", error)),
         }
     }
+}
 
+impl Prepared {
     fn request(
         &self,
         network: bool,
@@ -128,22 +183,22 @@ impl Prepared {
             network,
             timeout: Some(self.loaded.task.submission.timeout),
             limits,
-            hold: Some(Arc::new(Hold { _folder: Arc::clone(&self.folder), _alive: alive })),
+            guard: Some(Arc::new(RunGuard { _folder: Arc::clone(&self.folder), _alive: alive })),
             ..Request::new(
                 command.arguments.iter().map(Into::into).collect(),
                 self.root.clone(),
-                self.folder.part(Part::Temporary),
-                self.folder.part(Part::Stdout),
-                self.folder.part(Part::Stderr),
+                self.folder.part(FolderPart::Temporary),
+                self.stdout(),
+                self.stderr(),
             )
         }
     }
 
     /// Waits for the end of a command that is being killed for what it wrote.
-    async fn ended(
+    async fn await_kill(
         self,
-        excess: Excess,
-        gone: oneshot::Receiver<()>,
+        excess: DiskExcess,
+        all_exited: oneshot::Receiver<()>,
         started: SystemTime,
         mount_point: PathBuf,
     ) -> Result<Ran, Error> {
@@ -156,7 +211,7 @@ impl Prepared {
             });
         }
         // The sender is dropped once all processes of the action have exited.
-        if tokio::time::timeout(SLACK, gone).await.is_err() {
+        if tokio::time::timeout(SLACK, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SLACK });
         }
         let wall = started.elapsed().unwrap_or_default();
@@ -172,19 +227,20 @@ impl Prepared {
 }
 
 /// Held by the sandbox until all processes of the action have exited.
-struct Hold {
+struct RunGuard {
     _folder: SharedFolder,
     _alive: oneshot::Sender<()>,
 }
 
 /// Lowers the worker's `limits` to what the action asks for.
-fn bounded(limits: Limits, options: &Options, kept: Enforcement) -> Limits {
-    let lower = |limit: Option<u64>, asked: u64| match asked {
+fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
+    let lower = |limit: Option<u64>, requested: u64| match requested {
         0 => limit,
-        _ => Some(limit.map_or(asked, |limit| limit.min(asked))),
+        _ => Some(limit.map_or(requested, |limit| limit.min(requested))),
     };
     // A per-process memory limit would hit programs that reserve more than they use.
-    let memory_bytes = if kept.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
+    let memory_bytes =
+        if enforcement.memory == Enforced::Action { options.limit.memory_bytes } else { 0 };
     let thousandths = lower(limits.cpu_thousandths.map(u64::from), options.limit.millicpus);
     Limits {
         memory_bytes: lower(limits.memory_bytes, memory_bytes),
@@ -198,14 +254,17 @@ fn bounded(limits: Limits, options: &Options, kept: Enforcement) -> Limits {
 ///
 /// # Errors
 /// If the disk was full while the command ran. The exit code does not matter: scripts often ignore a failed write.
-async fn blame(exit: &Exit, watched: &Watched) -> Result<Option<Excess>, Error> {
+async fn check_disk_usage(
+    exit: &Exit,
+    monitored: &MonitoredAction,
+) -> Result<Option<DiskExcess>, Error> {
     let has_failed = exit.status.code() != 0 && !exit.timed_out;
-    match watched.found_full().await? {
+    match monitored.found_full().await? {
         Some(excess) if has_failed && excess.is_actions_fault() => Ok(Some(excess)),
         Some(excess) => Err(Error::RanOutOfSpace(excess.to_string())),
         // A sparse file can be too large without taking any space.
         None if has_failed && is_too_large(exit.status) => {
-            Ok(Some(watched.excess().await?).filter(Excess::is_actions_fault))
+            Ok(Some(monitored.excess().await?).filter(DiskExcess::is_actions_fault))
         }
         None => Ok(None),
     }
@@ -229,7 +288,7 @@ fn network(options: &Options, default: bool, probe: &Probe) -> Result<bool, Erro
             "worker runs actions without namespaces, so it cannot turn the network off; \
              use --sandbox=namespaces, or remove the action's network property",
         ),
-        asked => Ok(asked.unwrap_or(default)),
+        requested => Ok(requested.unwrap_or(default)),
     }
 }
 
@@ -241,5 +300,20 @@ fn mount_point(options: &Options, default: Option<&Path>, mode: Mode) -> Result<
             "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}"
         ))),
         Some(path) => Ok(path.into()),
+    }
+}
+
+/// Rejects a default input root that would fail every action using it.
+pub(crate) fn check_input_root(point: &Path, mode: Mode) -> io::Result<()> {
+    let refused = |reason: &str| {
+        let message = format!("{INPUT_ROOT}={}: {reason}", point.display());
+        Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+    };
+    match mode {
+        Mode::None => refused("needs namespaces, which this sandbox does not use"),
+        _ if !bbb_sandbox::is_mount_point(point) => {
+            refused("an input root cannot be mounted there")
+        }
+        _ => Ok(()),
     }
 }

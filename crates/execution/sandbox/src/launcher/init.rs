@@ -16,17 +16,20 @@ use rustix::thread::CpuSet;
 use super::command::{Command, SandboxPolicy};
 use super::groups::Group;
 use super::oom::SharedKillCounter;
-use super::streams::{Streams, Truncation, Writers};
+use super::process_tree::{ProcessTree, WaitOutcome};
+use super::streams::{Stdio, Streams, Truncation};
 use super::template::Template;
-use super::tree::{Tree, Waited};
 use super::{SharedState, mounts};
 use crate::fault::{During, Fault, Step};
-use crate::message::{Ending, OomKill, Order, Report};
+use crate::message::{Ending, OomKill, Order, Pipes, Report};
 use crate::sys;
-use crate::wire::Wire;
+use crate::wire;
 
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
+
+/// The longest description of a failed step. All inits share one pipe, and only writes of up to `PIPE_BUF` are atomic.
+const MAX_STEP_BYTES: usize = 2048;
 
 /// The resources that the launcher assigns to one init.
 pub(crate) struct Resources {
@@ -37,6 +40,8 @@ pub(crate) struct Resources {
     pub(crate) network: Option<OwnedFd>,
     /// The `pid_max` of the action's pid namespace.
     pub(crate) pid_max: Option<u32>,
+    /// The stdin and stdout of a spawned command.
+    pub(crate) pipes: Option<Pipes>,
 }
 
 /// Runs `order`, reports the result and exits.
@@ -62,14 +67,13 @@ pub(crate) fn run(
 /// The report of a step that failed.
 pub(crate) fn failed(id: u64, fault: &Fault) -> Report {
     let mut what = fault.what();
-    // All inits share one pipe, and only writes of up to a page are atomic.
-    what.truncate(what.floor_char_boundary(2048));
+    what.truncate(what.floor_char_boundary(MAX_STEP_BYTES));
     Report::Failed { id, what, code: fault.code() }
 }
 
 /// Writes one report atomically.
 pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
-    if let Ok(frame) = report.to_frame() {
+    if let Ok(frame) = wire::to_frame(report) {
         // Fails only if the node is gone.
         let _ = reports.write_all(&frame);
     }
@@ -90,7 +94,7 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
     rustix::process::set_parent_process_death_signal(Some(death)).during(Step::DeathSignal)?;
     shared.check_launcher()?;
     rustix::process::setsid().during(Step::Spawn)?;
-    let (streams, writers) = open_streams(&order, shared.template.as_ref())?;
+    let (streams, stdio) = open_streams(&order, shared.template.as_ref(), resources.pipes)?;
     let Isolated { folder, filter, network, has_sys } = match &shared.template {
         Some(template) => isolate(&order, template, shared, resources.network, resources.pid_max)?,
         None => {
@@ -110,16 +114,24 @@ fn prepare(order: Order, shared: &SharedState, resources: Resources) -> Result<P
         cpus: resources.cpus,
         filter,
     };
-    let command = Command::new(order.arguments, order.environment, folder, writers, policy)?;
+    let command = Command::new(order.arguments, order.environment, folder, stdio, policy)?;
     Ok(Prepared { command, streams, network, timeout: order.timeout, grace: order.grace })
 }
 
 /// Must be called while the node's folders are still mounted.
-fn open_streams(order: &Order, template: Option<&Template>) -> Result<(Streams, Writers), Fault> {
+fn open_streams(
+    order: &Order,
+    template: Option<&Template>,
+    pipes: Option<Pipes>,
+) -> Result<(Streams, Stdio), Fault> {
     let locate = |path: &PathBuf| {
         template.map_or_else(|| Ok(path.clone()), |template| template.locate(path))
     };
-    Streams::open(&locate(&order.stdout)?, &locate(&order.stderr)?, order.limits.file_bytes)
+    let stderr = locate(&order.stderr)?;
+    match pipes {
+        Some(pipes) => Streams::open_with_pipes(pipes, &stderr, order.limits.file_bytes),
+        None => Streams::open(&locate(&order.stdout)?, &stderr, order.limits.file_bytes),
+    }
 }
 
 /// The settings of a command that depend on whether it has namespaces.
@@ -156,10 +168,10 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
-    let mut tree = Tree { is_namespace, main, main_status: None, signals };
+    let mut tree = ProcessTree { is_namespace, main, main_status: None, signals };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let mut waited = tree.wait(&mut streams, deadline, |tree| tree.main_status.is_some());
-    let timed_out = waited == Waited::TimedOut;
+    let timed_out = waited == WaitOutcome::TimedOut;
     if timed_out {
         tree.signal(Signal::TERM);
         // A stopped process handles SIGTERM only after it is continued.
@@ -173,11 +185,11 @@ fn supervise(prepared: Prepared, shared: &SharedState) -> Result<Option<Ending>,
     }
     tree.kill();
     streams.copy();
-    if waited == Waited::Stopped {
+    if waited == WaitOutcome::Stopped {
         return Ok(None);
     }
     if let Some(network) = &prepared.network {
-        shared.networks.give_back(network);
+        shared.networks.release(network);
     }
     let group = prepared.command.group();
     let unattributed = (shared_kills() != kills_before).then_some(OomKill::Unattributed);
@@ -221,4 +233,36 @@ fn measure(group: Option<&Group>) -> Ending {
 
 fn number(value: i64) -> u64 {
     u64::try_from(value).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_reports_fit_one_atomic_pipe_write() {
+        let ending = Ending {
+            wait_status: i32::MIN,
+            timed_out: true,
+            oom_kill: Some(OomKill::Unattributed),
+            stream_error: Some(i32::MIN),
+            started: Duration::MAX,
+            wall: Duration::MAX,
+            user: Duration::MAX,
+            system: Duration::MAX,
+            max_rss_bytes: u64::MAX,
+            peak_memory_bytes: Some(u64::MAX),
+            read_bytes: u64::MAX,
+            written_bytes: u64::MAX,
+            minor_faults: u64::MAX,
+            major_faults: u64::MAX,
+            voluntary_switches: u64::MAX,
+            involuntary_switches: u64::MAX,
+        };
+        let ended = Report::Ended { id: u64::MAX, ending: Box::new(ending) };
+        let fault = Fault::last(Step::OpenOutput).about("é".repeat(libc::PIPE_BUF));
+        for report in [ended, failed(u64::MAX, &fault)] {
+            assert!(wire::to_frame(&report).unwrap().len() <= libc::PIPE_BUF, "{report:?}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! A worker with a store and a sandbox of its own, and actions for it.
+//! The test rig: a worker with its own store and sandbox, and builders of actions for it.
 
 use std::{
     collections::BTreeMap,
@@ -18,9 +18,9 @@ use bbb_reapi::{
 };
 use bbb_sandbox::{Config, Launched, Mode};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
-use bbb_store::{
-    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, LocalFiles, PinnedBlob,
-    Result, Source, Stores, TreeCache, Trees, Wanted,
+use bbb_store::{PinnedBlob, LocalFiles, 
+    Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, Result, Source, Stores,
+    TreeCache, Trees, Wanted,
 };
 use bbb_worker::{Executor as _, Local, Report, Settings};
 use prost::Message as _;
@@ -320,7 +320,7 @@ impl Rig {
     }
 
     /// Waits until nothing of any action is left.
-    pub(crate) async fn is_clean(&self) {
+    pub(crate) async fn wait_until_clean(&self) {
         until(|| self.folders().is_empty()).await;
     }
 
