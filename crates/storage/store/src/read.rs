@@ -2,16 +2,10 @@
 //! file's `pin` (a `FileGuard`). If a read fails, it continues from the file's fallback, if any:
 //! another source of the same blob.
 
-use std::{
-    fs::File,
-    io::{self, IoSliceMut},
-    ops::Range,
-    os::unix::fs::FileExt as _,
-};
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
-use rustix::io::ReadWriteFlags;
 use tokio::runtime::Handle;
 
 use crate::{Blob, Content, Encoding, Error, PinnedFile, Result, buffer::Buffer, zstd};
@@ -161,7 +155,14 @@ async fn concat(pieces: BoxStream<'static, Result<Bytes>>) -> Result<Bytes> {
 
 /// Reads whatever is in the page cache and returns the byte count. Returns 0 on an error, leaving
 /// the blocking read to report it.
+#[cfg(target_os = "linux")]
 fn read_now(file: &File, buffer: &mut [u8], offset: u64) -> usize {
-    let buffers = &mut [IoSliceMut::new(buffer)];
-    rustix::io::preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT).unwrap_or(0)
+    let buffers = &mut [io::IoSliceMut::new(buffer)];
+    rustix::io::preadv2(file, buffers, offset, rustix::io::ReadWriteFlags::NOWAIT).unwrap_or(0)
+}
+
+/// Only Linux has a read that never waits for the disk. Elsewhere the blocking read does all the work.
+#[cfg(not(target_os = "linux"))]
+fn read_now(_: &File, _: &mut [u8], _: u64) -> usize {
+    0
 }
