@@ -38,4 +38,3 @@ pub use analytics::S3Server;
 pub use memo::BuildMemos;
 pub use router::router;
 pub use site::{Cluster, Endpoint, Finding, Node, Site};
-pub use urls::build_id_in;

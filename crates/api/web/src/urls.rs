@@ -13,12 +13,6 @@ pub(crate) fn build(id: &str) -> Url {
     history().join(id)
 }
 
-/// The id in an id, or in the link to any page of a build.
-pub fn build_id_in(text: &str) -> &str {
-    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
-    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text).trim()
-}
-
 pub(crate) fn compare(before: &str, after: &str) -> Url {
     build(before).join("vs").join(after)
 }

@@ -27,7 +27,7 @@ pub struct Args {
 /// # Errors
 /// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
 pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
-    let id = bbb_web::build_id_in(&build);
+    let id = bbb_rows::build_id_in(&build);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
     let encoded = serde_urlencoded::to_string([("", id)])?;
     let path = format!("/i/{}.md", encoded[1..].replace('+', "%20"));

@@ -24,4 +24,4 @@ pub use fact::{Fact, Table};
 pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
 pub use recorder::{Receiver, Recorder};
-pub use run_id::{MAX_RUNS, RunId};
+pub use run_id::{MAX_RUNS, RunId, build_id_in};

@@ -34,6 +34,12 @@ impl fmt::Display for RunId<'_> {
     }
 }
 
+/// The id of a build in what a user pasted: the id itself, or the link to any page of the build.
+pub fn build_id_in(text: &str) -> &str {
+    let link = text.split_once("/i/").or_else(|| text.split_once("/invocation/"));
+    link.and_then(|(_, rest)| rest.split(['/', '?', '#', '.']).next()).unwrap_or(text).trim()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

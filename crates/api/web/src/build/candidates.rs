@@ -24,7 +24,9 @@ struct View<'a> {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    if let Some(other) = visit.url.get("with").map(urls::build_id_in).filter(|id| !id.is_empty()) {
+    if let Some(other) =
+        visit.url.get("with").map(bbb_rows::build_id_in).filter(|id| !id.is_empty())
+    {
         return visit.redirect(&urls::compare(other, build.id()));
     }
     let this = &build.summary;
