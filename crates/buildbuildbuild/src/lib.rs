@@ -15,6 +15,7 @@ mod insight;
 pub mod inspect;
 mod listener;
 mod load;
+pub mod log_filter;
 pub mod log_writer;
 mod logs;
 mod membership;

@@ -14,11 +14,11 @@ use buildbuildbuild::{
     flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
     follow, forget, init,
     inspect::{replay, report, why},
+    log_filter,
     log_writer::LossyWriter,
     node, process, status,
 };
 use tokio::runtime;
-use tracing_subscriber::EnvFilter;
 
 /// The command line is wrong; nothing was started.
 const REFUSED: u8 = 2;
@@ -26,10 +26,6 @@ const REFUSED: u8 = 2;
 /// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default of 10 s a light
 /// load keeps all the threads of an earlier burst.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
-
-/// Libraries that log each frame or connection at the level debug.
-const NOISY_LIBRARIES: [&str; 7] =
-    ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// The largest message that most clients send.
 const REUSED_BLOCK_BYTES: usize = 4 << 20;
@@ -152,7 +148,7 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 
 /// Logs go to stderr, separate from the output on stdout.
 fn start_log(settings: &Settings) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(quiet_libraries(&settings.log_filter)).context("--loglevel")?;
+    let filter = log_filter::build(&settings.log_filter).context("--loglevel")?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Mutex::new(LossyWriter::new(io::stderr())))
@@ -164,11 +160,4 @@ fn start_log(settings: &Settings) -> anyhow::Result<()> {
         LogFormat::Json => log.json().init(),
     }
     Ok(())
-}
-
-/// Keeps the level debug to the node's own lines. Later directives win, so `debug,h2=debug` still shows frames.
-fn quiet_libraries(filter: &str) -> String {
-    let is_debug = filter.split(',').any(|directive| directive == "debug");
-    let quiet = NOISY_LIBRARIES.iter().filter(|_| is_debug).map(|name| format!("{name}=info,"));
-    quiet.collect::<String>() + filter
 }

@@ -1,0 +1,151 @@
+//! Builds the filter of the node's log from the directives of `--loglevel`.
+//!
+//! A directive is `LEVEL` or `TARGET=LEVEL`. It selects the lines whose module path starts with the target. The longest
+//! matching target decides, and of equal targets the last. Crate names are therefore part of the command line, and
+//! the names of released versions must keep selecting their lines.
+
+use tracing_subscriber::{EnvFilter, filter::ParseError};
+
+/// Libraries that log each frame or connection at the level debug.
+const NOISY_LIBRARIES: [&str; 7] =
+    ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
+
+/// The path of a crate or module in a released version, and a path that has its lines today.
+const RELEASED_PATHS: [(&str, &str); 16] = [
+    ("bbb_asset", "bbb_assets"),
+    ("bbb_cas", "bbb_store"),
+    ("bbb_cluster", "bbb_membership"),
+    ("bbb_events", "bbb_build_events"),
+    ("bbb_explain", "bbb_action_diff"),
+    ("bbb_facts", "bbb_rows"),
+    ("bbb_grpc", "bbb_access"),
+    ("bbb_grpc", "bbb_port"),
+    ("bbb_grpc::port", "bbb_port"),
+    ("bbb_grpc::tls", "bbb_port"),
+    ("bbb_index", "bbb_row_index"),
+    ("bbb_journal", "bbb_row_archive"),
+    ("bbb_peer", "bbb_node_rpc"),
+    ("bbb_record", "bbb_tracker"),
+    ("bbb_storage", "bbb_tiers"),
+    ("bbb_storage::tiered", "bbb_tiers"),
+];
+
+/// The filter for `directives`, which are separated by commas as in [`Settings::log_filter`](crate::flags::Settings::log_filter).
+///
+/// # Errors
+/// If a directive is malformed.
+pub fn build(directives: &str) -> Result<EnvFilter, ParseError> {
+    // The user's own directives come last, so that they win over the derived ones.
+    let all =
+        [quiet_libraries(directives), translate_released(directives), vec![directives.into()]];
+    EnvFilter::try_new(all.concat().join(","))
+}
+
+/// Directives that keep the level debug to the node's own lines. `debug,h2=debug` still shows frames.
+fn quiet_libraries(directives: &str) -> Vec<String> {
+    let is_debug = directives.split(',').any(|directive| directive == "debug");
+    NOISY_LIBRARIES.iter().filter(|_| is_debug).map(|name| format!("{name}=info")).collect()
+}
+
+/// Directives with today's paths, for those of `directives` that have a released path as their target.
+fn translate_released(directives: &str) -> Vec<String> {
+    let mut levels: Vec<_> =
+        directives.split(',').filter_map(|directive| directive.split_once('=')).collect();
+    // Two targets may translate to one path. The longer one must come last to win.
+    levels.sort_by_key(|(target, _)| target.len());
+    let translated = levels.into_iter().flat_map(|(target, level)| {
+        current_paths(target).map(move |path| format!("{path}={level}"))
+    });
+    translated.collect()
+}
+
+/// The paths that have the lines which `target` selected in a released version, unless `target` still selects them.
+fn current_paths(target: &str) -> impl Iterator<Item = String> {
+    RELEASED_PATHS.into_iter().filter_map(move |(released, current)| {
+        if released.starts_with(target) {
+            return (!current.starts_with(target)).then(|| current.to_owned());
+        }
+        let module = target.strip_prefix(released).filter(|rest| rest.starts_with("::"))?;
+        Some(format!("{current}{module}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
+    use super::*;
+
+    /// The most verbose level at which the filter for `directives` lets the module at `path` log.
+    fn level(directives: &str, path: &str) -> Level {
+        let targets: Targets = build(directives).unwrap().to_string().parse().unwrap();
+        let levels = [Level::TRACE, Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+        levels.into_iter().find(|level| targets.would_enable(path, level)).unwrap()
+    }
+
+    #[test]
+    fn released_targets_select_the_crates_that_have_their_lines() {
+        for (target, path) in [
+            ("bbb_asset", "bbb_assets::git"),
+            ("bbb_asset::git", "bbb_assets::git"),
+            ("bbb_cas", "bbb_store::complete"),
+            ("bbb_cas::trees", "bbb_store::trees"),
+            ("bbb_cluster", "bbb_membership"),
+            ("bbb_event", "bbb_build_events"),
+            ("bbb_explain", "bbb_action_diff"),
+            ("bbb_facts", "bbb_rows"),
+            ("bbb_grpc", "bbb_access"),
+            ("bbb_grpc", "bbb_grpc::execution"),
+            ("bbb_grpc", "bbb_port"),
+            ("bbb_grpc::port", "bbb_port"),
+            ("bbb_grpc::tls", "bbb_port::tls"),
+            ("bbb_index", "bbb_row_index"),
+            ("bbb_journal", "bbb_row_archive"),
+            ("bbb_peer::work", "bbb_node_rpc::work"),
+            ("bbb_record", "bbb_tracker"),
+            ("bbb_storage", "bbb_tiers"),
+            ("bbb_storage::tiered", "bbb_tiers"),
+        ] {
+            assert_eq!(level(&format!("info,{target}=debug"), path), Level::DEBUG, "{target}");
+            assert_eq!(level(&format!("info,{target}=error"), path), Level::ERROR, "{target}");
+        }
+    }
+
+    #[test]
+    fn released_targets_select_no_other_lines() {
+        for (target, path) in [
+            ("bbb_cas::trees", "bbb_store::complete"),
+            ("bbb_facts", "bbb_row_index"),
+            ("bbb_grpc::execution", "bbb_port"),
+            ("bbb_grpc::port", "bbb_access"),
+            ("bbb_store", "bbb_tiers"),
+        ] {
+            assert_eq!(level(&format!("info,{target}=debug"), path), Level::INFO, "{target}");
+        }
+    }
+
+    #[test]
+    fn the_longer_target_wins_in_any_order() {
+        for directives in
+            ["bbb_grpc=debug,bbb_grpc::port=warn", "bbb_grpc::port=warn,bbb_grpc=debug"]
+        {
+            assert_eq!(level(directives, "bbb_port"), Level::WARN, "{directives}");
+        }
+        assert_eq!(level("bbb=warn,bbb_node=debug", "bbb_node_rpc"), Level::DEBUG);
+    }
+
+    #[test]
+    fn a_current_name_wins_over_a_released_one() {
+        assert_eq!(level("bbb_port=warn,bbb_grpc=debug", "bbb_port"), Level::WARN);
+    }
+
+    #[test]
+    fn debug_leaves_out_noisy_libraries_unless_they_are_named() {
+        assert_eq!(level("debug", "bbb_disk"), Level::DEBUG);
+        assert_eq!(level("debug", "h2::codec"), Level::INFO);
+        assert_eq!(level("debug,h2=debug", "h2::codec"), Level::DEBUG);
+        assert_eq!(level("warn", "h2::codec"), Level::WARN);
+        assert_eq!(level("trace", "h2::codec"), Level::TRACE);
+    }
+}
