@@ -1,6 +1,6 @@
 //! The subcommand `bench`: the load generator of `bbb-bench`, with the TLS flags of the other subcommands.
 
-use crate::inspect::connection::TlsArgs;
+use bbb_client::TlsArgs;
 
 /// The arguments of the subcommand.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]

@@ -4,13 +4,11 @@
 //! in the bucket, where every node re-reads it, or in `--cache_dir` on a node without a bucket.
 //! [`bbb_store::Trusted`] applies the cutoff.
 
-mod command;
 mod cutoff;
 mod routes;
 mod store;
 mod time;
 
-pub use command::{Args, run};
 pub(crate) use cutoff::Cutoff;
 pub(crate) use routes::routes;
 pub(crate) use store::CutoffStore;

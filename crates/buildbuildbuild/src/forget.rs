@@ -1,9 +1,10 @@
-//! Forgetting a build or a user's name: the route `PUT /forget`, and the subcommand that calls it.
+//! The route `PUT /forget`, which removes a build or a user's name from the recorded rows and build events. The
+//! subcommand `forget` calls it.
 
 use axum::{
     Router,
     extract::{Query, State},
-    http::{Extensions, HeaderMap, Method, StatusCode, header::ORIGIN},
+    http::{Extensions, HeaderMap, StatusCode, header::ORIGIN},
     routing::put,
 };
 use bbb_build_events::Builds;
@@ -11,32 +12,8 @@ use bbb_row_archive::Subject;
 use bbb_row_index::Index;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::inspect::connection::ServerArgs;
-
 /// How many builds have their events deleted at once.
 const CONCURRENT_BUILDS: usize = 16;
-
-/// The arguments of the subcommand.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Args {
-    /// Delete the rows and events of the invocation with this id
-    #[arg(long, value_name = "ID", required_unless_present = "user", conflicts_with = "user")]
-    build: Option<String>,
-    /// Remove this name from all rows, and delete the events of the user's builds
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
-    #[command(flatten)]
-    server: ServerArgs,
-}
-
-/// Sends the request and returns the node's answer.
-///
-/// # Errors
-/// If the node cannot be reached or refuses.
-pub async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
-    let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
-    server.connect().await?.text(Method::PUT, &format!("/forget?{query}")).await
-}
 
 /// Clients that may not write results (`client_results` is false) may not delete history either.
 pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Router {

@@ -9,14 +9,13 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bbb_client::print;
 use buildbuildbuild::{
-    bench, distrust, doctor,
+    bench, doctor,
     flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
-    follow, forget, init,
-    inspect::{replay, report, why},
-    log_filter,
+    init, log_filter,
     log_writer::LossyWriter,
-    node, process, status,
+    node, process,
 };
 use tokio::runtime;
 
@@ -95,21 +94,11 @@ fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
             print(&report.text);
             anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
         }
-        Tool::Status(args) => {
-            let report = block_on(status::run(args))?;
-            print(&report.text);
-            anyhow::ensure!(!report.fails_check, "the cluster is not ok; see its health above");
-        }
         Tool::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Tool::Log(args) => block_on(follow::run(args, &mut io::stdout()))?,
-        Tool::Distrust(args) => print(&block_on(distrust::run(args))?),
-        Tool::Why(args) => print(&block_on(why::run(*args))?),
-        Tool::Report(args) => print(&block_on(report::run(args))?),
-        Tool::Replay(args) => block_on(replay::run(*args))?,
-        Tool::Forget(args) => print(&block_on(forget::run(args))?),
+        Tool::Client(command) => block_on(command.run())?,
         Tool::Bench(args) => block_on(bench::run(*args))?,
     }
     Ok(())
@@ -129,11 +118,6 @@ fn restart_with(variables: &Environment) -> anyhow::Error {
         Err(error) => error,
     };
     anyhow::Error::new(error).context("cannot apply the variables of --config")
-}
-
-fn print(text: &str) {
-    // A reader that closes the pipe early is not an error.
-    let _closed = io::stdout().write_all(text.as_bytes());
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

@@ -178,7 +178,9 @@ fn next_value(
 fn flags_of_subcommand(word: &str) -> Result<Vec<Known>, Refusal> {
     let command = Flags::command();
     command.find_subcommand(word).map(known::flags_of).ok_or_else(|| {
-        let names: Vec<_> = command.get_subcommands().map(|tool| tool.get_name()).collect();
+        let mut subcommands: Vec<_> = command.get_subcommands().collect();
+        subcommands.sort_by_key(|subcommand| subcommand.get_display_order());
+        let names: Vec<_> = subcommands.into_iter().map(clap::Command::get_name).collect();
         Refusal::UnknownWord { word: word.to_owned(), subcommands: names.join(", ") }
     })
 }

@@ -287,26 +287,17 @@ pub enum Tool {
     Init(crate::init::Args),
     /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
     Doctor(crate::doctor::Args),
-    /// Show a cluster's health, its work, what slows it down, its users and its hit rate
-    Status(crate::status::Args),
     /// Print what a go-sockaddr template gives on this machine
+    #[command(display_order = 150)]
     Sockaddr {
         /// The template, like '{{ GetPrivateIP }}'
         #[arg(allow_hyphen_values = true)]
         template: String,
     },
-    /// Print a log while it grows, until its end
-    Log(crate::follow::Args),
-    /// Explain why actions were not served from the cache
-    Why(Box<crate::inspect::why::Args>),
-    /// Print a build's verdict, failures and next steps as Markdown, for a CI job's summary
-    Report(crate::inspect::report::Args),
-    /// Run an action on this machine, with its inputs and no sandbox
-    Replay(Box<crate::inspect::replay::Args>),
     /// Load any server of the Remote Execution API and measure it
+    #[command(display_order = 250)]
     Bench(Box<crate::bench::Args>),
-    /// Make a running cluster treat action results written before a time as cache misses
-    Distrust(crate::distrust::Args),
-    /// Remove a build or a user's name from all recorded data
-    Forget(crate::forget::Args),
+    /// The subcommands that the binary `bbb` has too.
+    #[command(flatten)]
+    Client(bbb_client::ClientCommand),
 }

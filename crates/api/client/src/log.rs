@@ -9,22 +9,21 @@ use anyhow::Context as _;
 use bbb_reapi::proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient};
 use tonic::{Code, Request, Status, metadata::MetadataMap};
 
-use crate::inspect::connection::{Connection, ServerArgs};
+use crate::connection::{Connection, ServerArgs};
 
-/// How often in a row a node may fail to answer, and the pause between.
+/// How often in a row a node may fail to answer.
 const MAX_FAILURES: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why reading a log stopped.
 #[derive(Debug)]
-enum Broken {
+enum ReadError {
     Status(Status),
     Output(std::io::Error),
 }
 
-/// The arguments of the subcommand.
+/// The command line of `log`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-#[command(override_usage = "buildbuildbuild log [OPTIONS] <NAME>")]
 pub struct Args {
     /// The log's name, as in an operation's metadata. The node's URL may stand before it instead of --server
     #[arg(value_name = "NAME")]
@@ -39,7 +38,10 @@ pub struct Args {
 ///
 /// # Errors
 /// If the log is missing or truncated, the node stays unavailable, or writing to `out` fails.
-pub async fn run(Args { first, second, server }: Args, out: &mut impl Write) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    Args { first, second, server }: Args,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
     let (url, name) = match second {
         Some(name) => (Some(first), name),
         None => (None, first),
@@ -51,14 +53,14 @@ pub async fn run(Args { first, second, server }: Args, out: &mut impl Write) -> 
         let before = offset;
         let status = match read(&connection, &name, &mut offset, out).await {
             Ok(()) => return Ok(()),
-            Err(Broken::Output(error)) => return Err(error).context("cannot print the log"),
-            Err(Broken::Status(status)) => status,
+            Err(ReadError::Output(error)) => return Err(error).context("cannot print the log"),
+            Err(ReadError::Status(status)) => status,
         };
         failures = if offset > before { 1 } else { failures + 1 };
         if status.code() != Code::Unavailable || failures > MAX_FAILURES {
             anyhow::bail!("{name}: {}", status.message());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -68,15 +70,15 @@ async fn read(
     name: &str,
     offset: &mut i64,
     out: &mut impl Write,
-) -> Result<(), Broken> {
+) -> Result<(), ReadError> {
     let request =
         ReadRequest { resource_name: name.to_owned(), read_offset: *offset, read_limit: 0 };
     let mut request = Request::new(request);
     *request.metadata_mut() = MetadataMap::from_headers(connection.headers.clone());
     let mut client = ByteStreamClient::new(connection.channel.clone());
-    let mut pieces = client.read(request).await.map_err(Broken::Status)?.into_inner();
-    while let Some(piece) = pieces.message().await.map_err(Broken::Status)? {
-        out.write_all(&piece.data).and_then(|()| out.flush()).map_err(Broken::Output)?;
+    let mut pieces = client.read(request).await.map_err(ReadError::Status)?.into_inner();
+    while let Some(piece) = pieces.message().await.map_err(ReadError::Status)? {
+        out.write_all(&piece.data).and_then(|()| out.flush()).map_err(ReadError::Output)?;
         *offset += piece.data.len() as i64;
     }
     Ok(())

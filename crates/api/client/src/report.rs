@@ -1,16 +1,16 @@
-//! The subcommand `report`, a client of the route `/i/ID.md`.
+//! The subcommand `report`, which prints a build's summary as Markdown. It polls the route `/i/ID.md`.
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
-use super::connection::ServerArgs;
+use crate::connection::ServerArgs;
 
 /// The time between two requests.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The arguments of the subcommand.
+/// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
     /// The invocation id of the build, or the URL of one of its pages
@@ -26,7 +26,7 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
-pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
+pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
     let id = bbb_rows::build_id_in(&build);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
     let encoded = serde_urlencoded::to_string([("", id)])?;
@@ -51,7 +51,7 @@ pub async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
         if started.elapsed() >= wait {
             return partial.ok_or_else(|| anyhow::anyhow!("{}", failure.trim()));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

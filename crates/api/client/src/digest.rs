@@ -1,9 +1,9 @@
-//! Digests as people paste them.
+//! Parses the digests in the arguments of `why` and `replay`, in the forms that build tools print.
 
 use bbb_digest::{Digest, Function};
 
 /// Parses `[FUNCTION/]HASH/SIZE`, and Buck2's `HASH:SIZE`.
-pub(super) fn parse(text: &str) -> Result<Digest, String> {
+pub(crate) fn parse(text: &str) -> Result<Digest, String> {
     let text = text.trim().to_ascii_lowercase();
     let (function, hash, size) = match text.split(['/', ':']).collect::<Vec<_>>()[..] {
         [hash, size] => (Function::inferred_from_hex_len(hash.len()), hash, size),

@@ -1,4 +1,5 @@
-//! The connection of a subcommand to a node.
+//! The flags that name a node and its credentials, and the HTTP/2 connection to it. Every client command uses them,
+//! for gRPC calls and for the node's HTTP routes alike.
 
 use std::{
     io,
@@ -8,7 +9,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Limited};
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -22,9 +24,9 @@ use tower::ServiceExt as _;
 
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
 const DEFAULT_PORT: u16 = 1234;
-const CONNECT_WITHIN: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a response may take to begin. It is longer than a node retries a failing bucket.
-const ANSWER_WITHIN: Duration = Duration::from_secs(180);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 const MAX_TEXT_BYTES: usize = 128 << 20;
 
 /// How to reach a node. Every subcommand that is a client has these flags.
@@ -45,7 +47,7 @@ pub(crate) struct ServerArgs {
 
 /// The certificates of a client.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub(crate) struct TlsArgs {
+pub struct TlsArgs {
     /// PEM certificates that the node's certificate is checked against [default: those of the system]
     #[arg(long = "tls_certificate", value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
@@ -90,7 +92,7 @@ impl ServerArgs {
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         let headers = self.headers()?;
         let Target { endpoint, address, tls } = self.target()?;
-        let endpoint = endpoint.timeout(ANSWER_WITHIN);
+        let endpoint = endpoint.timeout(RESPONSE_TIMEOUT);
         let channel = match tls {
             Some((tls, name)) => {
                 let connect = move |_| connect_tls(tls.clone(), name.clone(), address.clone());
@@ -141,8 +143,8 @@ impl ServerArgs {
         let address =
             format!("{host}:{}", uri.port_u16().unwrap_or(if is_tls { 443 } else { plain_port }));
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(CONNECT_WITHIN)
-            .http2_keep_alive_interval(ANSWER_WITHIN);
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(RESPONSE_TIMEOUT);
         if !is_tls {
             return Ok(Target { endpoint, address, tls: None });
         }
@@ -170,7 +172,10 @@ impl TlsArgs {
     }
 
     /// Refuses certificates that would not be used.
-    pub(crate) fn refuse_unless(&self, is_tls: bool) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// If a certificate is given and `is_tls` is false.
+    pub fn refuse_unless(&self, is_tls: bool) -> anyhow::Result<()> {
         anyhow::ensure!(
             is_tls || !self.is_given(),
             "the --tls options need --server=grpcs://HOST:PORT"
@@ -178,7 +183,11 @@ impl TlsArgs {
         Ok(())
     }
 
-    pub(crate) fn connector(&self) -> anyhow::Result<TlsConnector> {
+    /// Reads the certificates and returns a connector for HTTP/2.
+    ///
+    /// # Errors
+    /// If a file cannot be read or holds no valid certificate or key.
+    pub fn connector(&self) -> anyhow::Result<TlsConnector> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -206,7 +215,7 @@ impl TlsArgs {
 
 impl Connection {
     /// Fetches a text page. If the node refuses, its answer is the error.
-    pub(super) async fn get_text(&self, path: &str) -> anyhow::Result<String> {
+    pub(crate) async fn get_text(&self, path: &str) -> anyhow::Result<String> {
         self.text(Method::GET, path).await
     }
 
@@ -228,7 +237,7 @@ impl Connection {
     }
 
     /// Fetches a text page, and leaves its status to the caller.
-    pub(super) async fn get(&self, path: &str) -> anyhow::Result<(StatusCode, String)> {
+    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<(StatusCode, String)> {
         self.exchange(Method::GET, path, String::new()).await
     }
 
@@ -246,9 +255,8 @@ impl Connection {
             "the node did not answer; if it uses TLS, check grpcs:// and the client certificate",
         )?;
         let status = response.status();
-        let body =
-            axum::body::to_bytes(axum::body::Body::new(response.into_body()), MAX_TEXT_BYTES)
-                .await?;
+        let body = Limited::new(response.into_body(), MAX_TEXT_BYTES).collect().await;
+        let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 }

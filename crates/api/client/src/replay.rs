@@ -22,13 +22,13 @@ use bbb_store::{Cas, Wanted};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use tokio::io::AsyncWriteExt as _;
 
-use super::{connection::ServerArgs, digest, remote_cas::RemoteCas};
+use crate::{connection::ServerArgs, digest, remote_cas::RemoteCas};
 
 const CONCURRENT_READS: usize = 32;
 /// A few messages can describe a tree of any size.
 const MAX_ENTRIES: usize = 2_000_000;
 
-/// The arguments of the subcommand.
+/// The command line of `replay`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
     /// The digest of the action: HASH/SIZE or FUNCTION/HASH/SIZE
@@ -51,7 +51,7 @@ pub struct Args {
 ///
 /// # Errors
 /// If the action cannot be downloaded or its program cannot be started.
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let cas = RemoteCas {
         connection: args.server.connect().await?,
         instance: args.instance.unwrap_or_default(),

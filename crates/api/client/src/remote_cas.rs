@@ -1,4 +1,4 @@
-//! Read access to the blobs of a node.
+//! Read access to the blobs of a node, with which `why --against` and `replay` load actions.
 
 use std::{fmt, io};
 
@@ -8,13 +8,13 @@ use bbb_store::{Blob, Cas, Content, Encoding, Error, Result, Source, Wanted};
 use futures::{StreamExt as _, stream};
 use tonic::{Code, Request, Status, metadata::MetadataMap};
 
-use super::connection::Connection;
+use crate::connection::Connection;
 
 /// Reads whole blobs by `ByteStream`. A stream ends with an error if its bytes do not match the digest.
 #[derive(Debug)]
-pub(super) struct RemoteCas {
-    pub(super) connection: Connection,
-    pub(super) instance: InstanceName,
+pub(crate) struct RemoteCas {
+    pub(crate) connection: Connection,
+    pub(crate) instance: InstanceName,
 }
 
 #[tonic::async_trait]

@@ -1,12 +1,12 @@
-//! The subcommand `distrust`, a client of the route `/distrust`.
+//! The subcommand `distrust`, a client of the route `/distrust`. It shows, sets or withdraws the cutoff: the time
+//! before which action results count as cache misses.
 
-use axum::http::Method;
+use http::Method;
 
-use crate::inspect::connection::ServerArgs;
+use crate::connection::ServerArgs;
 
-/// The arguments of the subcommand.
+/// The command line of `distrust`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-#[command(override_usage = "buildbuildbuild distrust [OPTIONS] [BEFORE]")]
 pub struct Args {
     /// now, a time like 2026-03-01T14:30:00Z, or none to withdraw the cutoff. The node's URL may stand before it
     /// instead of --server [default: print the cutoff]
@@ -22,7 +22,7 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached or refuses.
-pub async fn run(Args { first, second, server }: Args) -> anyhow::Result<String> {
+pub(crate) async fn run(Args { first, second, server }: Args) -> anyhow::Result<String> {
     let (url, before) = match (first, second) {
         (Some(only), None) if server.is_given() || is_cutoff(&only) => (None, Some(only)),
         both => both,
@@ -37,7 +37,7 @@ pub async fn run(Args { first, second, server }: Args) -> anyhow::Result<String>
     }
 }
 
-/// Tells a cutoff from the address of a node.
+/// Distinguishes a cutoff from the address of a node.
 fn is_cutoff(word: &str) -> bool {
     let starts_with_year = word
         .split_once('-')

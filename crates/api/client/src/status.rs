@@ -1,12 +1,12 @@
 //! The subcommand `status`, which prints a node's page `/status` or `/status.json`.
 
 use anyhow::Context as _;
-use axum::http::Method;
+use http::Method;
 use serde_json::Value;
 
-use crate::inspect::connection::ServerArgs;
+use crate::connection::ServerArgs;
 
-/// The arguments of the subcommand.
+/// The command line of `status`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
     /// Print JSON
@@ -21,18 +21,18 @@ pub struct Args {
 
 /// A node's answer.
 #[derive(Debug)]
-pub struct Report {
+pub(crate) struct StatusPage {
     /// The answer, for people or as JSON.
-    pub text: String,
+    pub(crate) text: String,
     /// Whether `--check` is given and the cluster is not ok.
-    pub fails_check: bool,
+    pub(crate) fails_check: bool,
 }
 
-/// Asks the node.
+/// Fetches the node's status.
 ///
 /// # Errors
 /// If the node cannot be reached or refuses.
-pub async fn run(Args { json, check, server }: Args) -> anyhow::Result<Report> {
+pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<StatusPage> {
     let connection = server.connect().await?;
     let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
     let fails_check = if !check {
@@ -43,7 +43,7 @@ pub async fn run(Args { json, check, server }: Args) -> anyhow::Result<Report> {
         // Every release has this page.
         !is_ok(&connection.text(Method::GET, "/cluster").await?)?
     };
-    Ok(Report { text, fails_check })
+    Ok(StatusPage { text, fails_check })
 }
 
 /// Reads the keys that `/status.json` and `/cluster` have in common.

@@ -1,10 +1,10 @@
-//! The subcommand `why`, a client of the route `/why`.
+//! The subcommand `why`, which explains cache misses. It calls the route `/why`, or compares two actions itself.
 
 use bbb_digest::{Digest, InstanceName};
 
-use super::{connection::ServerArgs, digest, remote_cas::RemoteCas};
+use crate::{connection::ServerArgs, digest, remote_cas::RemoteCas};
 
-/// The arguments of the subcommand.
+/// The command line of `why`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
     /// A target's label, the id or URL of a build, or the digest of an action
@@ -23,7 +23,7 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached, or knows no such action.
-pub async fn run(Args { what, against, instance, server }: Args) -> anyhow::Result<String> {
+pub(crate) async fn run(Args { what, against, instance, server }: Args) -> anyhow::Result<String> {
     let connection = server.connect().await?;
     if let Some(before) = against {
         let after = digest::parse(&what)

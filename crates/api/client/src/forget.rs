@@ -1,0 +1,27 @@
+//! The subcommand `forget`, a client of the route `PUT /forget`, which deletes recorded data.
+
+use http::Method;
+
+use crate::connection::ServerArgs;
+
+/// The command line of `forget`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct Args {
+    /// Delete the rows and events of the invocation with this id
+    #[arg(long, value_name = "ID", required_unless_present = "user", conflicts_with = "user")]
+    build: Option<String>,
+    /// Remove this name from all rows, and delete the events of the user's builds
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+/// Sends the request and returns the node's answer.
+///
+/// # Errors
+/// If the node cannot be reached or refuses.
+pub(crate) async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
+    let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
+    server.connect().await?.text(Method::PUT, &format!("/forget?{query}")).await
+}

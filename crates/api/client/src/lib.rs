@@ -1,0 +1,75 @@
+//! The client commands: subcommands that call a running node and need nothing else of it.
+//!
+//! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for macOS too, so it must
+//! not depend on the node, the sandbox, the disk store, the pages or a system call that only Linux has.
+
+mod connection;
+mod digest;
+mod distrust;
+mod forget;
+mod log;
+mod remote_cas;
+mod replay;
+mod report;
+mod status;
+mod why;
+
+use std::io::{self, Write as _};
+
+pub use connection::TlsArgs;
+
+/// A client command with its arguments.
+// `display_order` leaves gaps, where the help of `buildbuildbuild` lists subcommands of its own.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
+#[command(rename_all = "snake_case")]
+pub enum ClientCommand {
+    /// Show a cluster's health, its work, what slows it down, its users and its hit rate
+    #[command(display_order = 100)]
+    Status(status::Args),
+    /// Print a log while it grows, until its end
+    #[command(display_order = 200)]
+    Log(log::Args),
+    /// Explain why actions were not served from the cache
+    #[command(display_order = 210)]
+    Why(Box<why::Args>),
+    /// Print a build's verdict, failures and next steps as Markdown, for a CI job's summary
+    #[command(display_order = 220)]
+    Report(report::Args),
+    /// Run an action on this machine, with its inputs and no sandbox
+    #[command(display_order = 230)]
+    Replay(Box<replay::Args>),
+    /// Make a running cluster treat action results written before a time as cache misses
+    #[command(display_order = 300)]
+    Distrust(distrust::Args),
+    /// Remove a build or a user's name from all recorded data
+    #[command(display_order = 310)]
+    Forget(forget::Args),
+}
+
+impl ClientCommand {
+    /// Runs the command and prints its output. `replay` may replace this process with the action's command.
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses, or `status --check` finds a problem.
+    pub async fn run(self) -> anyhow::Result<()> {
+        match self {
+            Self::Status(args) => {
+                let status = status::run(args).await?;
+                print(&status.text);
+                anyhow::ensure!(!status.fails_check, "the cluster is not ok; see its health above");
+            }
+            Self::Log(args) => log::run(args, &mut io::stdout()).await?,
+            Self::Why(args) => print(&why::run(*args).await?),
+            Self::Report(args) => print(&report::run(args).await?),
+            Self::Replay(args) => replay::run(*args).await?,
+            Self::Distrust(args) => print(&distrust::run(args).await?),
+            Self::Forget(args) => print(&forget::run(args).await?),
+        }
+        Ok(())
+    }
+}
+
+/// Writes to stdout. A reader that closes the pipe early is not an error.
+pub fn print(text: &str) {
+    let _closed = io::stdout().write_all(text.as_bytes());
+}
