@@ -10,31 +10,14 @@ mod machine;
 mod network;
 mod security;
 
-use std::path::PathBuf;
-
-use bbb_membership::HostPort;
 use finding::{Findings, Level};
 use serde_json::json;
 
-use crate::flags::{Flags, Machine, Settings};
-
-/// The arguments of the subcommand, besides the flags of a node.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Args {
-    /// Also check a client's flags against this node
-    #[arg(long, value_name = "FILE")]
-    bazelrc: Option<PathBuf>,
-    /// The --port of another node, repeatable [default: the hosts of --join, at this node's port]
-    #[arg(long, value_name = "HOST:PORT")]
-    peer: Vec<HostPort>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
+use crate::flags::{DoctorArgs, Flags, Machine, Settings};
 
 /// The result of all checks.
 #[derive(Debug)]
-pub struct Report {
+pub struct DoctorReport {
     /// The findings, for people or as JSON.
     pub text: String,
     /// Whether a finding would keep the node or its clients from working.
@@ -42,7 +25,7 @@ pub struct Report {
 }
 
 /// Runs all checks that apply to `flags`.
-pub async fn run(args: &Args, flags: &Flags, machine: &Machine) -> Report {
+pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorReport {
     let mut findings = Findings::default();
     config::check_file(findings.of("settings"), flags);
     match Settings::resolve(flags, machine) {
@@ -59,10 +42,10 @@ pub async fn run(args: &Args, flags: &Flags, machine: &Machine) -> Report {
     } else {
         findings.to_string()
     };
-    Report { text, has_errors }
+    DoctorReport { text, has_errors }
 }
 
-async fn check_all(findings: &mut Findings, args: &Args, settings: &Settings) {
+async fn check_all(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {
     machine::check_settings(findings.of("settings"), settings);
     machine::check_kernel(findings.of("kernel"));
     machine::check_disk(findings.of("disk"), settings);

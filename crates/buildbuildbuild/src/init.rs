@@ -7,14 +7,14 @@ use std::{
     fs::{self, OpenOptions},
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
 use self::{inherited::Inherited, service::Service};
-use crate::flags::{self, Flags, Given, Machine, Origin, Settings, Sources, variable_of};
+use crate::flags::{self, Flags, Given, InitArgs, Machine, Origin, Settings, Sources, variable_of};
 
 /// The flags that name a file for the node to read.
 const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
@@ -22,19 +22,15 @@ const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_cl
 /// The flags that name this machine, and so are wrong on any other.
 const OWN_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
-/// The arguments of the subcommand, besides the flags of a node.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Args {
-    /// The folder for the files, none of which may exist
-    #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
-    dir: PathBuf,
-}
-
 /// Writes the files, and returns the instructions for using them.
 ///
 /// # Errors
 /// If the flags are invalid, or a file exists or cannot be written.
-pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Result<String> {
+pub fn run(
+    InitArgs { dir }: &InitArgs,
+    flags: &Flags,
+    machine: &Machine,
+) -> anyhow::Result<String> {
     let own_flags = flags;
     let flags = flags::to_flags(completed(&flags.sources, machine)?, Vec::new())?;
     let settings =

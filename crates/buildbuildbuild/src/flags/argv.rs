@@ -10,9 +10,10 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 
 use super::known::{self, Known};
-use super::raw::{Flags, Tool};
+use super::raw::Flags;
 use super::refusal::Refusal;
 use super::sources::{Environment, Given, Origin, Sources};
+use super::subcommand::Tool;
 
 /// The subcommands that take the flags of a node besides their own.
 const WITH_NODE_FLAGS: [&str; 2] = ["init", "doctor"];
@@ -28,15 +29,7 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Parses the command line, the program's name first, in an empty environment.
-///
-/// # Errors
-/// When it is not one of ours.
-pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Refusal> {
-    parse_in(words, &Environment::new())
-}
-
-/// Like [`parse`], and takes further flags from `environment`.
+/// Parses the command line, the program's name first, and takes further flags from `environment`.
 ///
 /// # Errors
 /// When the command line is not one of ours, or `--config` cannot be used.

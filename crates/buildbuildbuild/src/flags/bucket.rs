@@ -5,7 +5,7 @@ use std::time::Duration;
 use bbb_tiers::{BucketLocation, BucketSettings, MIN_EXPIRE_AFTER};
 
 use super::{
-    defaults::Machine,
+    machine::Machine,
     raw::Flags,
     refusal::Refusal,
     units::format_duration,

@@ -11,8 +11,8 @@ use std::{
 use bbb_membership::{HostPort, JoinList, SecretKey, UdpTarget};
 
 use super::{
-    defaults::Machine,
     hosts::{PRIVATE_IP, evaluate, host_of},
+    machine::Machine,
     raw::Flags,
     refusal::Refusal,
     units,

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::{defaults::Machine, refusal::Refusal};
+use super::{machine::Machine, refusal::Refusal};
 
 /// The default template of host flags.
 pub(super) const PRIVATE_IP: &str = "{{ GetPrivateIP }}";

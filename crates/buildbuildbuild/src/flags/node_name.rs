@@ -10,7 +10,7 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-use super::{defaults::Machine, values::parse_name};
+use super::{machine::Machine, values::parse_name};
 
 /// Its two lines are the name, and a hash of the place where it was chosen.
 const FILE: &str = "default_node_name";

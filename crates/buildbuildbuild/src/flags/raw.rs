@@ -3,9 +3,9 @@
 //! Every value is kept as text: what it means is for [`Settings`](super::Settings) to say, with
 //! errors of our own wording. A field is none or empty where its flag was not given.
 
-use clap::{Parser, Subcommand};
+use clap::Parser;
 
-use super::sources::Sources;
+use super::{sources::Sources, subcommand::Tool};
 
 /// A remote build cluster for Bazel and every other client of the Remote Execution API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
@@ -278,26 +278,3 @@ const ACCESS: &str = "Access";
 const ACTIONS: &str = "Actions";
 const EVENTS: &str = "Build events";
 const LOG: &str = "Log and traces";
-
-/// Subcommands: for people, not for running a node.
-#[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
-#[command(rename_all = "snake_case")]
-pub enum Tool {
-    /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
-    Init(crate::init::Args),
-    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
-    Doctor(crate::doctor::Args),
-    /// Print what a go-sockaddr template gives on this machine
-    #[command(display_order = 150)]
-    Sockaddr {
-        /// The template, like '{{ GetPrivateIP }}'
-        #[arg(allow_hyphen_values = true)]
-        template: String,
-    },
-    /// Load any server of the Remote Execution API and measure it
-    #[command(display_order = 250)]
-    Bench(Box<crate::bench::Args>),
-    /// The subcommands that the binary `bbb` has too.
-    #[command(flatten)]
-    Client(bbb_client::ClientCommand),
-}

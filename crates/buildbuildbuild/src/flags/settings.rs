@@ -3,6 +3,9 @@
 //! [`Settings::resolve`] parses every flag, and looks for flags that
 //! contradict each other.
 
+mod hidden;
+mod network;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -11,12 +14,13 @@ use bbb_sandbox::Mode;
 
 use super::access::AccessFlags;
 use super::bucket::{self, BucketFlags};
+use super::cache_size;
 use super::cluster::{self, ClusterFlags};
-use super::defaults::{self, Machine};
 use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
+use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
 use super::pages::PagesFlags;
@@ -92,7 +96,7 @@ pub struct Settings {
     /// The files with keys or other secrets that the flags name.
     pub secret_files: Vec<PathBuf>,
     /// Those files and `--config`, which actions must not see.
-    pub(super) hidden_files: Vec<PathBuf>,
+    hidden_files: Vec<PathBuf>,
     /// The web pages.
     pub pages: PagesFlags,
     /// Which exec roots are kept.
@@ -154,16 +158,18 @@ impl Settings {
     /// # Errors
     /// If a value is invalid or flags contradict each other.
     pub fn resolve(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
-        Self::parse(flags, machine).map_err(|refusal| flags.sources.locate(refusal))
+        let settings = Self::parse(flags, machine).and_then(|settings| settings.checked(flags));
+        settings.map_err(|refusal| flags.sources.locate(refusal))
     }
 
+    /// Parses each flag. The first invalid one is the refusal.
     fn parse(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
         let mut notes = flags.sources.notes.clone();
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
+        let explicit_host = flags.listen.as_ref().map(|_| host);
         let port = parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?;
         let fetch = FetchFlags::parse(flags)?;
-        let sandbox =
-            parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)?;
+        let sandbox = sandbox(flags)?;
         let sandbox_network =
             parse_flag("sandbox_network", flags.sandbox_network.as_deref(), false)?;
         let hard_link_inputs =
@@ -171,7 +177,7 @@ impl Settings {
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
-        let mut settings = Self {
+        Ok(Self {
             listen: SocketAddr::new(host, port),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
             access: AccessFlags::parse(flags)?,
@@ -189,12 +195,7 @@ impl Settings {
             hard_link_inputs,
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
-            worker_wait: parse_timeout(
-                "worker_wait",
-                flags.worker_wait.as_deref(),
-                Duration::ZERO,
-                true,
-            )?,
+            worker_wait: worker_wait(flags)?,
             slot_wait: parse_timeout("slot_wait", flags.slot_wait.as_deref(), SLOT_WAIT, false)?,
             drain_timeout: drain_timeout(flags)?,
             insight_keep: insight_keep(flags)?,
@@ -204,15 +205,10 @@ impl Settings {
             fetch,
             events: EventFlags::parse(flags)?,
             bucket: bucket::resolve(flags, machine)?,
-            cluster: cluster::resolve(
-                flags,
-                machine,
-                flags.listen.as_ref().map(|_| host),
-                &mut notes,
-            )?,
+            cluster: cluster::resolve(flags, machine, explicit_host, &mut notes)?,
             tls: tls::resolve(flags)?,
             secret_files: secret_files(flags),
-            hidden_files: super::hidden::named_by(flags),
+            hidden_files: hidden::named_by(flags),
             pages: PagesFlags::parse(flags, host)?,
             keep_exec_root: keep_exec_root(flags)?,
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
@@ -221,12 +217,16 @@ impl Settings {
             cores: machine.cores,
             machine_memory_bytes: machine.memory_bytes,
             notes,
-        };
-        check_contradictions(flags, &settings)?;
-        super::network::check(&settings)?;
-        settings.notes.extend(oversize::cache_size(settings.cache_size_bytes, &settings.cache_dir));
-        settings.notes.extend(oversize::memory(settings.memory_bytes, machine.memory_bytes));
-        Ok(settings)
+        })
+    }
+
+    /// Refuses flags that contradict each other, and adds notes about limits that exceed the machine.
+    fn checked(mut self, flags: &Flags) -> Result<Self, Refusal> {
+        check_contradictions(flags, &self)?;
+        network::check(&self)?;
+        self.notes.extend(oversize::cache_size(self.cache_size_bytes, &self.cache_dir));
+        self.notes.extend(oversize::memory(self.memory_bytes, self.machine_memory_bytes));
+        Ok(self)
     }
 
     /// The address to show clients for a `bound` one, which may be a wildcard.
@@ -344,11 +344,11 @@ fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
         ))
     };
     let Some(text) = flags.cache_size.as_deref() else {
-        return defaults::cache_size_bytes(cache_dir).map_err(unasked);
+        return cache_size::default_bytes(cache_dir).map_err(unasked);
     };
     // The default is half of what was free at first start. What is free now shrinks as the cache fills.
     let half = if text.contains('%') {
-        defaults::cache_size_bytes(cache_dir).map_err(unasked)?
+        cache_size::default_bytes(cache_dir).map_err(unasked)?
     } else {
         0
     };
@@ -405,6 +405,14 @@ fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
 
 fn action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
     parse_timeout("action_timeout", flags.action_timeout.as_deref(), HOUR, false)
+}
+
+fn worker_wait(flags: &Flags) -> Result<Duration, Refusal> {
+    parse_timeout("worker_wait", flags.worker_wait.as_deref(), Duration::ZERO, true)
+}
+
+fn sandbox(flags: &Flags) -> Result<SandboxChoice, Refusal> {
+    parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
 }
 
 fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {

@@ -2,13 +2,14 @@
 //!
 //! A flag takes all its values from one source, also if it is repeatable.
 
+mod literal;
+
 use std::{collections::BTreeMap, fmt, fs::File, io::Read as _};
 
 use bbb_textfile::Assignment;
 
 use super::{
     known::{self, Known},
-    literal,
     refusal::Refusal,
 };
 

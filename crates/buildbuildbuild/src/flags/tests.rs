@@ -13,6 +13,10 @@ fn words(line: &[&str]) -> Vec<OsString> {
     std::iter::once("buildbuildbuild").chain(line.iter().copied()).map(OsString::from).collect()
 }
 
+fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Refusal> {
+    parse_in(words, &Environment::new())
+}
+
 fn machine() -> Machine {
     let flags = Link { up: true, broadcast: true, ..Link::default() };
     let interface = Interface { index: 2, name: "eth0".to_owned(), flags, ..Interface::default() };
@@ -494,7 +498,7 @@ fn a_machine_whose_private_address_is_ipv6_needs_no_flags() {
 #[test]
 fn a_percentage_of_the_disk_does_not_shrink_as_the_cache_fills() {
     let folder = tempfile::tempdir().unwrap();
-    remember_cache_size(folder.path(), 50 << 20).unwrap();
+    cache_size::remember_cache_size(folder.path(), 50 << 20).unwrap();
     let cache_dir = format!("--cache_dir={}", folder.path().display());
     assert_eq!(settings(&[&cache_dir, "--cache_size=80%"]).cache_size_bytes, 80 << 20);
 }

@@ -1,9 +1,6 @@
-//! Flag defaults derived from the machine.
-//!
-//! Only [`remember_cache_size`] writes to disk.
+//! The properties of this machine from which the defaults of flags are derived. Tests supply a [`Machine`] of their own.
 
 use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -12,18 +9,15 @@ use bbb_sockaddr::Interfaces;
 /// `--memory` defaults to 1/N of the machine's memory.
 const MEMORY_SHARE: u64 = 8;
 
-/// The file in the cache folder that records half of the free space at first start.
-const CACHE_SIZE_FILE: &str = "default_cache_size";
-
 /// Name of our folder under the user's cache folder.
 const FOLDER: &str = "buildbuildbuild";
 
 /// Facts about this machine and process, used to resolve flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// The network interfaces.
+    /// What go-sockaddr templates choose from.
     pub interfaces: Interfaces,
-    /// The host name.
+    /// As `uname -n` prints it; may include a domain.
     pub host_name: String,
     /// The content of `/etc/machine-id`, which differs between clones of one image. Empty if there is none.
     pub id: String,
@@ -66,7 +60,7 @@ impl Machine {
         self.memory_bytes / MEMORY_SHARE
     }
 
-    /// Made from the host name, unique.
+    /// A new default name: the host name without its domain, and the random suffix.
     pub(crate) fn node_name(&self) -> String {
         let host = self.host_name.split('.').next().unwrap_or_default();
         let plain: String =
@@ -89,49 +83,6 @@ fn cache_dir(xdg: Option<PathBuf>, home: Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |path: &PathBuf| path.is_absolute();
     let caches = xdg.filter(absolute).or_else(|| Some(home.filter(absolute)?.join(".cache")));
     caches.map(|caches| caches.join(FOLDER))
-}
-
-/// The default cache size: the value recorded at first start, or else half of the free space.
-/// `cache_dir` need not exist.
-///
-/// # Errors
-/// If the free space cannot be determined.
-pub(crate) fn cache_size_bytes(cache_dir: &Path) -> io::Result<u64> {
-    let remembered = fs::read_to_string(cache_dir.join(CACHE_SIZE_FILE)).ok();
-    match remembered.and_then(|text| text.trim().parse().ok()) {
-        Some(bytes) => Ok(bytes),
-        None => Ok(free_bytes(cache_dir)? / 2),
-    }
-}
-
-/// At the first start, records half of the free space as the default of `--cache_size`, whatever the flag says now.
-/// Measured later, the default would shrink as the cache fills.
-///
-/// # Errors
-/// When the file system cannot be asked or the file cannot be written.
-pub fn remember_default_cache_size(cache_dir: &Path) -> io::Result<()> {
-    remember_cache_size(cache_dir, cache_size_bytes(cache_dir)?)
-}
-
-/// Keeps the default of `--cache_size` for later starts. The folder must be there, and be known to be
-/// ours.
-///
-/// # Errors
-/// When the file cannot be written.
-pub fn remember_cache_size(cache_dir: &Path, bytes: u64) -> io::Result<()> {
-    let path = cache_dir.join(CACHE_SIZE_FILE);
-    if path.exists() { Ok(()) } else { fs::write(path, format!("{bytes}\n")) }
-}
-
-/// The available space on the file system of `path`, which need not exist.
-///
-/// # Errors
-/// If `statvfs` fails on its nearest existing ancestor.
-pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
-    let path = std::path::absolute(path)?;
-    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let stat = rustix::fs::statvfs(existing)?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// The machine's memory, or the limit of a control group that this process is in, below `root`.
@@ -216,17 +167,6 @@ mod tests {
         assert_eq!(cache_dir(path("x"), path("/home/a")), path("/home/a/.cache/buildbuildbuild"));
         assert_eq!(cache_dir(None, path("/home/a")), path("/home/a/.cache/buildbuildbuild"));
         assert_eq!(cache_dir(None, None), None);
-    }
-
-    #[test]
-    fn the_cache_size_is_that_of_the_first_start() {
-        let root = tempfile::tempdir().unwrap();
-        let later = root.path().join("not/there/yet");
-        let half = cache_size_bytes(&later).unwrap();
-        assert!(half > 0);
-        remember_cache_size(root.path(), 12_345).unwrap();
-        remember_cache_size(root.path(), 99).unwrap();
-        assert_eq!(cache_size_bytes(root.path()).unwrap(), 12_345);
     }
 
     #[test]

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use bbb_tiers::BucketLocation;
 
-use super::{raw::Flags, settings::Settings, sources::read_text};
+use super::Settings;
+use crate::flags::{raw::Flags, sources::read_text};
 
 /// Where the Debian package and `init` keep the settings. systemd reads the file, so no flag names it.
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
@@ -19,7 +20,7 @@ const VARIABLES: [&str; 6] = [
     "NETRC",
 ];
 
-/// The usual places of credentials.
+/// The usual paths of credentials.
 const IN_HOME: [&str; 5] =
     ["~/.aws", "~/.aws/config", "~/.aws/credentials", "~/.git-credentials", "~/.netrc"];
 

@@ -2,7 +2,7 @@
 //!
 //! They get a note and no refusal, because a password may contain any of these characters.
 
-use super::sources::{Given, Origin};
+use super::{Given, Origin};
 
 /// The AWS tools expand `~` in these, and so does a node.
 const WITH_HOME: [&str; 2] = ["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];

@@ -1,9 +1,7 @@
 //! `--platform=network=off`: a worker that gives no action the host's network.
 
-use super::{
-    refusal::Refusal,
-    settings::{SandboxChoice, Settings},
-};
+use super::{SandboxChoice, Settings};
+use crate::flags::refusal::Refusal;
 
 impl Settings {
     /// Whether `--platform` forbids the host's network.

@@ -1,0 +1,53 @@
+//! The subcommands of `buildbuildbuild`, and the arguments of `init` and `doctor`. The doc comments of variants and
+//! fields are the text of `--help`.
+
+use std::path::PathBuf;
+
+use bbb_membership::HostPort;
+
+/// What the binary does instead of running a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
+#[command(rename_all = "snake_case")]
+pub enum Tool {
+    /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
+    #[command(display_order = 10)]
+    Init(InitArgs),
+    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
+    #[command(display_order = 20)]
+    Doctor(DoctorArgs),
+    /// Print what a go-sockaddr template gives on this machine
+    #[command(display_order = 150)]
+    Sockaddr {
+        /// The template, like '{{ GetPrivateIP }}'
+        #[arg(allow_hyphen_values = true)]
+        template: String,
+    },
+    /// Load any server of the Remote Execution API and measure it
+    #[command(display_order = 250)]
+    Bench(Box<crate::bench::Args>),
+    /// The subcommands that the binary `bbb` has too.
+    #[command(flatten)]
+    Client(bbb_client::ClientCommand),
+}
+
+/// The arguments of `init`, besides the flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct InitArgs {
+    /// The folder for the files, none of which may exist
+    #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
+    pub(crate) dir: PathBuf,
+}
+
+/// The arguments of `doctor`, besides the flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct DoctorArgs {
+    /// Also check a client's flags against this node
+    #[arg(long, value_name = "FILE")]
+    pub(crate) bazelrc: Option<PathBuf>,
+    /// The --port of another node, repeatable [default: the hosts of --join, at this node's port]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) peer: Vec<HostPort>,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
