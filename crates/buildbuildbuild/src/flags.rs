@@ -32,7 +32,7 @@ mod values;
 
 pub use access::AccessFlags;
 pub(crate) use argv::to_flags;
-pub use argv::{Invocation, parse_in};
+pub use argv::{CommandLine, parse_in};
 pub use bucket::BucketFlags;
 pub(crate) use cache_size::free_bytes;
 pub use cache_size::remember_default_cache_size;
@@ -47,8 +47,10 @@ pub use raw::Flags;
 pub use refusal::Refusal;
 pub use settings::{KeepExecRoot, LogFormat, SandboxChoice, Settings};
 pub use sources::{Environment, Sources};
-pub(crate) use sources::{Given, Origin, is_for_libraries, read_bytes, read_text, variable_of};
-pub use subcommand::{DoctorArgs, InitArgs, Tool};
+pub(crate) use sources::{
+    Origin, RawSetting, is_for_libraries, read_bytes, read_text, variable_of,
+};
+pub use subcommand::{DoctorArgs, InitArgs, Subcommand};
 pub use tls::TlsFlags;
 pub use units::{format_bytes, format_duration};
 pub use values::RequiredHeader;

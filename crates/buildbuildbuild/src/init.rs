@@ -14,7 +14,9 @@ use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
 use self::{inherited::Inherited, service::Service};
-use crate::flags::{self, Flags, Given, InitArgs, Machine, Origin, Settings, Sources, variable_of};
+use crate::flags::{
+    self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
+};
 
 /// The flags that name a file for the node to read.
 const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
@@ -49,8 +51,9 @@ pub fn run(
         ("bazelrc", bazelrc(&settings)),
     ];
     if settings.cluster.is_some() {
-        let suits_all =
-            |given: &Given| !OWN_FLAGS.contains(&&*given.name) || is_generic(&given.value);
+        let suits_all = |setting: &RawSetting| {
+            !OWN_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
+        };
         files.push(("other-machines.env", variables(&flags, &inherited, suits_all)?));
     }
     if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
@@ -87,18 +90,22 @@ fn completed(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
         (is_cluster && !has(&["expire_after"]), "expire_after", "30d".to_owned()),
     ];
     let mut sources = sources.clone();
-    sources.given.retain(|given| !["config", "print_config"].contains(&&*given.name));
+    sources.flag_values.retain(|setting| !["config", "print_config"].contains(&&*setting.name));
     for (_, name, value) in additions.into_iter().filter(|(is_needed, ..)| *is_needed) {
-        sources.given.push(Given { name: name.to_owned(), value, origin: Origin::CommandLine });
+        sources.flag_values.push(RawSetting {
+            name: name.to_owned(),
+            value,
+            origin: Origin::CommandLine,
+        });
     }
     let is_path = |name: &str| name == "cache_dir" || FILE_FLAGS.contains(&name);
-    for given in sources.given.iter_mut().filter(|given| is_path(&given.name)) {
-        given.value = absolute(given)?;
+    for setting in sources.flag_values.iter_mut().filter(|setting| is_path(&setting.name)) {
+        setting.value = absolute(setting)?;
     }
     Ok(sources)
 }
 
-fn absolute(Given { name, value, .. }: &Given) -> anyhow::Result<String> {
+fn absolute(RawSetting { name, value, .. }: &RawSetting) -> anyhow::Result<String> {
     anyhow::ensure!(
         !value.starts_with("~/"),
         "{name}={value}: ~ is not expanded; write the whole path"
@@ -117,24 +124,24 @@ fn is_generic(value: &str) -> bool {
 fn variables(
     flags: &Flags,
     inherited: &Inherited,
-    is_wanted: impl Fn(&Given) -> bool,
+    is_wanted: impl Fn(&RawSetting) -> bool,
 ) -> anyhow::Result<String> {
     let mut text =
         "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n".to_owned();
-    let all = &flags.sources.given;
-    for (index, given) in all.iter().enumerate().filter(|(_, given)| is_wanted(given)) {
-        let number = match all[..index].iter().filter(|earlier| earlier.name == given.name).count()
-        {
-            0 => String::new(),
-            earlier => format!("_{}", earlier + 1),
-        };
+    let all = &flags.sources.flag_values;
+    for (index, setting) in all.iter().enumerate().filter(|(_, setting)| is_wanted(setting)) {
+        let number =
+            match all[..index].iter().filter(|earlier| earlier.name == setting.name).count() {
+                0 => String::new(),
+                earlier => format!("_{}", earlier + 1),
+            };
         // An empty variable counts as unset.
-        let value = if given.name == "autojoin_udp" && given.value.is_empty() {
+        let value = if setting.name == "autojoin_udp" && setting.value.is_empty() {
             "false"
         } else {
-            &given.value
+            &setting.value
         };
-        text += &assignment(&format!("{}{number}", variable_of(&given.name)), value)?;
+        text += &assignment(&format!("{}{number}", variable_of(&setting.name)), value)?;
     }
     if !inherited.variables.is_empty() {
         text += "\n# From the environment in which init ran:\n";

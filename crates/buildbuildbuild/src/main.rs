@@ -12,7 +12,9 @@ use anyhow::Context as _;
 use bbb_client::print;
 use buildbuildbuild::{
     bench, doctor,
-    flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
+    flags::{
+        self, CommandLine, Environment, Flags, LogFormat, Machine, Refusal, Settings, Subcommand,
+    },
     init, log_filter,
     log_writer::LossyWriter,
     node, process,
@@ -58,15 +60,15 @@ fn run() -> anyhow::Result<()> {
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
     match flags::parse_in(std::env::args_os(), &environment)? {
-        Invocation::Print(text) => print(&text),
-        Invocation::Tool(tool) => run_tool(tool, &Flags::default())?,
-        Invocation::Node(flags) => {
+        CommandLine::Print(text) => print(&text),
+        CommandLine::Subcommand(subcommand) => run_subcommand(subcommand, &Flags::default())?,
+        CommandLine::Node(flags) => {
             let missing = &flags.sources.variables;
             if missing.keys().any(|name| std::env::var_os(name).is_none()) {
                 return Err(restart_with(missing));
             }
-            match flags.tool.clone() {
-                Some(tool) => run_tool(tool, &flags)?,
+            match flags.subcommand.clone() {
+                Some(subcommand) => run_subcommand(subcommand, &flags)?,
                 None => run_node(&flags)?,
             }
         }
@@ -86,20 +88,20 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
     block_on(node::run(settings))
 }
 
-fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
-    match tool {
-        Tool::Init(args) => print(&init::run(&args, flags, &machine()?)?),
-        Tool::Doctor(args) => {
+fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
+    match subcommand {
+        Subcommand::Init(args) => print(&init::run(&args, flags, &machine()?)?),
+        Subcommand::Doctor(args) => {
             let report = block_on(async { Ok(doctor::run(&args, flags, &machine()?).await) })?;
             print(&report.text);
             anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
         }
-        Tool::Sockaddr { template } => {
+        Subcommand::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Tool::Client(command) => block_on(command.run())?,
-        Tool::Bench(args) => block_on(bench::run(*args))?,
+        Subcommand::Client(command) => block_on(command.run())?,
+        Subcommand::Bench(args) => block_on(bench::run(*args))?,
     }
     Ok(())
 }

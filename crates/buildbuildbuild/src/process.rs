@@ -7,18 +7,20 @@ use bbb_sync::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
 
-use crate::flags::{Flags, Given, Origin, without_secret};
+use crate::flags::{Flags, Origin, RawSetting, without_secret};
 
 const RELEASE_MEMORY_EVERY: Duration = Duration::from_secs(30);
 
 /// Removes secrets from the environment and the command line that `/proc` shows. Call it after the flags are parsed and
 /// before the first thread starts.
 pub fn conceal_secrets(flags: &Flags) {
-    let is_secret = |given: &&Given| without_secret(&given.name, &given.value) != given.value;
-    let secrets: Vec<_> = flags.sources.given.iter().filter(is_secret).collect();
-    let values: Vec<_> = secrets.iter().map(|given| given.value.as_str()).collect();
+    let is_secret =
+        |setting: &&RawSetting| without_secret(&setting.name, &setting.value) != setting.value;
+    let secrets: Vec<_> = flags.sources.flag_values.iter().filter(is_secret).collect();
+    let values: Vec<_> = secrets.iter().map(|setting| setting.value.as_str()).collect();
     let is_secret_variable = |name: &str, value: &str| {
-        let sets = |given: &&Given| matches!(&given.origin, Origin::Variable(it) if it == name);
+        let sets =
+            |setting: &&RawSetting| matches!(&setting.origin, Origin::Variable(it) if it == name);
         // A variable that a flag overrides is not among the given values.
         let is_header = name.to_ascii_uppercase().contains("HEADER");
         secrets.iter().any(sets) || is_header || bbb_platform::redacted(name, value) != value

@@ -204,7 +204,7 @@ mod tests {
     fn summarize(flags: Flags, bound: &str) -> Summary {
         let machine = Machine {
             host_name: "builder".to_owned(),
-            unique: "0f3a".to_owned(),
+            name_suffix: "0f3a".to_owned(),
             memory_bytes: 16 << 30,
             cores: 4,
             ..Machine::default()

@@ -3,19 +3,19 @@
 use super::{
     raw::Flags,
     refusal::Refusal,
-    values::{RequiredHeader, parse_flag, parse_header},
+    values::{RequiredHeader, parse_boolean, parse_header},
 };
 
 /// The access rules for clients; see [`bbb_grpc::AccessRules`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessFlags {
-    /// `--required_header`
+    /// Headers with which a client may do everything (`--required_header`).
     pub writers: Vec<RequiredHeader>,
-    /// `--read_only_header`
+    /// Headers with which a client may only read (`--read_only_header`).
     pub readers: Vec<RequiredHeader>,
-    /// `--anonymous_reads`
+    /// Whether clients without a valid header may read (`--anonymous_reads`).
     pub anonymous_reads: bool,
-    /// `--tls_writer`
+    /// Common names or `PREFIX*` of the client certificates that may write; if empty, all may (`--tls_writer`).
     pub certificate_writers: Vec<String>,
 }
 
@@ -27,7 +27,7 @@ impl AccessFlags {
         let access = Self {
             writers: headers("required_header", &flags.required_header)?,
             readers: headers("read_only_header", &flags.read_only_header)?,
-            anonymous_reads: parse_flag(
+            anonymous_reads: parse_boolean(
                 "anonymous_reads",
                 flags.anonymous_reads.as_deref(),
                 false,

@@ -1,30 +1,30 @@
-//! From the words of the command line to [`Flags`].
+//! Parses the words of the command line into [`Flags`].
 //!
-//! Go's conventions are brought to those of clap first: one dash becomes two and a value joins its
-//! flag (`-port 80` becomes `--port=80`), whatever the value starts with. What is wrong with the
-//! words is said here, in our wording; clap only fills the struct and writes `--help`.
+//! Flags may be written in Go's style, so the words are first rewritten for clap: one dash becomes two and a value joins
+//! its flag (`-port 80` becomes `--port=80`), whatever the value starts with. This module reports wrong words itself;
+//! clap only fills the struct and writes `--help`.
 
 use std::ffi::OsString;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 
-use super::known::{self, Known};
 use super::raw::Flags;
 use super::refusal::Refusal;
-use super::sources::{Environment, Given, Origin, Sources};
-use super::subcommand::Tool;
+use super::sources::{Environment, Origin, RawSetting, Sources};
+use super::spec::{self, FlagSpec};
+use super::subcommand::Subcommand;
 
 /// The subcommands that take the flags of a node besides their own.
 const WITH_NODE_FLAGS: [&str; 2] = ["init", "doctor"];
 
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Invocation {
-    /// Run a node, or the subcommand in [`Flags::tool`] with the flags of a node.
+pub enum CommandLine {
+    /// Run a node, or the subcommand in [`Flags::subcommand`] with the flags of a node.
     Node(Box<Flags>),
-    /// Do something for the person at the terminal.
-    Tool(Tool),
+    /// Run a subcommand that takes no flags of a node.
+    Subcommand(Subcommand),
     /// Print this text: help or version.
     Print(String),
 }
@@ -36,7 +36,7 @@ pub enum Invocation {
 pub fn parse_in(
     words: impl IntoIterator<Item = OsString>,
     environment: &Environment,
-) -> Result<Invocation, Refusal> {
+) -> Result<CommandLine, Refusal> {
     let words = words
         .into_iter()
         .map(|word| {
@@ -45,19 +45,21 @@ pub fn parse_in(
                 .map_err(|word| Refusal::Other(format!("{:?} is not UTF-8", text(word))))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    let known = known::flags_of(&Flags::command());
-    let CommandLine { node_flags, rest, is_for_node } = CommandLine::split(words, &known)?;
+    let specs = spec::flags_of(&Flags::command());
+    let SplitWords { node_flags, rest, is_for_node } = SplitWords::split(words, &specs)?;
     let sources = if is_for_node {
-        Sources::merge(node_flags, environment, &known)?
+        Sources::merge(node_flags, environment, &specs)?
     } else {
         Sources::default()
     };
     match to_flags(sources, rest) {
-        Ok(Flags { tool: Some(tool), .. }) if !is_for_node => Ok(Invocation::Tool(tool)),
-        Ok(flags) => Ok(Invocation::Node(Box::new(flags))),
+        Ok(Flags { subcommand: Some(subcommand), .. }) if !is_for_node => {
+            Ok(CommandLine::Subcommand(subcommand))
+        }
+        Ok(flags) => Ok(CommandLine::Node(Box::new(flags))),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-                Ok(Invocation::Print(error.render().to_string()))
+                Ok(CommandLine::Print(error.render().to_string()))
             }
             _ => Err(Refusal::Other(first_line(&error.render().to_string()))),
         },
@@ -66,32 +68,36 @@ pub fn parse_in(
 
 /// Fills the struct from `sources`, followed by further words.
 pub(crate) fn to_flags(sources: Sources, rest: Vec<String>) -> Result<Flags, clap::Error> {
-    let given = sources.given.iter().map(|Given { name, value, .. }| format!("--{name}={value}"));
-    let words = std::iter::once("buildbuildbuild".to_owned()).chain(given).chain(rest);
+    let flag_words = sources
+        .flag_values
+        .iter()
+        .map(|RawSetting { name, value, .. }| format!("--{name}={value}"));
+    let words = std::iter::once("buildbuildbuild".to_owned()).chain(flag_words).chain(rest);
     let flags = Flags::try_parse_from(words)?;
     Ok(Flags { sources, ..flags })
 }
 
-/// What clap says above its usage lines, in one.
+/// Clap's message without its usage lines, as one line.
 fn first_line(text: &str) -> String {
-    let said = text.split("\n\n").next().unwrap_or_default();
-    let words: Vec<_> = said.split_whitespace().collect();
+    let message = text.split("\n\n").next().unwrap_or_default();
+    let words: Vec<_> = message.split_whitespace().collect();
     let line = words.join(" ");
     line.strip_prefix("error: ").unwrap_or(&line).to_owned() + "; see --help"
 }
 
-struct CommandLine {
-    node_flags: Vec<Given>,
+/// The words of a command line, divided between the node and a subcommand.
+struct SplitWords {
+    node_flags: Vec<RawSetting>,
     /// The subcommand with its own flags, or a request for help.
     rest: Vec<String>,
     /// Whether the flags of a node matter.
     is_for_node: bool,
 }
 
-impl CommandLine {
-    fn split(words: Vec<String>, known: &[Known]) -> Result<Self, Refusal> {
+impl SplitWords {
+    fn split(words: Vec<String>, specs: &[FlagSpec]) -> Result<Self, Refusal> {
         let mut line = Self { node_flags: Vec::new(), rest: Vec::new(), is_for_node: true };
-        let mut tool_flags = Vec::new();
+        let mut subcommand_flags = Vec::new();
         let mut words = words.into_iter().skip(1).peekable();
         while let Some(word) = words.next() {
             if matches!(&*word, "-h" | "-help" | "--help" | "-V" | "-version" | "--version") {
@@ -102,9 +108,9 @@ impl CommandLine {
                 break;
             }
             let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-                tool_flags = flags_of_subcommand(&word)?;
+                subcommand_flags = flags_of_subcommand(&word)?;
                 line.is_for_node = WITH_NODE_FLAGS.contains(&&*word);
-                if let Some(Given { name, .. }) =
+                if let Some(RawSetting { name, .. }) =
                     line.node_flags.first().filter(|_| !line.is_for_node)
                 {
                     let what =
@@ -122,27 +128,27 @@ impl CommandLine {
                 Some((name, value)) => (name, Some(value.to_owned())),
                 None => (flag, None),
             };
-            let is_named = |flag: &&Known| flag.name == name;
-            if let Some(found) = tool_flags.iter().find(is_named) {
+            let is_named = |flag: &&FlagSpec| flag.name == name;
+            if let Some(found) = subcommand_flags.iter().find(is_named) {
                 line.rest.push(match value {
                     Some(value) => format!("--{name}={value}"),
-                    None if found.boolean => format!("--{name}"),
-                    None => format!("--{name}={}", next_value(found, known, &mut words)?),
+                    None if found.is_boolean => format!("--{name}"),
+                    None => format!("--{name}={}", next_value(found, specs, &mut words)?),
                 });
                 continue;
             }
-            let Some(found) = known.iter().find(is_named) else {
+            let Some(found) = specs.iter().find(is_named) else {
                 let flag = word.split('=').next().unwrap_or_default().to_owned();
-                return Err(Refusal::UnknownFlag { flag, hint: known::hint(name, known) });
+                return Err(Refusal::UnknownFlag { flag, hint: spec::hint(name, specs) });
             };
             let value = match value {
                 Some(value) => value,
-                None if found.boolean => words
+                None if found.is_boolean => words
                     .next_if(|next| super::units::parse_bool(next).is_some())
                     .unwrap_or_else(|| "true".to_owned()),
-                None => next_value(found, known, &mut words)?,
+                None => next_value(found, specs, &mut words)?,
             };
-            line.node_flags.push(Given {
+            line.node_flags.push(RawSetting {
                 name: name.to_owned(),
                 value,
                 origin: Origin::CommandLine,
@@ -152,15 +158,15 @@ impl CommandLine {
     }
 }
 
-/// The word behind a flag, unless that is a flag itself.
+/// The word after a flag, unless that is a flag itself.
 fn next_value(
-    flag: &Known,
-    known: &[Known],
+    flag: &FlagSpec,
+    specs: &[FlagSpec],
     words: &mut impl Iterator<Item = String>,
 ) -> Result<String, Refusal> {
     let is_flag = |word: &String| {
         let name = word.strip_prefix("--").and_then(|word| word.split('=').next());
-        name.is_some_and(|name| known.iter().any(|flag| flag.name == name))
+        name.is_some_and(|name| specs.iter().any(|flag| flag.name == name))
     };
     words.next().filter(|word| !is_flag(word)).ok_or_else(|| Refusal::MissingValue {
         flag: flag.name.clone(),
@@ -168,9 +174,9 @@ fn next_value(
     })
 }
 
-fn flags_of_subcommand(word: &str) -> Result<Vec<Known>, Refusal> {
+fn flags_of_subcommand(word: &str) -> Result<Vec<FlagSpec>, Refusal> {
     let command = Flags::command();
-    command.find_subcommand(word).map(known::flags_of).ok_or_else(|| {
+    command.find_subcommand(word).map(spec::flags_of).ok_or_else(|| {
         let mut subcommands: Vec<_> = command.get_subcommands().collect();
         subcommands.sort_by_key(|subcommand| subcommand.get_display_order());
         let names: Vec<_> = subcommands.into_iter().map(clap::Command::get_name).collect();

@@ -1,4 +1,4 @@
-//! The flags of the bucket.
+//! `--bucket` and the flags that configure it: the S3 server, compression, expiry and write-back.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use super::{
     raw::Flags,
     refusal::Refusal,
     units::format_duration,
-    values::{parse_flag, parse_timeout},
+    values::{parse_boolean, parse_timeout},
 };
 
 /// `--bucket` and related flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketFlags {
-    /// The bucket's location.
+    /// An S3 bucket with its prefix, or a folder.
     pub location: BucketLocation,
     /// The region of an S3 bucket.
     pub region: String,
@@ -56,21 +56,21 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
         ("region", &flags.region, "use a region, like us-east-1"),
         ("autojoin_s3", &flags.autojoin_s3, "use a key, like members"),
     ];
-    for (flag, value, right) in empty {
+    for (flag, value, advice) in empty {
         if value.as_deref().is_some_and(|value| value.trim().is_empty()) {
-            return Err(Refusal::value(flag, "", right));
+            return Err(Refusal::value(flag, "", advice));
         }
     }
     if let Some(endpoint) = flags.endpoint.as_deref() {
         let rest = endpoint.strip_prefix("https://").or_else(|| endpoint.strip_prefix("http://"));
         if rest.is_none_or(str::is_empty) {
-            let right = "use a URL, like https://s3.example.org";
-            return Err(Refusal::value("endpoint", endpoint, right));
+            let advice = "use a URL, like https://s3.example.org";
+            return Err(Refusal::value("endpoint", endpoint, advice));
         }
     }
     let expire_after = flags.expire_after.as_deref();
     let expire_after = expire_after.map(parse_expiry).transpose()?;
-    let compress = parse_flag("compress", flags.compress.as_deref(), true)?;
+    let compress = parse_boolean("compress", flags.compress.as_deref(), true)?;
     let Some(bucket) = flags.bucket.as_deref() else {
         return refuse_without_bucket(flags).map(|()| None);
     };
@@ -80,40 +80,36 @@ pub(super) fn resolve(flags: &Flags, machine: &Machine) -> Result<Option<BucketF
         location: location.map_err(|error| Refusal::value("bucket", bucket, error.to_string()))?,
         region: region.unwrap_or(DEFAULT_REGION).trim().to_owned(),
         endpoint: flags.endpoint.clone(),
-        virtual_hosted_style: parse_flag(
+        virtual_hosted_style: parse_boolean(
             "virtual_hosted_style",
             flags.virtual_hosted_style.as_deref(),
             false,
         )?,
         compress,
         expire_after,
-        write_back: parse_flag("write_back", flags.write_back.as_deref(), false)?,
+        write_back: parse_boolean("write_back", flags.write_back.as_deref(), false)?,
     }))
 }
 
 fn parse_expiry(text: &str) -> Result<Duration, Refusal> {
     let after = parse_timeout("expire_after", Some(text), Duration::ZERO, false)?;
     if after < MIN_EXPIRE_AFTER {
-        let least = format_duration(MIN_EXPIRE_AFTER);
-        return Err(Refusal::value(
-            "expire_after",
-            text,
-            format!("use at least {least}, like 30d"),
-        ));
+        let min = format_duration(MIN_EXPIRE_AFTER);
+        return Err(Refusal::value("expire_after", text, format!("use at least {min}, like 30d")));
     }
     Ok(after)
 }
 
 /// Rejects flags that have no effect without a bucket.
 fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
-    let needing = [
+    let dependent_flags = [
         ("endpoint", flags.endpoint.is_some()),
         ("region", flags.region.is_some()),
         ("virtual_hosted_style", flags.virtual_hosted_style.is_some()),
         ("expire_after", flags.expire_after.is_some()),
         ("write_back", flags.write_back.is_some()),
     ];
-    match needing.iter().find(|(_, given)| *given) {
+    match dependent_flags.iter().find(|(_, is_set)| *is_set) {
         Some((flag, _)) => {
             let what = format!("--{flag} needs --bucket: give both or neither");
             Err(Refusal::Contradiction(what))

@@ -79,15 +79,15 @@ pub(super) fn resolve(
     let secret_keys = secret_keys(flags)?;
     // A node that listens on loopback also gossips on loopback by default.
     let loopback = listen.filter(IpAddr::is_loopback);
-    let hosts = Hosts::of(flags, machine, loopback)?;
+    let hosts = GossipHosts::of(flags, machine, loopback)?;
     let udp = udp_targets(flags, machine, hosts.as_ref())?;
     if flags.bucket.is_none() {
         return refuse_without_bucket(flags).map(|()| None);
     }
-    let Some(Hosts { bind, advertise }) = hosts else {
+    let Some(GossipHosts { bind, advertise }) = hosts else {
         return without_address(flags, notes).map(|()| None);
     };
-    if let Udp::Nothing = udp {
+    if let UdpDiscovery::NoAddress = udp {
         let template = flags.autojoin_udp.as_deref().unwrap_or(DEFAULT_UDP);
         notes.push(format!(
             "--autojoin_udp={template} gives no address on this machine: UDP discovery is off"
@@ -106,28 +106,28 @@ pub(super) fn resolve(
 }
 
 /// The bind and advertised addresses of gossip.
-struct Hosts {
+struct GossipHosts {
     bind: IpAddr,
     advertise: IpAddr,
 }
 
-impl Hosts {
+impl GossipHosts {
     /// None where no address is given and the machine has no private one.
     fn of(
         flags: &Flags,
         machine: &Machine,
         loopback: Option<IpAddr>,
     ) -> Result<Option<Self>, Refusal> {
-        let given = |flag, host: &Option<String>| match host.as_deref() {
+        let parse = |flag, host: &Option<String>| match host.as_deref() {
             Some(template) => host_of(flag, template, machine),
             None => Ok(None),
         };
-        let bind = given("bind_host", &flags.bind_host)?;
-        let advertise = given("advertise_host", &flags.advertise_host)?;
-        if let Some(everywhere) = advertise.filter(IpAddr::is_unspecified) {
-            let right =
+        let bind = parse("bind_host", &flags.bind_host)?;
+        let advertise = parse("advertise_host", &flags.advertise_host)?;
+        if let Some(wildcard) = advertise.filter(IpAddr::is_unspecified) {
+            let advice =
                 "other nodes cannot send to it: use the address that they reach this node at";
-            return Err(Refusal::value("advertise_host", &everywhere.to_string(), right));
+            return Err(Refusal::value("advertise_host", &wildcard.to_string(), advice));
         }
         let default = match loopback {
             Some(loopback) => Some(loopback),
@@ -135,7 +135,7 @@ impl Hosts {
         };
         let concrete = bind.filter(|host| !host.is_unspecified());
         let Some(advertise) = advertise.or(concrete).or(default) else { return Ok(None) };
-        let bind = bind.or(default).unwrap_or_else(|| everywhere_like(advertise));
+        let bind = bind.or(default).unwrap_or_else(|| wildcard_like(advertise));
         if bind.is_ipv4() && advertise.is_ipv6()
             || concrete.is_some_and(|bind| bind.is_ipv6()) && advertise.is_ipv4()
         {
@@ -149,7 +149,7 @@ impl Hosts {
 }
 
 /// The wildcard address of the same IP version.
-const fn everywhere_like(host: IpAddr) -> IpAddr {
+const fn wildcard_like(host: IpAddr) -> IpAddr {
     match host {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -157,36 +157,42 @@ const fn everywhere_like(host: IpAddr) -> IpAddr {
 }
 
 /// The resolved `--autojoin_udp`.
-enum Udp {
+enum UdpDiscovery {
     At(Vec<UdpTarget>),
     Off,
     /// Enabled, but the template yields no address.
-    Nothing,
+    NoAddress,
 }
 
-impl Udp {
+impl UdpDiscovery {
     fn targets(self) -> Vec<UdpTarget> {
         match self {
             Self::At(targets) => targets,
-            Self::Off | Self::Nothing => Vec::new(),
+            Self::Off | Self::NoAddress => Vec::new(),
         }
     }
 }
 
-fn udp_targets(flags: &Flags, machine: &Machine, hosts: Option<&Hosts>) -> Result<Udp, Refusal> {
+fn udp_targets(
+    flags: &Flags,
+    machine: &Machine,
+    hosts: Option<&GossipHosts>,
+) -> Result<UdpDiscovery, Refusal> {
     let template = match flags.autojoin_udp.as_deref() {
         Some(off) if off.is_empty() || units::parse_bool(off) == Some(false) => {
-            return Ok(Udp::Off);
+            return Ok(UdpDiscovery::Off);
         }
         Some(template) => template,
         // Do not announce a node that other machines cannot reach.
-        None if hosts.is_none_or(|hosts| hosts.advertise.is_loopback()) => return Ok(Udp::Off),
+        None if hosts.is_none_or(|hosts| hosts.advertise.is_loopback()) => {
+            return Ok(UdpDiscovery::Off);
+        }
         None => DEFAULT_UDP,
     };
     let text = evaluate("autojoin_udp", template, machine)?;
     let targets = UdpTarget::parse_list(&text)
         .map_err(|error| Refusal::value("autojoin_udp", template, error.to_string()))?;
-    Ok(if targets.is_empty() { Udp::Nothing } else { Udp::At(targets) })
+    Ok(if targets.is_empty() { UdpDiscovery::NoAddress } else { UdpDiscovery::At(targets) })
 }
 
 fn join_list(list: Option<&str>) -> Result<Vec<HostPort>, Refusal> {
@@ -215,7 +221,7 @@ fn secret_keys(flags: &Flags) -> Result<Vec<SecretKey>, Refusal> {
 
 /// Nodes without a bucket have nothing to share.
 fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
-    match clustered(flags) {
+    match first_cluster_flag(flags) {
         Some(flag) => Err(Refusal::Contradiction(format!(
             "--{flag} needs --bucket: a cluster shares one bucket, so give --bucket"
         ))),
@@ -225,24 +231,24 @@ fn refuse_without_bucket(flags: &Flags) -> Result<(), Refusal> {
 
 /// Handles a missing address: an error if the flags ask for a cluster, otherwise a note.
 fn without_address(flags: &Flags, notes: &mut Vec<String>) -> Result<(), Refusal> {
-    let right = "this machine has no private address; set --advertise_host to an address that other \
+    let advice = "this machine has no private address; set --advertise_host to an address that other \
          nodes can reach";
-    match clustered(flags) {
-        Some(flag) => Err(Refusal::Contradiction(format!("--{flag}: {right}"))),
+    match first_cluster_flag(flags) {
+        Some(flag) => Err(Refusal::Contradiction(format!("--{flag}: {advice}"))),
         None => {
-            notes.push(format!("not part of a cluster: {right}"));
+            notes.push(format!("not part of a cluster: {advice}"));
             Ok(())
         }
     }
 }
 
 /// The first given flag that only makes sense in a cluster.
-fn clustered(flags: &Flags) -> Option<&'static str> {
-    let given = [
+fn first_cluster_flag(flags: &Flags) -> Option<&'static str> {
+    let cluster_flags = [
         ("join", flags.join.is_some()),
         ("autojoin_s3", flags.autojoin_s3.is_some()),
         ("secret_key", flags.secret_key.is_some()),
         ("secret_key_file", flags.secret_key_file.is_some()),
     ];
-    given.into_iter().find(|(_, given)| *given).map(|(flag, _)| flag)
+    cluster_flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
 }

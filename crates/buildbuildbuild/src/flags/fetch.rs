@@ -20,15 +20,15 @@ impl FetchFlags {
     /// If a value is not a host, host and port, address or network.
     pub(super) fn parse(flags: &Flags) -> Result<Self, Refusal> {
         Ok(Self {
-            allow: places("fetch_allow", &flags.fetch_allow)?,
-            only: places("fetch_only", &flags.fetch_only)?,
+            allow: host_patterns("fetch_allow", &flags.fetch_allow)?,
+            only: host_patterns("fetch_only", &flags.fetch_only)?,
         })
     }
 }
 
-fn places(flag: &'static str, given: &[String]) -> Result<Vec<HostPattern>, Refusal> {
-    let place = |text: &String| {
+fn host_patterns(flag: &'static str, texts: &[String]) -> Result<Vec<HostPattern>, Refusal> {
+    let parse = |text: &String| {
         text.parse::<HostPattern>().map_err(|error| Refusal::value(flag, text, error.to_string()))
     };
-    given.iter().map(place).collect()
+    texts.iter().map(parse).collect()
 }

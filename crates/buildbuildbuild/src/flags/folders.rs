@@ -13,10 +13,11 @@ const PRIVATE: [&str; 5] = ["/proc", "/dev", "/sys", "/tmp", "/build"];
 ///
 /// # Errors
 /// If a folder is missing, would be hidden by a sandbox mount, or would expose the store.
-pub(super) fn parse(given: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, Refusal> {
+pub(super) fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let mut folders = Vec::new();
-    for text in given {
-        let folder = folder(text, cache_dir).map_err(|right| Refusal::value(FLAG, text, right))?;
+    for text in texts {
+        let folder =
+            folder(text, cache_dir).map_err(|advice| Refusal::value(FLAG, text, advice))?;
         if !folders.contains(&folder) {
             folders.push(folder);
         }
@@ -66,15 +67,15 @@ mod tests {
 
     #[test]
     fn folders_are_normalized_and_deduplicated() {
-        let given = ["/usr/share", "/usr//share/", "/usr/lib"].map(str::to_owned);
-        let folders = parse(&given, Path::new("/nowhere/cache")).unwrap();
+        let texts = ["/usr/share", "/usr//share/", "/usr/lib"].map(str::to_owned);
+        let folders = parse(&texts, Path::new("/nowhere/cache")).unwrap();
         assert_eq!(folders, ["/usr/share", "/usr/lib"].map(PathBuf::from));
     }
 
     #[test]
     fn rejects_non_folders_and_hidden_paths() {
         let cache = Path::new("/nowhere/cache");
-        for (text, right) in [
+        for (text, advice) in [
             ("usr/share", "use an absolute path"),
             ("", "use an absolute path"),
             ("/usr/../etc", "without '..'"),
@@ -89,7 +90,7 @@ mod tests {
                 refusal_text.starts_with(&format!("--sandbox_folder={text}: ")),
                 "{refusal_text}"
             );
-            assert!(refusal_text.contains(right), "{refusal_text}");
+            assert!(refusal_text.contains(advice), "{refusal_text}");
         }
     }
 

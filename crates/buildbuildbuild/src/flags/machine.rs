@@ -22,7 +22,7 @@ pub struct Machine {
     /// The content of `/etc/machine-id`, which differs between clones of one image. Empty if there is none.
     pub id: String,
     /// A random suffix for the default node name.
-    pub unique: String,
+    pub name_suffix: String,
     /// Memory in bytes that this process may use.
     pub memory_bytes: u64,
     /// Processors that this process may use.
@@ -41,13 +41,13 @@ impl Machine {
     /// # Errors
     /// If the network interfaces cannot be listed.
     pub fn of_host() -> Result<Self, bbb_sockaddr::HostError> {
-        let unique = uuid::Uuid::new_v4().simple().to_string();
+        let name_suffix = uuid::Uuid::new_v4().simple().to_string();
         let variable = |name| std::env::var_os(name).map(PathBuf::from);
         Ok(Self {
             interfaces: Interfaces::of_host()?,
             host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             id: fs::read_to_string("/etc/machine-id").unwrap_or_default(),
-            unique: unique[..6].to_owned(),
+            name_suffix: name_suffix[..6].to_owned(),
             memory_bytes: memory_bytes(Path::new("/")),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cache_dir: cache_dir(variable("XDG_CACHE_HOME"), variable("HOME")),
@@ -66,7 +66,7 @@ impl Machine {
         let plain: String =
             host.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').collect();
         let host = if plain.is_empty() { "node" } else { &plain };
-        format!("{host}-{}", self.unique)
+        format!("{host}-{}", self.name_suffix)
     }
 
     /// The address to show clients when listening on a wildcard: the private address, or else
@@ -173,7 +173,7 @@ mod tests {
     fn node_names_are_made_from_the_host_name() {
         let machine = |host: &str| Machine {
             host_name: host.to_owned(),
-            unique: "0f3a".to_owned(),
+            name_suffix: "0f3a".to_owned(),
             ..Machine::default()
         };
         assert_eq!(machine("Builder-1.example.org").node_name(), "Builder-1-0f3a");

@@ -1,4 +1,4 @@
-//! `--pages`, `--pages_listen`, `--public_url` and `--price`.
+//! The flags of the web pages: `--pages`, `--pages_listen`, `--public_url` and `--price`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +20,7 @@ pub struct PagesFlags {
     pub prices: Option<Prices>,
 }
 
-/// `--pages`
+/// Who may read the pages (`--pages`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PagesMode {
     /// Protected like the API.
@@ -56,8 +56,8 @@ fn address(text: &str, host: IpAddr) -> Result<SocketAddr, Refusal> {
     let typed = text.trim().to_ascii_lowercase().replace("localhost:", "127.0.0.1:");
     let port_alone = typed.trim_start_matches(':').parse().map(|port| SocketAddr::new(host, port));
     let address = port_alone.or_else(|_| typed.parse()).ok().filter(|address| address.port() > 0);
-    let right = "use a port from 1 to 65535, alone or with an IP address: 8080 or 127.0.0.1:8080";
-    address.ok_or_else(|| Refusal::value("pages_listen", text, right))
+    let advice = "use a port from 1 to 65535, alone or with an IP address: 8080 or 127.0.0.1:8080";
+    address.ok_or_else(|| Refusal::value("pages_listen", text, advice))
 }
 
 fn prices(text: &str) -> Result<Prices, Refusal> {
@@ -70,8 +70,8 @@ fn origin(text: &str) -> Result<String, Refusal> {
         Some(url.origin().ascii_serialization())
             .filter(|origin| format!("{origin}/") == url.as_str())
     });
-    let right = "use http:// or https:// and a host, without a path: https://builds.example.com";
-    origin.ok_or_else(|| Refusal::value("public_url", text, right))
+    let advice = "use http:// or https:// and a host, without a path: https://builds.example.com";
+    origin.ok_or_else(|| Refusal::value("public_url", text, advice))
 }
 
 #[cfg(test)]

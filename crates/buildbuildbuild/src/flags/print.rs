@@ -3,7 +3,7 @@
 use bbb_tiers::BucketLocation;
 use clap::CommandFactory as _;
 
-use super::{Flags, Machine, Settings, format_bytes, format_duration, known, sources::Given};
+use super::{Flags, Machine, Settings, format_bytes, format_duration, sources::RawSetting, spec};
 
 const HIDDEN: &str = "<hidden>";
 
@@ -13,7 +13,7 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
     let in_force =
         |name: &str| in_force(name, settings, machine).map(|it| without_secret(name, &it));
     let mut lines = Vec::new();
-    for Given { name, value, origin } in &sources.given {
+    for RawSetting { name, value, origin } in &sources.flag_values {
         // A file cannot contain these two.
         let comment = if ["config", "print_config"].contains(&&**name) { "# " } else { "" };
         lines.push(format!("# From {origin}:\n{comment}{name}={}", without_secret(name, value)));
@@ -22,11 +22,11 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
             lines.extend(in_force(name).map(|value| format!("# In force: {value}")));
         }
     }
-    for Given { name, value, origin } in &sources.for_libraries {
+    for RawSetting { name, value, origin } in &sources.for_libraries {
         lines.push(format!("# From {origin}:\n{name}={}", without_secret(name, value)));
     }
     let mut defaults = vec!["\n# Defaults:".to_owned()];
-    for flag in known::flags_of(&Flags::command()) {
+    for flag in spec::flags_of(&Flags::command()) {
         let name = &*flag.name;
         if sources.find(name).is_some() {
             continue;

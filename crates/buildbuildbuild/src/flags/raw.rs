@@ -1,11 +1,11 @@
-//! The flags as they are written, and the text of `--help`.
+//! The flags of a node as they are written. The doc comments of the fields are the text of `--help`.
 //!
-//! Every value is kept as text: what it means is for [`Settings`](super::Settings) to say, with
-//! errors of our own wording. A field is none or empty where its flag was not given.
+//! Every value stays text here; [`Settings`](super::Settings) parses it and words the errors. A field is `None` or empty
+//! if its flag is absent.
 
 use clap::Parser;
 
-use super::{sources::Sources, subcommand::Tool};
+use super::{sources::Sources, subcommand::Subcommand};
 
 /// A remote build cluster for Bazel and every other client of the Remote Execution API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
@@ -258,7 +258,7 @@ pub struct Flags {
 
     /// What to do instead of running a node.
     #[command(subcommand)]
-    pub tool: Option<Tool>,
+    pub subcommand: Option<Subcommand>,
 }
 
 impl Flags {
@@ -267,7 +267,7 @@ impl Flags {
     /// # Errors
     /// If its value is no boolean.
     pub fn prints_config(&self) -> Result<bool, super::refusal::Refusal> {
-        super::values::parse_flag("print_config", self.print_config.as_deref(), false)
+        super::values::parse_boolean("print_config", self.print_config.as_deref(), false)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Why a command line is refused, in one line.
+//! [`Refusal`]: the one-line error for a wrong command line, variable or `--config`. The binary then exits with 2.
 
 use thiserror::Error;
 
@@ -8,7 +8,7 @@ pub enum Refusal {
     /// No such flag.
     #[error("unknown flag {flag}{hint}; see --help")]
     UnknownFlag {
-        /// As it was given.
+        /// The flag as it was written, with its dashes and without its value.
         flag: String,
         /// A phrase that suggests the most similar flag.
         hint: String,
@@ -18,7 +18,7 @@ pub enum Refusal {
         "unexpected {word:?}: flags start with --, and subcommands are {subcommands}; see --help"
     )]
     UnknownWord {
-        /// As it was given.
+        /// The word as it was written.
         word: String,
         /// The valid subcommands.
         subcommands: String,
@@ -26,26 +26,26 @@ pub enum Refusal {
     /// A flag that takes one value was given two.
     #[error("--{flag} is given more than once: give it once")]
     Repeated {
-        /// Its name.
+        /// The name of the flag, without dashes.
         flag: String,
     },
     /// A flag without its value.
     #[error("--{flag} needs a value: --{flag}={example}")]
     MissingValue {
-        /// Its name.
+        /// The name of the flag, without dashes.
         flag: String,
         /// What a value is called in `--help`.
         example: String,
     },
     /// An invalid value. Secrets are not shown.
-    #[error("--{flag}={}: {right}", one_line(value))]
+    #[error("--{flag}={}: {advice}", one_line(value))]
     Value {
-        /// Its name.
+        /// The name of the flag, without dashes.
         flag: &'static str,
-        /// As it was given.
+        /// The value as it was written, or `...` for a secret.
         value: String,
         /// Advice on valid values.
-        right: String,
+        advice: String,
     },
     /// Flags that do not go together.
     #[error("{0}")]
@@ -56,9 +56,9 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// An invalid value, with advice in `right`.
-    pub(crate) fn value(flag: &'static str, value: &str, right: impl Into<String>) -> Self {
-        Self::Value { flag, value: value.to_owned(), right: right.into() }
+    /// An invalid value, with advice in `advice`.
+    pub(crate) fn value(flag: &'static str, value: &str, advice: impl Into<String>) -> Self {
+        Self::Value { flag, value: value.to_owned(), advice: advice.into() }
     }
 }
 

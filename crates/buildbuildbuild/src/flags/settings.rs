@@ -1,7 +1,6 @@
-//! The settings of a node: plain, valid data.
+//! [`Settings`]: the validated configuration from which `node.rs`, `doctor` and `init` work.
 //!
-//! [`Settings::resolve`] parses every flag, and looks for flags that
-//! contradict each other.
+//! [`Settings::resolve`] parses every flag and refuses flags that contradict each other.
 
 mod hidden;
 mod network;
@@ -30,7 +29,7 @@ use super::sources::Origin;
 use super::tls::{self, TlsFlags};
 use super::traces;
 use super::values::{
-    parse_choice, parse_count, parse_flag, parse_log_filter, parse_name, parse_port, parse_size,
+    parse_boolean, parse_choice, parse_count, parse_log_filter, parse_name, parse_port, parse_size,
     parse_timeout, platform,
 };
 
@@ -116,7 +115,7 @@ pub struct Settings {
     notes: Vec<String>,
 }
 
-/// `--sandbox`
+/// How actions are isolated (`--sandbox`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SandboxChoice {
     /// The best available sandbox.
@@ -127,7 +126,7 @@ pub enum SandboxChoice {
     None,
 }
 
-/// `--no_cleanup_execroot`
+/// Which exec roots stay on the disk after their action (`--no_cleanup_execroot`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepExecRoot {
     /// Every exec root is removed.
@@ -138,7 +137,7 @@ pub enum KeepExecRoot {
     All,
 }
 
-/// `--log_format`
+/// How log lines are written (`--log_format`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// Human-readable lines.
@@ -171,9 +170,9 @@ impl Settings {
         let fetch = FetchFlags::parse(flags)?;
         let sandbox = sandbox(flags)?;
         let sandbox_network =
-            parse_flag("sandbox_network", flags.sandbox_network.as_deref(), false)?;
+            parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)?;
         let hard_link_inputs =
-            parse_flag("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
+            parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
@@ -199,8 +198,8 @@ impl Settings {
             slot_wait: parse_timeout("slot_wait", flags.slot_wait.as_deref(), SLOT_WAIT, false)?,
             drain_timeout: drain_timeout(flags)?,
             insight_keep: insight_keep(flags)?,
-            sync_writes: parse_flag("sync_writes", flags.sync_writes.as_deref(), false)?,
-            client_results: parse_flag("client_results", flags.client_results.as_deref(), true)?,
+            sync_writes: parse_boolean("sync_writes", flags.sync_writes.as_deref(), false)?,
+            client_results: parse_boolean("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
             fetch,
             events: EventFlags::parse(flags)?,
@@ -286,16 +285,16 @@ const SANDBOXES: [(&str, SandboxChoice); 3] = [
     ("namespaces", SandboxChoice::Namespaces),
     ("none", SandboxChoice::None),
 ];
-const KEEPS: [(&str, KeepExecRoot); 2] =
+const KEEP_CHOICES: [(&str, KeepExecRoot); 2] =
     [("fail", KeepExecRoot::Failed), ("all", KeepExecRoot::All)];
 const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
 
 fn listen_host(
-    given: Option<&str>,
+    template: Option<&str>,
     machine: &Machine,
     notes: &mut Vec<String>,
 ) -> Result<IpAddr, Refusal> {
-    let template = given.unwrap_or(PRIVATE_IP);
+    let template = template.unwrap_or(PRIVATE_IP);
     Ok(host_of("listen", template, machine)?.unwrap_or_else(|| {
         notes.push(format!(
             "--listen={template} gives no address on this machine: listening on loopback, which \
@@ -321,9 +320,9 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
 }
 
 fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
-    let given = flags.cache_dir.as_ref().map(PathBuf::from);
-    let refused = |value: &str, right: &str| Refusal::value("cache_dir", value, right);
-    let path = given.or_else(|| machine.cache_dir.clone()).ok_or_else(|| {
+    let explicit = flags.cache_dir.as_ref().map(PathBuf::from);
+    let refused = |value: &str, advice: &str| Refusal::value("cache_dir", value, advice);
+    let path = explicit.or_else(|| machine.cache_dir.clone()).ok_or_else(|| {
         refused(
             "",
             "this user has no home folder, so give a folder, like /var/cache/buildbuildbuild",
@@ -337,18 +336,18 @@ fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
 }
 
 fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
-    let unasked = |error: std::io::Error| {
+    let unknown_space = |error: std::io::Error| {
         let dir = cache_dir.display();
         Refusal::Other(format!(
             "cannot determine the free space of --cache_dir={dir}: {error}; give --cache_size"
         ))
     };
     let Some(text) = flags.cache_size.as_deref() else {
-        return cache_size::default_bytes(cache_dir).map_err(unasked);
+        return cache_size::default_bytes(cache_dir).map_err(unknown_space);
     };
     // The default is half of what was free at first start. What is free now shrinks as the cache fills.
     let half = if text.contains('%') {
-        cache_size::default_bytes(cache_dir).map_err(unasked)?
+        cache_size::default_bytes(cache_dir).map_err(unknown_space)?
     } else {
         0
     };
@@ -379,24 +378,24 @@ fn worker_slots(flags: &Flags) -> Result<usize, Refusal> {
 }
 
 fn download_concurrency(flags: &Flags) -> Result<usize, Refusal> {
-    let given = flags.download_concurrency.as_deref();
-    parse_count("download_concurrency", given, 10, 1..=MAX_CONCURRENCY)
+    let text = flags.download_concurrency.as_deref();
+    parse_count("download_concurrency", text, 10, 1..=MAX_CONCURRENCY)
 }
 
 fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, Refusal> {
-    let given = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
-    let Some(text) = given else { return Ok(None) };
+    let text = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
+    let Some(text) = text else { return Ok(None) };
     let time = crate::distrust::parse_past(text, SystemTime::now());
-    time.map(Some).map_err(|right| Refusal::value("distrust_results_before", text, right))
+    time.map(Some).map_err(|advice| Refusal::value("distrust_results_before", text, advice))
 }
 
 /// Without `--max_action_timeout`, the maximum is an explicit `--action_timeout`, or else a day.
 fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
-    let given = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
-    let default = given.unwrap_or(24 * HOUR);
+    let explicit = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
+    let default = explicit.unwrap_or(24 * HOUR);
     let max =
         parse_timeout("max_action_timeout", flags.max_action_timeout.as_deref(), default, false)?;
-    if given.is_some_and(|timeout| timeout > max) {
+    if explicit.is_some_and(|timeout| timeout > max) {
         let what = "--action_timeout is longer than --max_action_timeout: change one of them";
         return Err(Refusal::Contradiction(what.to_owned()));
     }
@@ -424,8 +423,8 @@ fn drain_timeout(flags: &Flags) -> Result<Duration, Refusal> {
 }
 
 fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, Refusal> {
-    let given = flags.no_cleanup_execroot.as_deref();
-    parse_choice("no_cleanup_execroot", given, &KEEPS, KeepExecRoot::Never)
+    let text = flags.no_cleanup_execroot.as_deref();
+    parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoot::Never)
 }
 
 fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
@@ -434,7 +433,7 @@ fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
 
 fn secret_files(flags: &Flags) -> Vec<PathBuf> {
     let secrets = ["secret_key", "required_header"].map(|flag| flags.sources.find(flag));
-    let config = secrets.into_iter().flatten().find_map(|given| match &given.origin {
+    let config = secrets.into_iter().flatten().find_map(|setting| match &setting.origin {
         Origin::File { path, .. } => Some(path),
         _ => None,
     });

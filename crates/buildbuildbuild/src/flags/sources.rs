@@ -1,6 +1,7 @@
 //! Merges the flags of the command line, of `BBB_` variables and of `--config`, in this order of precedence.
 //!
-//! A flag takes all its values from one source, also if it is repeatable.
+//! A flag takes all its values from one source, also if it is repeatable. *Variables for libraries* are those that
+//! set no flag but are read by the S3 and HTTP clients, such as `AWS_PROFILE` and `HTTPS_PROXY`.
 
 mod literal;
 
@@ -9,12 +10,12 @@ use std::{collections::BTreeMap, fmt, fs::File, io::Read as _};
 use bbb_textfile::Assignment;
 
 use super::{
-    known::{self, Known},
     refusal::Refusal,
+    spec::{self, FlagSpec},
 };
 
 const PREFIX: &str = "BBB_";
-/// Shorter names are near some flag by chance.
+/// Shorter names resemble some flag by chance.
 const MIN_COMPARED_BYTES: usize = 6;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -24,18 +25,19 @@ pub type Environment = BTreeMap<String, String>;
 /// The values of a node's flags, with their origins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
-    pub(crate) given: Vec<Given>,
+    /// In order of precedence. A repeatable flag has several.
+    pub(crate) flag_values: Vec<RawSetting>,
     /// The variables for libraries that `--config` sets and the environment lacks, such as `AWS_PROFILE`.
     pub variables: Environment,
     /// The variables for libraries that are in force, from the environment or from `--config`.
-    pub(crate) for_libraries: Vec<Given>,
+    pub(crate) for_libraries: Vec<RawSetting>,
     /// Remarks on variables that look like misspelled flags, and on values that look as if a shell should read them.
     pub(crate) notes: Vec<String>,
 }
 
-/// One value of one flag.
+/// One value of a flag or of a variable for libraries, as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct RawSetting {
     pub(crate) name: String,
     pub(crate) value: String,
     pub(crate) origin: Origin,
@@ -62,58 +64,59 @@ impl fmt::Display for Origin {
 impl Sources {
     /// Adds the environment and the file to the flags of the command line.
     pub(super) fn merge(
-        command_line: Vec<Given>,
+        command_line: Vec<RawSetting>,
         environment: &Environment,
-        known: &[Known],
+        specs: &[FlagSpec],
     ) -> Result<Self, Refusal> {
         let mut sources = Self::default();
-        sources.add(command_line, known)?;
-        let variables = sources.read_environment(environment, known);
-        sources.add(variables, known)?;
+        sources.add(command_line, specs)?;
+        let variables = sources.read_environment(environment, specs);
+        sources.add(variables, specs)?;
         let inherited = environment.iter().filter(|(name, _)| is_known_to_libraries(name));
-        sources.for_libraries.extend(inherited.map(|(name, value)| Given {
+        sources.for_libraries.extend(inherited.map(|(name, value)| RawSetting {
             name: name.clone(),
             value: value.clone(),
             origin: Origin::Variable(name.clone()),
         }));
-        if let Some(path) = sources.find("config").map(|given| given.value.clone()) {
-            let lines = sources.read_file(&path, known)?;
-            sources.add(lines, known)?;
+        if let Some(path) = sources.find("config").map(|setting| setting.value.clone()) {
+            let lines = sources.read_file(&path, specs)?;
+            sources.add(lines, specs)?;
             sources.variables.retain(|name, _| !environment.contains_key(name));
         }
-        sources.for_libraries.retain(|given| !given.value.trim().is_empty());
-        let values = sources.given.iter().chain(&sources.for_libraries);
+        sources.for_libraries.retain(|setting| !setting.value.trim().is_empty());
+        let values = sources.flag_values.iter().chain(&sources.for_libraries);
         sources.notes.extend(values.filter_map(literal::note));
         Ok(sources)
     }
 
     /// The first value of a flag.
-    pub(crate) fn find(&self, name: &str) -> Option<&Given> {
-        self.given.iter().find(|given| given.name == name)
+    pub(crate) fn find(&self, name: &str) -> Option<&RawSetting> {
+        self.flag_values.iter().find(|setting| setting.name == name)
     }
 
     /// Says where an invalid value comes from, unless that is the command line.
     pub(super) fn locate(&self, mut refusal: Refusal) -> Refusal {
-        if let Refusal::Value { flag, value, right } = &mut refusal {
-            let exact = self.given.iter().find(|it| it.name == *flag && it.value == *value);
-            let origin = exact.or_else(|| self.find(flag)).map(|given| &given.origin);
+        if let Refusal::Value { flag, value, advice } = &mut refusal {
+            let exact = self.flag_values.iter().find(|it| it.name == *flag && it.value == *value);
+            let origin = exact.or_else(|| self.find(flag)).map(|setting| &setting.origin);
             if let Some(origin) = origin.filter(|origin| **origin != Origin::CommandLine) {
-                *right = format!("{right} (set by {origin})");
+                *advice = format!("{advice} (set by {origin})");
             }
         }
         refusal
     }
 
     /// Adds the values of one source, except for flags that an earlier source has.
-    fn add(&mut self, mut source: Vec<Given>, known: &[Known]) -> Result<(), Refusal> {
-        source.retain(|given| self.find(&given.name).is_none());
-        for given in source {
-            let is_repeatable = known.iter().any(|flag| flag.name == given.name && flag.repeatable);
-            match self.find(&given.name).filter(|_| !is_repeatable).map(|first| &first.origin) {
-                None => self.given.push(given),
-                Some(Origin::CommandLine) => return Err(Refusal::Repeated { flag: given.name }),
+    fn add(&mut self, mut source: Vec<RawSetting>, specs: &[FlagSpec]) -> Result<(), Refusal> {
+        source.retain(|setting| self.find(&setting.name).is_none());
+        for setting in source {
+            let is_repeatable =
+                specs.iter().any(|flag| flag.name == setting.name && flag.is_repeatable);
+            match self.find(&setting.name).filter(|_| !is_repeatable).map(|first| &first.origin) {
+                None => self.flag_values.push(setting),
+                Some(Origin::CommandLine) => return Err(Refusal::Repeated { flag: setting.name }),
                 Some(first) => {
-                    let Given { name, origin, .. } = given;
+                    let RawSetting { name, origin, .. } = setting;
                     let what = format!("--{name} is set by {first} and by {origin}: set it once");
                     return Err(Refusal::Contradiction(what));
                 }
@@ -123,23 +126,31 @@ impl Sources {
     }
 
     /// An unknown variable is no error, because other programs may use the prefix too.
-    fn read_environment(&mut self, environment: &Environment, known: &[Known]) -> Vec<Given> {
+    fn read_environment(
+        &mut self,
+        environment: &Environment,
+        specs: &[FlagSpec],
+    ) -> Vec<RawSetting> {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
             let Some(name) = variable.strip_prefix(PREFIX) else {
                 // A line in the style of `--config`, which systemd has passed on. Names of one word are too common.
-                if variable.contains('_') && known.iter().any(|flag| flag.name == *variable) {
+                if variable.contains('_') && specs.iter().any(|flag| flag.name == *variable) {
                     self.note_ignored(variable, variable);
                 }
                 continue;
             };
-            if let Some(flag) = flag_named(name, known) {
+            if let Some(flag) = flag_named(name, specs) {
                 let origin = Origin::Variable(variable.clone());
-                found.push(Given { name: flag.name.clone(), value: value.trim().into(), origin });
-            } else if let Some(near) =
-                known::nearest(name, known).filter(|_| name.len() >= MIN_COMPARED_BYTES)
+                found.push(RawSetting {
+                    name: flag.name.clone(),
+                    value: value.trim().into(),
+                    origin,
+                });
+            } else if let Some(similar) =
+                spec::most_similar(name, specs).filter(|_| name.len() >= MIN_COMPARED_BYTES)
             {
-                self.note_ignored(variable, near);
+                self.note_ignored(variable, similar);
             }
         }
         found
@@ -151,16 +162,16 @@ impl Sources {
     }
 
     /// The environment has precedence. If it has the same value, the program has restarted itself with the file's.
-    fn add_for_libraries(&mut self, new: Given) {
+    fn add_for_libraries(&mut self, new: RawSetting) {
         self.variables.insert(new.name.clone(), new.value.clone());
-        match self.for_libraries.iter_mut().find(|given| given.name == new.name) {
+        match self.for_libraries.iter_mut().find(|setting| setting.name == new.name) {
             Some(old) if matches!(old.origin, Origin::Variable(_)) && old.value != new.value => {}
             Some(old) => *old = new,
             None => self.for_libraries.push(new),
         }
     }
 
-    fn read_file(&mut self, path: &str, known: &[Known]) -> Result<Vec<Given>, Refusal> {
+    fn read_file(&mut self, path: &str, specs: &[FlagSpec]) -> Result<Vec<RawSetting>, Refusal> {
         let text = read_text(path).map_err(|why| Refusal::value("config", path, why))?;
         let mut found = Vec::new();
         for Assignment { line, name, value } in bbb_textfile::assignments(&text) {
@@ -168,7 +179,7 @@ impl Sources {
             let refuse = |what: String| Err(Refusal::Other(format!("{origin}: {what}")));
             if let Some(value) = value.filter(|_| is_for_libraries(name)) {
                 let origin = origin.clone();
-                self.add_for_libraries(Given {
+                self.add_for_libraries(RawSetting {
                     name: name.to_owned(),
                     value: value.to_owned(),
                     origin,
@@ -179,20 +190,20 @@ impl Sources {
             let name = unprefixed.unwrap_or(name);
             // The rest of a malformed line may be a secret.
             let word = name.split([' ', '\t', ':']).next().unwrap_or_default();
-            let (flag, value) = match (flag_named(word, known), value) {
+            let (flag, value) = match (flag_named(word, specs), value) {
                 (None, None) => return refuse("write NAME=VALUE".to_owned()),
                 (None, _) => {
-                    return refuse(format!("unknown flag {word:?}{}", known::hint(word, known)));
+                    return refuse(format!("unknown flag {word:?}{}", spec::hint(word, specs)));
                 }
                 (Some(flag), _) if flag.name == "config" => {
                     return refuse("one file cannot name another".to_owned());
                 }
                 (Some(_), Some("")) if unprefixed.is_some() => continue,
                 (Some(flag), Some(value)) if word == name => (flag, value),
-                (Some(flag), None) if word == name && flag.boolean => (flag, "true"),
+                (Some(flag), None) if word == name && flag.is_boolean => (flag, "true"),
                 (Some(flag), _) => return refuse(format!("write {}={}", flag.name, flag.example)),
             };
-            found.push(Given { name: flag.name.clone(), value: value.to_owned(), origin });
+            found.push(RawSetting { name: flag.name.clone(), value: value.to_owned(), origin });
         }
         Ok(found)
     }
@@ -204,11 +215,12 @@ pub(crate) fn variable_of(flag: &str) -> String {
 }
 
 /// The flag with this name in any spelling. The name of a repeatable flag may end in `_` and a number.
-fn flag_named<'a>(name: &str, known: &'a [Known]) -> Option<&'a Known> {
-    let name = known::normalized(name);
+fn flag_named<'a>(name: &str, specs: &'a [FlagSpec]) -> Option<&'a FlagSpec> {
+    let name = spec::normalized(name);
     let numbered = name.rsplit_once('_').filter(|(_, number)| number.parse::<u32>().is_ok());
-    known.iter().find(|flag| {
-        flag.name == name || flag.repeatable && numbered.is_some_and(|(stem, _)| stem == flag.name)
+    specs.iter().find(|flag| {
+        flag.name == name
+            || flag.is_repeatable && numbered.is_some_and(|(stem, _)| stem == flag.name)
     })
 }
 

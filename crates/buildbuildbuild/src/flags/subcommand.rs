@@ -8,7 +8,7 @@ use bbb_membership::HostPort;
 /// What the binary does instead of running a node.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 #[command(rename_all = "snake_case")]
-pub enum Tool {
+pub enum Subcommand {
     /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
     #[command(display_order = 10)]
     Init(InitArgs),

@@ -13,7 +13,7 @@ fn words(line: &[&str]) -> Vec<OsString> {
     std::iter::once("buildbuildbuild").chain(line.iter().copied()).map(OsString::from).collect()
 }
 
-fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Invocation, Refusal> {
+fn parse(words: impl IntoIterator<Item = OsString>) -> Result<CommandLine, Refusal> {
     parse_in(words, &Environment::new())
 }
 
@@ -27,7 +27,7 @@ fn machine() -> Machine {
     Machine {
         interfaces: Interfaces::new(vec![entry], Some("eth0".to_owned())),
         host_name: "builder".to_owned(),
-        unique: "0f3a".to_owned(),
+        name_suffix: "0f3a".to_owned(),
         memory_bytes: 16 << 30,
         cores: 4,
         cache_dir: Some("/home/someone/.cache/buildbuildbuild".into()),
@@ -37,7 +37,7 @@ fn machine() -> Machine {
 
 fn flags(line: &[&str]) -> Result<Flags, Refusal> {
     match parse(words(line))? {
-        Invocation::Node(flags) => Ok(*flags),
+        CommandLine::Node(flags) => Ok(*flags),
         other => panic!("{line:?} gave {other:?}"),
     }
 }
@@ -141,21 +141,25 @@ fn accepts_go_and_gnu_flag_syntax() {
 #[test]
 fn subcommands_parse_their_own_arguments() {
     for template in ["{{ GetPrivateIP }}", "-x", "--port=1", ""] {
-        let tool = Tool::Sockaddr { template: template.to_owned() };
-        assert_eq!(parse(words(&["sockaddr", template])), Ok(Invocation::Tool(tool)), "{template}");
+        let subcommand = Subcommand::Sockaddr { template: template.to_owned() };
+        assert_eq!(
+            parse(words(&["sockaddr", template])),
+            Ok(CommandLine::Subcommand(subcommand)),
+            "{template}"
+        );
     }
-    let told = |line: &[&str]| parse(words(line)).unwrap_err().to_string();
+    let message = |line: &[&str]| parse(words(line)).unwrap_err().to_string();
     assert_eq!(
-        told(&["--port=1", "sockaddr", "x"]),
+        message(&["--port=1", "sockaddr", "x"]),
         "--port is for running a node, not for sockaddr: leave it out"
     );
-    assert!(told(&["sockaddr"]).contains("required"), "{}", told(&["sockaddr"]));
+    assert!(message(&["sockaddr"]).contains("required"), "{}", message(&["sockaddr"]));
     assert_eq!(
-        told(&["nope"]),
+        message(&["nope"]),
         "unexpected \"nope\": flags start with --, and subcommands are init, doctor, status, sockaddr, log, why, report, replay, bench, distrust, forget; see --help"
     );
     for help in ["-h", "--help", "-help", "-V", "--version", "-version"] {
-        assert!(matches!(parse(words(&[help])), Ok(Invocation::Print(_))), "{help}");
+        assert!(matches!(parse(words(&[help])), Ok(CommandLine::Print(_))), "{help}");
     }
 }
 
@@ -302,9 +306,9 @@ fn invalid_flags_give_one_line_errors() {
         ("--secret_key_file=/nowhere", "--secret_key_file: /nowhere cannot be read: No such file"),
     ];
     for (flag, expected) in table {
-        let told = refusal(&[flag]);
-        assert!(told.contains(expected), "{flag}\n  gave: {told}\n  not:  {expected}");
-        assert!(!told.contains("topsecret"), "{told}");
+        let message = refusal(&[flag]);
+        assert!(message.contains(expected), "{flag}\n  gave: {message}\n  not:  {expected}");
+        assert!(!message.contains("topsecret"), "{message}");
     }
     let table: [(&[&str], &str); 9] = [
         (&["--bucket="], "--bucket=: '' names no bucket; write name, s3://name/prefix or"),
@@ -418,7 +422,7 @@ fn addresses_of_a_cluster_follow_from_each_other() {
         (&["--bind_host=::"], advertise, "10.1.2.3"),
         (&["--bind_host=::1"], advertise, "::1"),
         (&["--advertise_host=192.0.2.1"], bind, "10.1.2.3"),
-        // Who serves this machine alone gossips there alone.
+        // A node that listens on loopback gossips on loopback too.
         (&["--listen=127.0.0.1"], bind, "127.0.0.1"),
         (&["--listen=127.0.0.1"], advertise, "127.0.0.1"),
         (&["--listen=127.0.0.1"], udp, "0"),
@@ -437,9 +441,12 @@ fn addresses_of_a_cluster_follow_from_each_other() {
 
 #[test]
 fn clustering_needs_a_private_or_advertised_address() {
-    let lonely = Machine { interfaces: Interfaces::default(), ..machine() };
+    let without_addresses = Machine { interfaces: Interfaces::default(), ..machine() };
     let resolve = |line: &[&str]| {
-        Settings::resolve(&flags(&[&["--bucket=builds"], line].concat()).unwrap(), &lonely)
+        Settings::resolve(
+            &flags(&[&["--bucket=builds"], line].concat()).unwrap(),
+            &without_addresses,
+        )
     };
     let alone = resolve(&[]).unwrap();
     assert_eq!(alone.cluster, None);
@@ -448,8 +455,8 @@ fn clustering_needs_a_private_or_advertised_address() {
         "{:?}",
         alone.notes()
     );
-    let told = resolve(&["--join=a:1"]).unwrap_err().to_string();
-    assert!(told.starts_with("--join: this machine has no private address; set"), "{told}");
+    let message = resolve(&["--join=a:1"]).unwrap_err().to_string();
+    assert!(message.starts_with("--join: this machine has no private address; set"), "{message}");
     let public = resolve(&["--advertise_host=192.0.2.1"]).unwrap().cluster.unwrap();
     assert_eq!(public.bind.to_string(), "0.0.0.0:7946");
 }
@@ -505,9 +512,9 @@ fn a_percentage_of_the_disk_does_not_shrink_as_the_cache_fills() {
 
 #[test]
 fn a_machine_without_a_home_needs_a_cache_folder() {
-    let homeless = Machine { cache_dir: None, ..machine() };
-    let told = Settings::resolve(&Flags::default(), &homeless).unwrap_err().to_string();
-    assert!(told.contains("--cache_dir=: this user has no home folder"), "{told}");
+    let without_home = Machine { cache_dir: None, ..machine() };
+    let message = Settings::resolve(&Flags::default(), &without_home).unwrap_err().to_string();
+    assert!(message.contains("--cache_dir=: this user has no home folder"), "{message}");
 }
 
 /// Flags that users rely on.
@@ -519,7 +526,7 @@ const DOCUMENTED: &str = "listen port required_header cluster_name node_name bin
 
 #[test]
 fn help_has_every_flag_and_equals_the_reference_page() {
-    let Ok(Invocation::Print(help)) = parse(words(&["--help"])) else { panic!("no help") };
+    let Ok(CommandLine::Print(help)) = parse(words(&["--help"])) else { panic!("no help") };
     let page = include_str!("../../../../docs/flags.md");
     assert!(page.contains(&help), "docs/flags.md differs from --help:\n{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
@@ -551,7 +558,7 @@ proptest! {
     ) {
         let line = std::iter::once("buildbuildbuild".to_owned()).chain(line).map(OsString::from);
         match parse(line) {
-            Ok(Invocation::Node(flags)) => {
+            Ok(CommandLine::Node(flags)) => {
                 if let Err(refusal) = Settings::resolve(&flags, &machine()) {
                     prop_assert_eq!(refusal.to_string().lines().count(), 1);
                 }

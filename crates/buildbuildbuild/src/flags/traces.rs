@@ -1,4 +1,4 @@
-//! `--otlp_endpoint` and `--otlp_header`.
+//! `--otlp_endpoint` and `--otlp_header`: the OpenTelemetry collector that receives a trace of each action.
 
 use bbb_telemetry::TraceSettings;
 use reqwest::{
@@ -28,8 +28,8 @@ pub(super) fn resolve(flags: &Flags) -> Result<Option<TraceSettings>, Refusal> {
 /// Appends the path of traces, as OpenTelemetry's SDKs do with a base URL.
 fn url(text: &str) -> Result<Url, Refusal> {
     let url = Url::parse(text.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-    let right = "use the URL of a collector's OTLP/HTTP port, like http://collector:4318";
-    let mut url = url.ok_or_else(|| Refusal::value("otlp_endpoint", text, right))?;
+    let advice = "use the URL of a collector's OTLP/HTTP port, like http://collector:4318";
+    let mut url = url.ok_or_else(|| Refusal::value("otlp_endpoint", text, advice))?;
     let base = url.path().trim_end_matches('/').trim_end_matches(PATH).to_owned();
     url.set_path(&(base + PATH));
     Ok(url)

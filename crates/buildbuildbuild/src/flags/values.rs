@@ -10,9 +10,9 @@ use super::units;
 /// Longest name of a node or cluster, in bytes.
 const MAX_NAME: usize = 100;
 
-pub(crate) fn parse_port(flag: &'static str, text: &str, least: u16) -> Result<u16, Refusal> {
-    let port = text.parse().ok().filter(|port| *port >= least && !text.starts_with('+'));
-    port.ok_or_else(|| Refusal::value(flag, text, format!("use a port from {least} to 65535")))
+pub(crate) fn parse_port(flag: &'static str, text: &str, min: u16) -> Result<u16, Refusal> {
+    let port = text.parse().ok().filter(|port| *port >= min && !text.starts_with('+'));
+    port.ok_or_else(|| Refusal::value(flag, text, format!("use a port from {min} to 65535")))
 }
 
 pub(crate) fn parse_count(
@@ -23,11 +23,11 @@ pub(crate) fn parse_count(
 ) -> Result<usize, Refusal> {
     let Some(text) = text else { return Ok(default) };
     let count = text.parse().ok().filter(|count| range.contains(count));
-    let right = || format!("use a number from {} to {}", range.start(), range.end());
-    count.ok_or_else(|| Refusal::value(flag, text, right()))
+    let advice = || format!("use a number from {} to {}", range.start(), range.end());
+    count.ok_or_else(|| Refusal::value(flag, text, advice()))
 }
 
-pub(crate) fn parse_flag(
+pub(crate) fn parse_boolean(
     flag: &'static str,
     text: Option<&str>,
     default: bool,
@@ -40,16 +40,16 @@ pub(crate) fn parse_timeout(
     flag: &'static str,
     text: Option<&str>,
     default: Duration,
-    zero: bool,
+    allows_zero: bool,
 ) -> Result<Duration, Refusal> {
     /// Ten years. Longer durations could overflow a deadline.
     const MAX: Duration = Duration::from_secs(3_650 * 86_400);
     let Some(text) = text else { return Ok(default) };
-    let right = |duration: &Duration| *duration <= MAX && (zero || !duration.is_zero());
-    let parsed = units::parse_duration(text).filter(right);
-    let than = if zero { "" } else { " more than 0" };
+    let is_valid = |duration: &Duration| *duration <= MAX && (allows_zero || !duration.is_zero());
+    let parsed = units::parse_duration(text).filter(is_valid);
+    let lower_bound = if allows_zero { "" } else { " more than 0" };
     parsed.ok_or_else(|| {
-        Refusal::value(flag, text, format!("use a duration{than}, like 300s, 5m or 1h30m"))
+        Refusal::value(flag, text, format!("use a duration{lower_bound}, like 300s, 5m or 1h30m"))
     })
 }
 
@@ -68,10 +68,10 @@ pub(crate) fn parse_choice<T: Copy>(
 }
 
 pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, Refusal> {
-    let right = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if text.is_empty() || text.len() > MAX_NAME || !text.chars().all(right) {
-        let right = format!("use up to {MAX_NAME} letters, digits, -, _ and .");
-        return Err(Refusal::value(flag, text, right));
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if text.is_empty() || text.len() > MAX_NAME || !text.chars().all(is_valid) {
+        let advice = format!("use up to {MAX_NAME} letters, digits, -, _ and .");
+        return Err(Refusal::value(flag, text, advice));
     }
     Ok(text.to_owned())
 }
@@ -94,7 +94,7 @@ impl std::fmt::Debug for RequiredHeader {
 
 /// A header name by RFC 9110, that gRPC carries as text; its value is not shown when refused.
 pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHeader, Refusal> {
-    let refused = |right: &str| Err(Refusal::value(flag, "...", right));
+    let refused = |advice: &str| Err(Refusal::value(flag, "...", advice));
     let Some((name, value)) = text.split_once('=') else {
         return refused("use name=value");
     };
@@ -122,37 +122,37 @@ pub(crate) fn parse_size(
     flag: &'static str,
     text: &str,
     whole: u64,
-    least: u64,
+    min: u64,
 ) -> Result<u64, Refusal> {
     let bytes = units::parse_share(text, whole).unwrap_or_else(|| units::parse_bytes(text));
-    bytes.filter(|bytes| *bytes >= least).ok_or_else(|| {
-        let least = units::format_bytes(least);
+    bytes.filter(|bytes| *bytes >= min).ok_or_else(|| {
+        let min = units::format_bytes(min);
         let fault = match bytes {
             Some(bytes) => format!("this is only {}", units::format_bytes(bytes)),
             None => units::why_not_a_size(text),
         };
-        let advice = format!("use a size of at least {least}, like 8GiB, 500MB or 25% ({fault})");
+        let advice = format!("use a size of at least {min}, like 8GiB, 500MB or 25% ({fault})");
         Refusal::value(flag, text, advice)
     })
 }
 
 /// Merges the given properties over the defaults. An empty value removes a default.
-pub(crate) fn platform(given: &[String]) -> Result<Vec<(String, String)>, Refusal> {
+pub(crate) fn platform(properties: &[String]) -> Result<Vec<(String, String)>, Refusal> {
     let mut offered = Vec::new();
-    let mut named = Vec::new();
-    for property in given {
+    let mut names = Vec::new();
+    for property in properties {
         let Some((name, value)) =
             property.split_once('=').filter(|(name, _)| !name.trim().is_empty())
         else {
             return Err(Refusal::value("platform", property, "use name=value"));
         };
-        named.push(name.to_owned());
+        names.push(name.to_owned());
         if !value.is_empty() {
             offered.push((name.to_owned(), value.to_owned()));
         }
     }
     let host = [("OSFamily", std::env::consts::OS), ("Arch", std::env::consts::ARCH)];
-    let defaults = host.into_iter().filter(|(name, _)| !named.iter().any(|given| given == name));
+    let defaults = host.into_iter().filter(|(name, _)| !names.iter().any(|other| other == name));
     offered.extend(defaults.map(|(name, value)| (name.to_owned(), value.to_owned())));
     offered.sort();
     offered.dedup();
@@ -183,13 +183,13 @@ pub(crate) fn parse_log_filter(text: &str) -> Result<String, Refusal> {
             "trace" => "trace",
             _ => return Err(refused()),
         };
-        let named = |c: char| c.is_ascii_alphanumeric() || "_:".contains(c);
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_:".contains(c);
         match target {
             None => {
                 bare += 1;
                 directives.push(level.to_owned());
             }
-            Some(target) if !target.is_empty() && target.chars().all(named) => {
+            Some(target) if !target.is_empty() && target.chars().all(is_name_char) => {
                 directives.push(format!("{target}={level}"));
                 directives.extend(storage_targets(target).map(|part| format!("{part}={level}")));
             }

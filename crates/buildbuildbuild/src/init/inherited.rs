@@ -3,7 +3,7 @@
 use bbb_tiers::BucketLocation;
 
 use super::absolute;
-use crate::flags::{Flags, Given, Machine, Settings};
+use crate::flags::{Flags, Machine, RawSetting, Settings};
 
 /// These are valid for some hours, or in one container.
 const TEMPORARY: [&str; 3] = ["AWS_SESSION_TOKEN", "AWS_CREDENTIAL_EXPIRATION", "AWS_CONTAINER_"];
@@ -29,7 +29,7 @@ impl Inherited {
         machine: &Machine,
     ) -> anyhow::Result<Self> {
         let all = &flags.sources.for_libraries;
-        let has = |name: &str| all.iter().any(|given| given.name == name);
+        let has = |name: &str| all.iter().any(|setting| setting.name == name);
         let is_s3 = (settings.bucket.as_ref())
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
         let mut this = Self::default();
@@ -41,7 +41,7 @@ impl Inherited {
             let value = value.clone().filter(|_| is_s3 && flag.is_none());
             this.variables.extend(value.map(|value| (name.to_owned(), value)));
         }
-        for given @ Given { name, value, .. } in all {
+        for setting @ RawSetting { name, value, .. } in all {
             let is_written = name.starts_with("AWS_ENDPOINT") || name.ends_with("_REGION");
             if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;
@@ -54,7 +54,7 @@ impl Inherited {
                 this.left_out.push(name.clone());
             } else {
                 let value =
-                    if names_a_file(name) { absolute(given)? } else { value.trim().to_owned() };
+                    if names_a_file(name) { absolute(setting)? } else { value.trim().to_owned() };
                 this.variables.push((name.clone(), value));
             }
         }

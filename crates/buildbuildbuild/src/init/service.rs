@@ -52,7 +52,7 @@ impl Service {
         });
         let cache_dir = flags.cache_dir.as_ref().map(|_| settings.cache_dir.clone());
         let of_flags = FILE_FLAGS.iter().filter_map(|flag| flags.sources.find(flag));
-        let of_flags = of_flags.map(|given| (variable_of(&given.name), given.value.clone()));
+        let of_flags = of_flags.map(|setting| (variable_of(&setting.name), setting.value.clone()));
         let of_libraries =
             inherited.variables.iter().filter(|(name, _)| names_a_file(name)).cloned();
         let files = of_flags.chain(of_libraries).map(|(name, path)| (name, PathBuf::from(path)));

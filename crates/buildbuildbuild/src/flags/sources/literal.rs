@@ -2,13 +2,13 @@
 //!
 //! They get a note and no refusal, because a password may contain any of these characters.
 
-use super::{Given, Origin};
+use super::{Origin, RawSetting};
 
 /// The AWS tools expand `~` in these, and so does a node.
 const WITH_HOME: [&str; 2] = ["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
 
 /// The note about a value, if it needs one. It does not show the value, which may be a secret.
-pub(super) fn note(Given { name, value, origin }: &Given) -> Option<String> {
+pub(super) fn note(RawSetting { name, value, origin }: &RawSetting) -> Option<String> {
     // Regular expressions and templates have their own use for these characters.
     if name == "redact" || value.contains("{{") {
         return None;

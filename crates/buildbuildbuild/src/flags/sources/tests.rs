@@ -1,6 +1,6 @@
 //! Flags from variables and files, through the public parser.
 
-use crate::flags::{self, Environment, Flags, Invocation, Machine, Refusal, Settings};
+use crate::flags::{self, CommandLine, Environment, Flags, Machine, Refusal, Settings};
 
 fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags, Refusal> {
     let config = tempfile::NamedTempFile::new().unwrap();
@@ -10,7 +10,7 @@ fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags
     environment.insert("BBB_CONFIG".into(), config.path().display().to_string());
     let words = ["buildbuildbuild"].iter().chain(line).map(Into::into);
     match flags::parse_in(words, &environment)? {
-        Invocation::Node(flags) => Ok(*flags),
+        CommandLine::Node(flags) => Ok(*flags),
         other => panic!("{other:?}"),
     }
 }
