@@ -24,10 +24,10 @@ const MIN_RETENTION: Duration = Duration::from_mins(15);
 
 /// Reports on `disk` until it is dropped. In front of a bucket, early eviction loses nothing.
 pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth) {
-    let mut retention = Retention::default();
+    let mut retention = RetentionCheck::default();
     loop {
         let sampled = Arc::clone(&disk);
-        let sample = move || (sampled.health(), Space::of(sampled.dir()), sampled.stats());
+        let sample = move || (sampled.health(), FreeSpace::of(sampled.dir()), sampled.stats());
         if let Ok((state, space, stats)) = bbb_sync::spawn_blocking(sample).await {
             let found = problem(state, space, &stats, disk.dir());
             // The new finding comes first, so that the node is not `ok` between two of them.
@@ -49,13 +49,13 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
 
 /// What `statvfs` says.
 #[derive(Clone, Copy)]
-struct Space {
+struct FreeSpace {
     /// Zero if the file system has run out of inodes.
     free_bytes: u64,
     is_read_only: bool,
 }
 
-impl Space {
+impl FreeSpace {
     /// `None` if the file system does not answer, or reports no sizes.
     fn of(folder: &Path) -> Option<Self> {
         let stat = rustix::fs::statvfs(folder).ok().filter(|stat| stat.f_blocks > 0)?;
@@ -71,11 +71,11 @@ impl Space {
 /// a `--cache_size` that is too large fills the disks of all nodes alike.
 fn problem(
     state: DiskHealth,
-    space: Option<Space>,
+    space: Option<FreeSpace>,
     stats: &DiskStats,
     folder: &Path,
-) -> Option<(&'static kinds::Kind, String)> {
-    let Space { free_bytes, is_read_only } = match state {
+) -> Option<(&'static kinds::FindingKind, String)> {
+    let FreeSpace { free_bytes, is_read_only } = match state {
         DiskHealth::Failing(cause) => return Some((&kinds::DISK_FAILING, cause)),
         DiskHealth::Full(cause) => return Some((&kinds::DISK_FULL, cause)),
         DiskHealth::Healthy => space?,
@@ -101,12 +101,12 @@ fn problem(
 /// Finds out whether the store evicts entries within [`MIN_RETENTION`] of their write. It has done so if, since some
 /// moment within that time, it has evicted more than it held at that moment.
 #[derive(Default)]
-struct Retention {
+struct RetentionCheck {
     /// For each sample, the value of `evicted_bytes` at which all that the store held then is gone.
     marks: VecDeque<(Instant, u64)>,
 }
 
-impl Retention {
+impl RetentionCheck {
     fn problem(&mut self, now: Instant, stats: &DiskStats) -> Option<String> {
         while self.marks.front().is_some_and(|(at, _)| now - *at > MIN_RETENTION) {
             self.marks.pop_front();
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn only_a_disk_that_cannot_take_writes_leaves_the_service() {
         let found = |free_bytes, is_read_only, taken_bytes| {
-            let space = Some(Space { free_bytes, is_read_only });
+            let space = Some(FreeSpace { free_bytes, is_read_only });
             let found =
                 problem(DiskHealth::Healthy, space, &stats(taken_bytes, 0), Path::new("/c"));
             found.map(|(kind, _)| (kind.id, kind.state.is_ready()))
@@ -160,7 +160,7 @@ mod tests {
     /// For each minute, whether the cache counts as too small.
     fn verdicts(minutes: impl Iterator<Item = DiskStats>) -> Vec<bool> {
         let start = Instant::now();
-        let mut retention = Retention::default();
+        let mut retention = RetentionCheck::default();
         let times = (0..).map(|minute| start + Duration::from_mins(minute));
         times.zip(minutes).map(|(now, stats)| retention.problem(now, &stats).is_some()).collect()
     }

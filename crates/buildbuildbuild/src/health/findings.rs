@@ -2,7 +2,7 @@
 
 use bbb_membership::{ClusterView, Load};
 
-use super::kinds::{self, Kind};
+use super::kinds::{self, FindingKind};
 
 /// How many nodes a title names.
 const MAX_NAMED: usize = 3;
@@ -10,7 +10,7 @@ const MAX_NAMED: usize = 3;
 /// A problem of one or more nodes.
 #[derive(Debug)]
 pub(crate) struct Finding {
-    pub(crate) kind: &'static Kind,
+    pub(crate) kind: &'static FindingKind,
     /// The names of the nodes that report it.
     pub(crate) nodes: Vec<String>,
     /// What this node has observed. Other nodes advertise only the kind.
@@ -48,7 +48,7 @@ impl Finding {
 }
 
 /// Whether a member advertises a kind. Earlier releases advertise only the state of their disk.
-pub(super) fn advertises(load: &Load, kind: &Kind) -> bool {
+pub(super) fn advertises(load: &Load, kind: &FindingKind) -> bool {
     load.findings & kind.bit != 0
         || load.disk_full && *kind == kinds::DISK_FULL
         || load.disk_failing && *kind == kinds::DISK_FAILING
@@ -57,7 +57,7 @@ pub(super) fn advertises(load: &Load, kind: &Kind) -> bool {
 /// Merges the findings of the node `name`, whose causes `own` gives, with those of the other members.
 pub(super) fn merge(
     name: &str,
-    own: impl Fn(&Kind) -> Option<String>,
+    own: impl Fn(&FindingKind) -> Option<String>,
     view: Option<&ClusterView>,
 ) -> Vec<Finding> {
     let findings = kinds::ALL.iter().map(|&kind| {

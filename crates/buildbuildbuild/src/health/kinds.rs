@@ -1,6 +1,6 @@
-//! The kinds of findings.
+//! The kinds of health findings: the problems that a node can report, each with its severity and remedy.
 //!
-//! To add one, add a constant and its place in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add
+//! To add one, add a constant and its entry in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add
 //! a row to `docs/runbook.md`. The log, `status`, `/healthz`, the pages, the metrics, the alerts and `doctor` then show it.
 
 use bbb_grpc::HealthState;
@@ -25,7 +25,7 @@ impl Severity {
 
 /// A kind of problem.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Kind {
+pub(crate) struct FindingKind {
     /// Its bit in [`Load::findings`](bbb_membership::Load::findings). Other releases read it, so it is never reused.
     pub(super) bit: u64,
     /// Its name in JSON and in metrics.
@@ -39,7 +39,7 @@ pub(crate) struct Kind {
 }
 
 /// All kinds. `/healthz` names the first that a node has. The first four stay first, because alerts read their states.
-pub(crate) const ALL: &[&Kind] = &[
+pub(crate) const ALL: &[&FindingKind] = &[
     &DISK_FAILING,
     &DISK_FULL,
     &BUCKET_FAILING,
@@ -52,7 +52,7 @@ pub(crate) const ALL: &[&Kind] = &[
     &BUCKET_VERSIONING,
 ];
 
-pub(crate) const DISK_FAILING: Kind = Kind {
+pub(crate) const DISK_FAILING: FindingKind = FindingKind {
     bit: 1 << 0,
     id: "disk_failing",
     state: HealthState::DiskFailing,
@@ -61,7 +61,7 @@ pub(crate) const DISK_FAILING: Kind = Kind {
     remedy: "Check the device of --cache_dir. The node's log has the errors.",
 };
 
-pub(crate) const DISK_FULL: Kind = Kind {
+pub(crate) const DISK_FULL: FindingKind = FindingKind {
     bit: 1 << 1,
     id: "disk_full",
     state: HealthState::DiskFull,
@@ -70,7 +70,7 @@ pub(crate) const DISK_FULL: Kind = Kind {
     remedy: "Free some space on the file system of --cache_dir, or lower --cache_size.",
 };
 
-pub(crate) const BUCKET_FAILING: Kind = Kind {
+pub(crate) const BUCKET_FAILING: FindingKind = FindingKind {
     bit: 1 << 2,
     id: "bucket_failing",
     state: HealthState::BucketFailing,
@@ -79,7 +79,7 @@ pub(crate) const BUCKET_FAILING: Kind = Kind {
     remedy: "Check the bucket's server or mount, and the credentials. Nodes recover without a restart.",
 };
 
-pub(crate) const NO_PEERS: Kind = Kind {
+pub(crate) const NO_PEERS: FindingKind = FindingKind {
     bit: 1 << 3,
     id: "no_peers",
     state: HealthState::NoPeers,
@@ -88,7 +88,7 @@ pub(crate) const NO_PEERS: Kind = Kind {
     remedy: "Compare --secret_key, --cluster_name and --join with the other nodes, and allow UDP between them.",
 };
 
-pub(crate) const NO_WORKER: Kind = Kind {
+pub(crate) const NO_WORKER: FindingKind = FindingKind {
     bit: 1 << 4,
     id: "no_worker",
     state: HealthState::Degraded("no worker"),
@@ -97,7 +97,7 @@ pub(crate) const NO_WORKER: Kind = Kind {
     remedy: "Start a node with --worker_slots above 0. If workers start on demand, raise --worker_wait on all nodes.",
 };
 
-pub(crate) const CACHE_TOO_SMALL: Kind = Kind {
+pub(crate) const CACHE_TOO_SMALL: FindingKind = FindingKind {
     bit: 1 << 5,
     id: "cache_too_small",
     state: HealthState::Degraded("cache too small"),
@@ -106,7 +106,7 @@ pub(crate) const CACHE_TOO_SMALL: Kind = Kind {
     remedy: "Raise --cache_size and give it that much disk, or add a --bucket.",
 };
 
-pub(crate) const DISK_NEARLY_FULL: Kind = Kind {
+pub(crate) const DISK_NEARLY_FULL: FindingKind = FindingKind {
     bit: 1 << 6,
     id: "disk_nearly_full",
     state: HealthState::Degraded("disk nearly full"),
@@ -115,7 +115,7 @@ pub(crate) const DISK_NEARLY_FULL: Kind = Kind {
     remedy: "Free some space on the file system of --cache_dir, or lower --cache_size.",
 };
 
-pub(crate) const REFUSED_ACTIONS: Kind = Kind {
+pub(crate) const REFUSED_ACTIONS: FindingKind = FindingKind {
     bit: 1 << 7,
     id: "refused_actions",
     state: HealthState::Degraded("refused actions"),
@@ -124,7 +124,7 @@ pub(crate) const REFUSED_ACTIONS: Kind = Kind {
     remedy: "Start a node whose --platform has their properties, or change the build's exec_properties.",
 };
 
-pub(crate) const BUCKET_LIFECYCLE_RULE: Kind = Kind {
+pub(crate) const BUCKET_LIFECYCLE_RULE: FindingKind = FindingKind {
     bit: 1 << 8,
     id: "bucket_lifecycle_rule",
     state: HealthState::Degraded("bucket lifecycle rule"),
@@ -133,7 +133,7 @@ pub(crate) const BUCKET_LIFECYCLE_RULE: Kind = Kind {
     remedy: "Change the rule; docs/bucket.md says which rules are safe.",
 };
 
-pub(crate) const BUCKET_VERSIONING: Kind = Kind {
+pub(crate) const BUCKET_VERSIONING: FindingKind = FindingKind {
     bit: 1 << 9,
     id: "bucket_versioning",
     state: HealthState::Degraded("bucket versioning"),
@@ -151,7 +151,7 @@ mod tests {
         let runbook = include_str!("../../../../docs/runbook.md");
         let bits = ALL.iter().fold(0, |bits, kind| bits | kind.bit);
         assert_eq!(bits.count_ones() as usize, ALL.len());
-        for Kind { id, state, severity, .. } in ALL {
+        for FindingKind { id, state, severity, .. } in ALL {
             assert_eq!(id.replace('_', " "), state.name());
             let code = if state.is_ready() { 200 } else { 503 };
             let row = format!("| `{state}` | {code} | {} |", severity.name());

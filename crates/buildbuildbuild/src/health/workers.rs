@@ -15,7 +15,7 @@ const LOSS_COUNTS_FOR: Duration = Duration::from_hours(1);
 
 /// The cluster at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sample {
+pub(super) struct WorkerSample {
     /// The slots of all members that are not stopping.
     pub(super) slots: u64,
     /// How many actions this node has accepted that no worker matched.
@@ -26,26 +26,27 @@ pub(super) struct Sample {
 
 /// The causes of the two findings.
 #[derive(Debug)]
-pub(super) struct Verdict {
+pub(super) struct WorkerFindings {
     pub(super) no_worker: Option<String>,
     pub(super) refused_actions: Option<String>,
 }
 
+/// Derives the findings from successive samples.
 #[derive(Debug, Default)]
-pub(super) struct Workers {
+pub(super) struct WorkerCheck {
     /// Whether `--worker_wait` is set, so that having no worker is normal.
     starts_on_demand: bool,
-    previous: Sample,
+    previous: WorkerSample,
     last_refusal: Option<Instant>,
     last_worker: Option<Instant>,
 }
 
-impl Workers {
+impl WorkerCheck {
     pub(super) fn new(starts_on_demand: bool) -> Self {
         Self { starts_on_demand, ..Self::default() }
     }
 
-    pub(super) fn judge(&mut self, now: Instant, sample: Sample) -> Verdict {
+    pub(super) fn update(&mut self, now: Instant, sample: WorkerSample) -> WorkerFindings {
         let previous = std::mem::replace(&mut self.previous, sample);
         if sample.refusals > previous.refusals {
             self.last_refusal = Some(now);
@@ -72,7 +73,7 @@ impl Workers {
                 recently()
             )
         });
-        Verdict { no_worker, refused_actions }
+        WorkerFindings { no_worker, refused_actions }
     }
 }
 
@@ -83,12 +84,12 @@ mod tests {
     /// Plays steps of seconds, slots and refusals. Returns the most important finding after each.
     fn play<const N: usize>(on_demand: bool, steps: [(u64, u64, u64); N]) -> [&'static str; N] {
         let start = Instant::now();
-        let mut workers = Workers::new(on_demand);
+        let mut workers = WorkerCheck::new(on_demand);
         steps.map(|(seconds, slots, refusals)| {
-            let sample = Sample { slots, refusals, others_refuse: false };
-            match workers.judge(start + Duration::from_secs(seconds), sample) {
-                Verdict { no_worker: Some(_), .. } => "no worker",
-                Verdict { refused_actions: Some(_), .. } => "refused",
+            let sample = WorkerSample { slots, refusals, others_refuse: false };
+            match workers.update(start + Duration::from_secs(seconds), sample) {
+                WorkerFindings { no_worker: Some(_), .. } => "no worker",
+                WorkerFindings { refused_actions: Some(_), .. } => "refused",
                 _ => "ok",
             }
         })

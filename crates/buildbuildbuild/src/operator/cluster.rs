@@ -33,7 +33,7 @@ impl NodeState {
     async fn as_json(&self) -> Value {
         let stored = self.disk.stats();
         let findings = self.health.findings();
-        let (state, problem) = self.health.ask();
+        let (state, problem) = self.health.state_and_cause();
         let actions = &self.telemetry.metrics;
         let mut page = json!({
             "node": { "name": self.offer.name, "health": state.name(), "problem": problem },

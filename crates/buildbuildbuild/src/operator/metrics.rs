@@ -35,7 +35,7 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoRespons
 fn health(scrape: &mut Scrape, node: &NodeState) {
     let labels = [env!("CARGO_PKG_VERSION"), &node.offer.name];
     scrape.gauges("bbb_node_info", "Always 1.", ["version", "node"], [(labels, 1.0)]);
-    let (current, _) = node.health.ask();
+    let (current, _) = node.health.state_and_cause();
     let degraded = kinds::ALL.iter().map(|kind| kind.state);
     let degraded = degraded.filter(|state| !HealthState::ALL.contains(state));
     let states = HealthState::ALL.into_iter().chain(degraded);

@@ -46,7 +46,7 @@ impl Facts {
             node.health.refresh(),
         );
         Self {
-            state: node.health.ask().0,
+            state: node.health.state_and_cause().0,
             findings: node.health.findings(),
             builds: builds.ok().and_then(Result::ok).map(|page| page.builds),
             live: live.unwrap_or_default(),

@@ -1,0 +1,53 @@
+//! Findings about the bucket: failing requests, and lifecycle rules or versioning that work against the cache.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_tiers::{Bucket, RetentionKind};
+use tokio::time::{Instant, sleep};
+
+use super::{NodeHealth, UPDATE_EVERY, kinds};
+
+/// How long a successful request or check counts as proof that the bucket works.
+const BUCKET_TRUSTED_FOR: Duration = Duration::from_secs(4);
+/// How long a check of the bucket may retry.
+pub(super) const BUCKET_CHECK_DEADLINE: Duration = Duration::from_secs(4);
+/// How long after a request for the health state, or a failed request, the bucket is checked. Otherwise an idle node sends
+/// no requests, which cost money.
+const BUCKET_WATCHED_FOR: Duration = Duration::from_secs(60);
+
+/// Reports what the bucket store last learned of the bucket's settings. Sends no request.
+fn report_retention(bucket: &Bucket, health: &NodeHealth) {
+    let found = bucket.retention_findings().unwrap_or_default();
+    for (kind, hazard) in [
+        (&kinds::BUCKET_LIFECYCLE_RULE, RetentionKind::LifecycleRule),
+        (&kinds::BUCKET_VERSIONING, RetentionKind::Versioning),
+    ] {
+        let found = found.iter().find(|found| found.kind == hazard);
+        let cause = found.map(|it| format!("{}. {}", it.what, it.remedy.trim_end_matches('.')));
+        health.report(kind, cause);
+    }
+}
+
+/// Reports on `bucket` until the future is dropped.
+pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
+    let mut checked = None;
+    loop {
+        sleep(UPDATE_EVERY).await;
+        report_retention(&bucket, &health);
+        let began = Instant::now();
+        let is_within = |time: Option<Instant>, age| time.is_some_and(|time| time.elapsed() < age);
+        let recent = bucket.recent_attempts();
+        let is_failing = health.has(&kinds::BUCKET_FAILING);
+        let is_watched =
+            is_within(health.health.last_asked().max(recent.failed), BUCKET_WATCHED_FOR);
+        // Only a check can clear a problem: writes succeed in a bucket that has lost its contents.
+        let evidence = if is_failing { checked } else { checked.max(recent.succeeded) };
+        if (is_failing || is_watched) && !is_within(evidence, BUCKET_TRUSTED_FOR) {
+            health.report(&kinds::BUCKET_FAILING, bucket.problem(BUCKET_CHECK_DEADLINE).await);
+            checked = Some(Instant::now());
+        }
+        if let Some(round_began) = &health.bucket_checked {
+            round_began.send_replace(began);
+        }
+    }
+}

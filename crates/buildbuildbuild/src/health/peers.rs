@@ -1,0 +1,61 @@
+//! The finding that a member of a cluster is alone by mistake: its key differs, or no node of `--join` answers.
+
+use std::{sync::Arc, time::Duration};
+
+use bbb_membership::{ClusterView, KeyRing};
+use tokio::{sync::watch, time::Instant};
+
+/// How long a node with `--join` may be alone after its start.
+const JOIN_WITHIN: Duration = Duration::from_secs(10);
+/// How long a packet with another key counts as the reason for being alone.
+const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
+
+/// What the health of a cluster member also depends on.
+pub(crate) struct PeerSources {
+    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
+    pub(crate) ring: KeyRing,
+    pub(crate) has_join_list: bool,
+}
+
+/// Finds out whether a node is alone by mistake.
+pub(super) struct PeerCheck {
+    sources: PeerSources,
+    started: Instant,
+    had_peers: bool,
+    mismatches: u64,
+    last_mismatch: Option<Instant>,
+}
+
+impl PeerCheck {
+    pub(super) fn new(sources: PeerSources) -> Self {
+        Self {
+            sources,
+            started: Instant::now(),
+            had_peers: false,
+            mismatches: 0,
+            last_mismatch: None,
+        }
+    }
+
+    pub(super) fn problem(&mut self) -> Option<String> {
+        let mismatches = self.sources.ring.mismatches();
+        if std::mem::replace(&mut self.mismatches, mismatches) != mismatches {
+            self.last_mismatch = Some(Instant::now());
+        }
+        if !self.sources.view.borrow().is_alone() {
+            self.had_peers = true;
+            return None;
+        }
+        let why = if self.last_mismatch.is_some_and(|at| at.elapsed() < MISMATCH_COUNTS_FOR) {
+            "other nodes of this cluster have another --secret_key; give all the same"
+        } else if self.sources.has_join_list
+            && !self.had_peers
+            && self.started.elapsed() > JOIN_WITHIN
+        {
+            "no node of --join has answered; check that they run, have the same --secret_key, and can be reached by UDP"
+        } else {
+            return None;
+        };
+        Some(why.to_owned())
+    }
+}
