@@ -1,4 +1,6 @@
-//! Connects build events to the node's stores, journal and cluster. See `docs/build-events.md`.
+//! Connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/build-events.md`.
+//!
+//! The *spool* is a local folder in which events wait while the bucket is slow or down.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -20,9 +22,9 @@ const SPOOL_FOLDER: &str = "insight/spool";
 /// The spool may take 1/N of `--cache_size`, up to [`MAX_SPOOL_BYTES`].
 const SPOOL_SHARE: u64 = 20;
 const MAX_SPOOL_BYTES: u64 = 512 << 20;
-/// How often the blobs of kept builds are marked as used on a node without a bucket.
+/// How often the blobs of stored builds are marked as used on a node without a bucket.
 const RENEW_ON_DISK_EVERY: Duration = Duration::from_secs(3600);
-const JOURNAL_RETRY_AFTER: Duration = Duration::from_secs(2);
+const ARCHIVE_RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// The writing and the reading side of build events.
 #[derive(Clone)]
@@ -47,7 +49,7 @@ impl BuildEvents {
             Builds::with_spool(Arc::clone(&insight.objects), spool, memory_bytes - stream_bytes);
         let host = Arc::new(NodeHost {
             name: settings.node_name.clone(),
-            journal: insight.recorder.is_on().then(|| insight.journal.clone()),
+            archive: insight.recorder.is_on().then(|| insight.journal.clone()),
             instances: Arc::clone(instances),
             cluster,
         });
@@ -88,10 +90,11 @@ fn retention(settings: &Settings) -> Retention {
     Retention { keep, renew_every }
 }
 
+/// What the upkeep of stored events needs from this node.
 struct NodeHost {
     name: String,
     /// `None` with `--insight_keep=0`.
-    journal: Option<Journal>,
+    archive: Option<Journal>,
     instances: Arc<Instances>,
     cluster: Option<watch::Receiver<Arc<ClusterView>>>,
 }
@@ -107,7 +110,7 @@ impl Host for NodeHost {
 
     /// Bypasses the recorder, which drops rows under load and holds them in memory for seconds.
     async fn record(&self, mut rows: Vec<Fact>) {
-        let Some(journal) = &self.journal else { return };
+        let Some(archive) = &self.archive else { return };
         for row in &mut rows {
             match row {
                 Fact::Invocation(row) => row.node.clone_from(&self.name),
@@ -116,9 +119,9 @@ impl Host for NodeHost {
                 _ => {}
             }
         }
-        journal.append(rows).await;
-        while journal.flush().await.is_err() {
-            sleep(JOURNAL_RETRY_AFTER).await;
+        archive.append(rows).await;
+        while archive.flush().await.is_err() {
+            sleep(ARCHIVE_RETRY_AFTER).await;
         }
     }
 

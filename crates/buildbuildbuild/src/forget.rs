@@ -17,12 +17,12 @@ const CONCURRENT_BUILDS: usize = 16;
 
 /// Clients that may not write results (`client_results` is false) may not delete history either.
 pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Router {
-    let method = if client_results { put(answer) } else { put(forbidden) };
-    Router::new().route("/forget", method).with_state(History { index, events })
+    let method = if client_results { put(handle) } else { put(forbidden) };
+    Router::new().route("/forget", method).with_state(RecordedData { index, events })
 }
 
-async fn answer(
-    State(history): State<History>,
+async fn handle(
+    State(data): State<RecordedData>,
     headers: HeaderMap,
     extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
@@ -33,8 +33,8 @@ async fn answer(
     }
     let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
     let outcome = match query[..] {
-        [("build", id)] if !id.is_empty() => history.forget_build(id).await,
-        [("user", name)] if !name.is_empty() => history.forget(Subject::user(name)).await,
+        [("build", id)] if !id.is_empty() => data.forget_build(id).await,
+        [("user", name)] if !name.is_empty() => data.forget(Subject::user(name)).await,
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
@@ -55,12 +55,12 @@ async fn forbidden() -> (StatusCode, &'static str) {
 
 /// All that is recorded. Its methods return whether the subject was known.
 #[derive(Clone)]
-struct History {
+struct RecordedData {
     index: Index,
     events: Builds,
 }
 
-impl History {
+impl RecordedData {
     /// A build has events and no rows if its node records none. All runs of the invocation are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
         let id = bbb_rows::RunId::parse(id).invocation;

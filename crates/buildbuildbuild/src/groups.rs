@@ -1,4 +1,4 @@
-//! The groups of a node's tasks.
+//! The task groups of a node. `node.rs` gives each background task to one, and `shutdown.rs` stops them in order.
 
 use bbb_lifecycle::TaskGroup;
 
@@ -15,11 +15,12 @@ pub(crate) struct Groups {
     /// Fetches of remote assets.
     pub(crate) assets: TaskGroup,
     pub(crate) scheduler: TaskGroup,
+    /// The worker's cleanup of action folders and staged trees.
     pub(crate) cleaning: TaskGroup,
     /// Summarizes and expires stored build events, and explains cache misses.
     pub(crate) event_upkeep: TaskGroup,
     pub(crate) tiers: TaskGroup,
-    /// The journal, its compaction and the index. They stop after all that records rows.
+    /// The row archive, its compaction and the index. They stop after all that records rows.
     pub(crate) insight: TaskGroup,
     /// Connections to other nodes.
     pub(crate) peers: TaskGroup,

@@ -13,7 +13,7 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
-use self::{inherited::Inherited, service::Service};
+use self::{inherited::InheritedVariables, service::SystemdService};
 use crate::flags::{
     self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
 };
@@ -22,7 +22,7 @@ use crate::flags::{
 const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
-const OWN_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
+const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
 /// Writes the files, and returns the instructions for using them.
 ///
@@ -34,7 +34,7 @@ pub fn run(
     machine: &Machine,
 ) -> anyhow::Result<String> {
     let own_flags = flags;
-    let flags = flags::to_flags(completed(&flags.sources, machine)?, Vec::new())?;
+    let flags = flags::to_flags(with_init_defaults(&flags.sources, machine)?, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
             match Settings::resolve(own_flags, machine) {
@@ -43,8 +43,8 @@ pub fn run(
             }
         })?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
-    let inherited = Inherited::of(&flags, &settings, machine)?;
-    let service = Service::new(program, &flags, &settings, &inherited);
+    let inherited = InheritedVariables::of(&flags, &settings, machine)?;
+    let service = SystemdService::new(program, &flags, &settings, &inherited);
     let mut files = vec![
         ("this-machine.env", variables(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
@@ -52,7 +52,7 @@ pub fn run(
     ];
     if settings.cluster.is_some() {
         let suits_all = |setting: &RawSetting| {
-            !OWN_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
+            !MACHINE_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
         };
         files.push(("other-machines.env", variables(&flags, &inherited, suits_all)?));
     }
@@ -71,7 +71,7 @@ pub fn run(
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
-fn completed(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
+fn with_init_defaults(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
@@ -123,7 +123,7 @@ fn is_generic(value: &str) -> bool {
 /// A file that both `--config` and systemd's `EnvironmentFile=` read.
 fn variables(
     flags: &Flags,
-    inherited: &Inherited,
+    inherited: &InheritedVariables,
     is_wanted: impl Fn(&RawSetting) -> bool,
 ) -> anyhow::Result<String> {
     let mut text =
@@ -165,7 +165,7 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
 
 fn bazelrc(settings: &Settings) -> String {
     let server = settings.grpc_url(settings.listen);
-    let role = if crate::summary::takes_actions(settings) { "executor" } else { "cache" };
+    let role = if settings.takes_actions() { "executor" } else { "cache" };
     let mut options = vec![
         format!("--remote_{role}={server}"),
         format!("--jobs={}", (2 * settings.worker_slots).max(50)),
@@ -179,7 +179,7 @@ fn bazelrc(settings: &Settings) -> String {
         options.push(format!("--remote_header={header}"));
         options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
     }
-    if crate::summary::has_client_ca(settings) {
+    if settings.has_client_ca() {
         options.push(CLIENT_CERTIFICATE.to_owned());
     }
     format!("build {}\n", options.join("\nbuild "))
@@ -198,11 +198,11 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
 /// Bazel and the subcommands have the same flags for a client's certificate.
 const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
 
-/// The shell command that asks this node for its status. It reads the secret from the file.
+/// The shell command that prints the status of this node. It reads the secret from the file.
 fn status_command(quoted_dir: &str, settings: &Settings) -> String {
     let mut status =
         format!("buildbuildbuild status --server={}", settings.grpc_url(settings.listen));
-    if crate::summary::has_client_ca(settings) {
+    if settings.has_client_ca() {
         status = format!("{status} {CLIENT_CERTIFICATE}");
     }
     match settings.access.header() {
@@ -221,8 +221,8 @@ fn quoted(path: &Path) -> String {
 fn instructions(
     dir: &Path,
     settings: &Settings,
-    service: &Service,
-    inherited: &Inherited,
+    service: &SystemdService,
+    inherited: &InheritedVariables,
 ) -> String {
     let dir = quoted(dir);
     let others = settings.cluster.as_ref().map(|cluster| {

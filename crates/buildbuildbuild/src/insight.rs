@@ -1,4 +1,5 @@
-//! Where a node keeps what it records: rows, build events and the index. `docs/data.md` describes the data.
+//! Opens the storage of a node's *insight* data, which is all that it records about builds: the row archive, the build
+//! events and the SQLite index of the rows. `docs/data.md` describes the data.
 
 mod disk_usage;
 
@@ -78,7 +79,7 @@ pub(crate) fn location(settings: &Settings) -> String {
     format!("{}/{FOLDER}/{VERSION}", root.trim_start_matches("file://"))
 }
 
-/// The server that other tools must ask for the [`location`], if that is in an S3 bucket.
+/// The server that other tools must contact to read the [`location`], if that is in an S3 bucket.
 pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
     let flags =
         settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }))?;

@@ -1,10 +1,12 @@
-//! The implementation of the `buildbuildbuild` binary, as a library for in-process tests.
+//! The implementation of the `buildbuildbuild` binary. [`flags`] parses the command line and [`node`] assembles a node
+//! from the other crates. [`init`], [`doctor`] and [`mod@bench`] are subcommands; `bbb-client` has the others.
 
 mod assets;
 pub mod bench;
 mod build_events;
 mod distrust;
 pub mod doctor;
+mod exposure;
 pub mod flags;
 mod forget;
 mod groups;

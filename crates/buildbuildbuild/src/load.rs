@@ -35,8 +35,8 @@ impl LoadSources {
     }
 
     async fn run(&self, load: &watch::Sender<Load>) {
-        let mut faults = Growth::over(SAMPLES_PER_MINUTE);
-        let mut drops = Growth::over(60 * SAMPLES_PER_MINUTE);
+        let mut faults = CounterWindow::over(SAMPLES_PER_MINUTE);
+        let mut drops = CounterWindow::over(60 * SAMPLES_PER_MINUTE);
         loop {
             let queued = self.work.scheduled_here().await.map_or(0, |scheduled| scheduled.queued);
             let stored = self.disk.stats();
@@ -59,9 +59,9 @@ impl LoadSources {
 }
 
 /// How much a counter has grown over its last samples.
-struct Growth(VecDeque<u64>);
+struct CounterWindow(VecDeque<u64>);
 
-impl Growth {
+impl CounterWindow {
     fn over(samples: usize) -> Self {
         Self(vec![0; samples].into())
     }
@@ -83,11 +83,11 @@ fn load_per_processor() -> io::Result<f32> {
 
 #[cfg(test)]
 mod tests {
-    use super::Growth;
+    use super::CounterWindow;
 
     #[test]
     fn old_faults_leave_the_window() {
-        let mut growth = Growth::over(2);
+        let mut growth = CounterWindow::over(2);
         assert_eq!([5, 7, 7, 7].map(|total| growth.sample(total)), [5, 7, 2, 0]);
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct MemorySplit {
     pub(crate) results_bytes: u64,
     /// Buffers for bucket transfers.
     pub(crate) bucket_bytes: u64,
-    /// Recorded rows on their way to the journal.
+    /// Recorded rows on their way to the row archive.
     pub(crate) insight_bytes: u64,
     /// Build events and pages.
     pub(crate) events_bytes: u64,

@@ -7,19 +7,19 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Below this limit the node warns. It allows 4,096 connections and some thousand open blobs.
-pub(crate) const WANTED: u64 = 8_192;
+pub(crate) const RECOMMENDED_LIMIT: u64 = 8_192;
 
 /// Raises the soft limit to the hard limit. Child processes that already run are unaffected.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
-        return warn_if_few(current);
+        return warn_if_low(current);
     }
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => warn_if_few(maximum),
+        Ok(()) => warn_if_low(maximum),
         Err(error) => {
             tracing::debug!(%error, "Failed to raise the open file limit");
-            warn_if_few(current);
+            warn_if_low(current);
         }
     }
 }
@@ -34,12 +34,12 @@ pub(crate) fn count() -> u64 {
     std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
-fn warn_if_few(limit: Option<u64>) {
-    if let Some(limit) = limit.filter(|limit| *limit < WANTED) {
+fn warn_if_low(limit: Option<u64>) {
+    if let Some(limit) = limit.filter(|limit| *limit < RECOMMENDED_LIMIT) {
         tracing::warn!(
             limit,
             "The open file limit is low, which restricts connections and blob transfers; raise \
-             it to {WANTED} (ulimit -Hn, LimitNOFILE=)"
+             it to {RECOMMENDED_LIMIT} (ulimit -Hn, LimitNOFILE=)"
         );
     }
 }

@@ -66,9 +66,9 @@ impl NodeState {
         self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.view.borrow()))
     }
 
-    /// The state of the scheduler, wherever it runs, or why that is not known after `patience`.
-    async fn scheduled(&self, patience: Duration) -> Result<Snapshot, String> {
-        match timeout(patience, self.work.dispatch().snapshot()).await {
+    /// The state of the scheduler, wherever it runs, or why that is not known after `limit`.
+    async fn scheduler_snapshot(&self, limit: Duration) -> Result<Snapshot, String> {
+        match timeout(limit, self.work.dispatch().snapshot()).await {
             Ok(snapshot) => snapshot.map_err(|error| error.to_string()),
             Err(_) => Err("the scheduler does not answer".to_owned()),
         }

@@ -1,4 +1,4 @@
-//! Tells systemd when the node is ready and when it stops, and feeds its watchdog (`sd_notify(3)`).
+//! Notifies systemd when the node is ready and when it stops, and feeds its watchdog (`sd_notify(3)`).
 //!
 //! Without `NOTIFY_SOCKET` all of this does nothing.
 

@@ -17,7 +17,7 @@ use crate::{groups::Groups, membership::Membership, service_manager, work::Work}
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// The time that a group gets to stop when the drain has used up `--drain_timeout`.
-const CUT_GRACE: Duration = Duration::from_secs(1);
+const MIN_GRACE: Duration = Duration::from_secs(1);
 
 /// How long open calls may delay the exit while actions are queued that no worker is left to run. The scheduler fails such
 /// actions after 30 s.
@@ -90,7 +90,7 @@ impl Shutdown<'_> {
         self.port.redirect_clients();
         tokio::select! {
             _ = timeout_at(deadline, self.port.finish_operations()) => {}
-            () = until(|| !self.has_other_workers()) => {}
+            () = poll_until(|| !self.has_other_workers()) => {}
             // Some may suit only this node's worker, and fail unless it is back soon.
             () = worker_stopped.then(|_| sleep(MAX_STALL)) => {}
         }
@@ -101,7 +101,7 @@ impl Shutdown<'_> {
         let _ = timeout_at(deadline, self.port.finish_transfers()).await;
         let Some(tiered) = self.tiered else { return };
         // Clients may keep adding entries, so half of the time is left for after the port has closed.
-        let _ = timeout(time_left(deadline) / 2, until(|| !tiered.is_writing_back())).await;
+        let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiered.is_writing_back())).await;
     }
 
     /// Resolves when queued actions should no longer wait for this node to restart.
@@ -125,7 +125,7 @@ impl Shutdown<'_> {
             &groups.event_upkeep,
             &groups.tiers,
         ] {
-            group.shut_down(time_left(deadline).max(CUT_GRACE)).await;
+            group.shut_down(time_left(deadline).max(MIN_GRACE)).await;
         }
         if let Some(membership) = self.membership {
             membership.leave().await;
@@ -147,7 +147,7 @@ fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-async fn until(is_met: impl Fn() -> bool) {
+async fn poll_until(is_met: impl Fn() -> bool) {
     while !is_met() {
         sleep(POLL_EVERY).await;
     }

@@ -4,11 +4,12 @@
 
 mod actions;
 
-use std::{net::SocketAddr, os::unix::fs::PermissionsExt as _, path::Path};
+use std::net::SocketAddr;
 
 pub use actions::WorkerCapabilities;
 pub(crate) use actions::{ALLOW_NAMESPACES, KILL_SINGLE_PROCESSES, sandbox_remedy};
 
+use crate::exposure::{open_cluster, open_executor, unreachable_port};
 use crate::flags::{BucketFlags, ClusterFlags, PagesMode, Settings, format_bytes, format_duration};
 
 /// Lines for the terminal or the log, in order.
@@ -75,11 +76,11 @@ pub fn summary(
 
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
-    let role = if takes_actions(settings) { "executor" } else { "cache" };
+    let role = if settings.takes_actions() { "executor" } else { "cache" };
     let header = settings.access.header().map_or(String::new(), |header| {
         format!(" --remote_header={}=<the value of --required_header>", header.name)
     });
-    let certificate = if has_client_ca(settings) {
+    let certificate = if settings.has_client_ca() {
         " --tls_client_certificate=<signed by --tls_client_ca> --tls_client_key=<its key>"
     } else {
         ""
@@ -102,15 +103,6 @@ fn pages_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
     })
 }
 
-/// Whether the node accepts actions, to run locally or on other nodes.
-pub(crate) const fn takes_actions(settings: &Settings) -> bool {
-    settings.worker_slots > 0 || settings.cluster.is_some()
-}
-
-pub(crate) fn has_client_ca(settings: &Settings) -> bool {
-    settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())
-}
-
 /// Which cluster the node is part of, and where others reach it.
 fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) -> String {
     let trust = match cluster.secret_keys.len() {
@@ -124,61 +116,6 @@ fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) ->
         cluster.advertised_gossip(gossip),
         cluster.advertised_port(port)
     )
-}
-
-/// Warns if unauthenticated remote clients can run commands.
-pub(crate) fn open_executor(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let guarded = settings.access.header().is_some() || has_client_ca(settings);
-    let open = takes_actions(settings) && !guarded && !bound.ip().is_loopback();
-    let machines = match settings.worker_slots {
-        0 => "the machines of this cluster",
-        _ => "this machine",
-    };
-    open.then(|| {
-        format!(
-            "anyone who can reach {bound} can run commands on {machines}: set --required_header \
-             or --tls_client_ca, or use --listen=127.0.0.1"
-        )
-    })
-}
-
-/// Warns if any host can join the cluster.
-pub(crate) fn open_cluster(
-    settings: &Settings,
-    cluster: &ClusterFlags,
-    gossip: SocketAddr,
-) -> Option<String> {
-    // Client authentication does not apply to peers.
-    let auth_note = if settings.access.header().is_some() || has_client_ca(settings) {
-        ", bypassing client authentication"
-    } else {
-        ""
-    };
-    let open = cluster.secret_keys.is_empty() && !gossip.ip().is_loopback();
-    open.then(|| {
-        format!(
-            "no --secret_key: anyone who can reach {} can join the cluster {} and read and write \
-             its data{auth_note}",
-            cluster.advertised_gossip(gossip),
-            cluster.name
-        )
-    })
-}
-
-pub(crate) fn is_readable_by_all(file: &Path) -> bool {
-    file.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
-}
-
-/// Warns if the node advertises an external address but listens on loopback.
-pub(crate) fn unreachable_port(cluster: &ClusterFlags, port: SocketAddr) -> Option<String> {
-    let unreachable = port.ip().is_loopback() && !cluster.advertise_host.is_loopback();
-    unreachable.then(|| {
-        format!(
-            "this node advertises {}, but listens on {port}, which other nodes cannot reach: set \
-             --listen to a reachable address",
-            cluster.advertised_port(port)
-        )
-    })
 }
 
 /// Where everything is kept, and for how long.
@@ -321,10 +258,10 @@ mod tests {
         assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
         assert_eq!(sealed.warnings.len(), 1, "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));
-        let deaf = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
+        let unreachable = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
         assert!(
-            deaf.warnings[0].starts_with("this node advertises 192.0.2.1:1234, but"),
-            "{deaf:?}"
+            unreachable.warnings[0].starts_with("this node advertises 192.0.2.1:1234, but"),
+            "{unreachable:?}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The cutoff that is in force on this node.
+//! The distrust cutoff in force on this node: action results written before that time are cache misses.
 //!
 //! With a bucket, cache hits trigger the refreshes, so an idle node makes no requests.
 
@@ -144,7 +144,7 @@ impl Cutoff {
         }
     }
 
-    /// `client` has asked this node for the change. Such a request is logged even if it changes nothing.
+    /// `client` is set if a request to this node caused the change. Such a request is logged even if it changes nothing.
     fn publish(&self, stored: SystemTime, client: Option<&Client>) {
         let cutoff = stored.max(self.flag);
         if self.in_force.send_replace(cutoff) == cutoff && client.is_none() {

@@ -18,7 +18,7 @@ use super::{
 /// The largest request body. It holds one time.
 const MAX_BODY_BYTES: usize = 256;
 
-type Answer = Result<String, (StatusCode, String)>;
+type TextResponse = Result<String, (StatusCode, String)>;
 
 /// Clients that may not write results (`client_results` is false) may not bring distrusted ones back either.
 pub(crate) fn routes(cutoff: Arc<Cutoff>, client_results: bool) -> Router {
@@ -37,27 +37,27 @@ async fn raise(
     headers: HeaderMap,
     extensions: Extensions,
     body: String,
-) -> Answer {
+) -> TextResponse {
     let now = SystemTime::now();
     let time =
         if body.trim().eq_ignore_ascii_case("now") { Ok(now) } else { parse_past(&body, now) };
     let time = time.map_err(|what| (StatusCode::BAD_REQUEST, format!("{body:?}: {what}\n")))?;
-    answer(&cutoff, cutoff.raise(time, &client::of(&headers, &extensions)).await)
+    respond(&cutoff, cutoff.raise(time, &client::of(&headers, &extensions)).await)
 }
 
 async fn clear(
     State(cutoff): State<Arc<Cutoff>>,
     headers: HeaderMap,
     extensions: Extensions,
-) -> Answer {
-    answer(&cutoff, cutoff.clear(&client::of(&headers, &extensions)).await)
+) -> TextResponse {
+    respond(&cutoff, cutoff.clear(&client::of(&headers, &extensions)).await)
 }
 
 async fn forbidden() -> (StatusCode, &'static str) {
     (StatusCode::FORBIDDEN, "clients cannot withdraw the cutoff here (--client_results=false)\n")
 }
 
-fn answer(cutoff: &Cutoff, stored: anyhow::Result<()>) -> Answer {
+fn respond(cutoff: &Cutoff, stored: anyhow::Result<()>) -> TextResponse {
     stored.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}\n")))?;
     let mut text = cutoff.describe();
     if cutoff.is_shared() {

@@ -1,4 +1,4 @@
-//! Durable storage of the cutoff: one line of RFC 3339 text.
+//! Stores the distrust cutoff durably, in the bucket or in `--cache_dir`, as one line of RFC 3339 text.
 
 use std::{
     fmt, io,

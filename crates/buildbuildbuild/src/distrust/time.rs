@@ -1,4 +1,4 @@
-//! Cutoff times as text.
+//! Parses and formats the time of a distrust cutoff, for the flag, the route and the stored value.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

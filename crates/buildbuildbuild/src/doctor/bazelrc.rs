@@ -1,4 +1,4 @@
-//! Checks a client's `.bazelrc` against the settings of this node.
+//! The checks of `doctor` for a client's `.bazelrc` against the settings of this node.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -6,17 +6,14 @@ use bbb_textfile::{BazelrcLine, bazelrc_lines};
 use reqwest::Url;
 
 use super::finding::Check;
-use crate::{
-    flags::{Settings, read_text},
-    summary,
-};
+use crate::flags::{Settings, read_text};
 
 /// Bounds the work on files that import each other.
 const MAX_FILES: usize = 32;
 
 pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
     let options = match read_lines(path) {
-        Ok(lines) => Options::of(&lines),
+        Ok(lines) => BazelOptions::of(&lines),
         Err(what) => return check.error(what, "Nothing of it is checked.", "Correct the path."),
     };
     let Some(server) = options.last("remote_executor").or_else(|| options.last("remote_cache"))
@@ -88,8 +85,8 @@ fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings)
     }
 }
 
-fn check_credentials(check: &mut Check<'_>, options: &Options, settings: &Settings) {
-    if summary::has_client_ca(settings) && options.last("tls_client_certificate").is_none() {
+fn check_credentials(check: &mut Check<'_>, options: &BazelOptions, settings: &Settings) {
+    if settings.has_client_ca() && options.last("tls_client_certificate").is_none() {
         check.error(
             "the node needs a client certificate, and none is set",
             "Every call fails.",
@@ -134,11 +131,11 @@ fn check_credentials(check: &mut Check<'_>, options: &Options, settings: &Settin
     }
 }
 
-fn check_execution(check: &mut Check<'_>, options: &Options, settings: &Settings) {
+fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Settings) {
     if options.last("remote_executor").is_none() {
         return;
     }
-    if !summary::takes_actions(settings) {
+    if !settings.takes_actions() {
         let what = "--remote_executor is set, but the node has no slots and no cluster";
         check.error(
             what,
@@ -188,13 +185,13 @@ fn read_lines(path: &Path) -> Result<Vec<BazelrcLine>, String> {
 
 /// The options of a build.
 #[derive(Default)]
-struct Options {
+struct BazelOptions {
     values: BTreeMap<String, Vec<String>>,
     /// The `--config` that is assumed, because only it names a server.
     config: Option<String>,
 }
 
-impl Options {
+impl BazelOptions {
     fn of(lines: &[BazelrcLine]) -> Self {
         let has_server = |options: &Self| {
             options.last("remote_executor").or(options.last("remote_cache")).is_some()

@@ -1,4 +1,4 @@
-//! Checks the bucket's permissions, its lifecycle rules and versioning, its speed and its clock.
+//! The checks of `doctor` for the bucket: its permissions, lifecycle rules, versioning, speed and clock.
 
 use std::time::Duration;
 
@@ -42,15 +42,15 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) {
         check.warning("nothing expires", consequence, "Set --expire_after=30d on all nodes.");
     }
     if let Some(retention) = &found.retention {
-        judge_retention(&mut check, retention);
+        report_retention(&mut check, retention);
     }
-    judge_speed(check, &found);
+    report_speed(check, &found);
     if let Some(ahead_s) = found.clock_ahead_s {
-        judge_clock(findings.of("clock"), ahead_s, "the bucket");
+        report_clock(findings.of("clock"), ahead_s, "the bucket");
     }
 }
 
-fn judge_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
+fn report_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
     if found.is_empty() {
         check.ok("no lifecycle rule and no versioning works against the cache");
     }
@@ -64,7 +64,7 @@ fn judge_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
     }
 }
 
-fn judge_speed(mut check: Check<'_>, found: &Inspection) {
+fn report_speed(mut check: Check<'_>, found: &Inspection) {
     let Some((latency, (up, down))) = found.latency.zip(found.throughput) else { return };
     let speed = format!(
         "a request takes {}; one upload runs at {}/s, one download at {}/s",
@@ -80,8 +80,8 @@ fn judge_speed(mut check: Check<'_>, found: &Inspection) {
     }
 }
 
-/// Judges by how many seconds this machine's clock is ahead of that of `other`.
-pub(super) fn judge_clock(mut check: Check<'_>, ahead_s: f64, other: &str) {
+/// Reports by how many seconds this machine's clock is ahead of that of `other`.
+pub(super) fn report_clock(mut check: Check<'_>, ahead_s: f64, other: &str) {
     if ahead_s.abs() <= MAX_CLOCK_OFFSET_S {
         return check.ok(format!("agrees with {other}"));
     }

@@ -1,4 +1,5 @@
-//! Checks that the service gets from its file what `--config` reads in it, and that the cache can hold a build.
+//! The checks of `doctor` for whether systemd's `EnvironmentFile=` reads the file of `--config` as the node does, and
+//! whether the cache can hold a build.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -72,7 +73,7 @@ fn difference(
     Assignment { line, name, value }: Assignment<'_>,
     variables: &BTreeMap<String, SystemdVariable>,
 ) -> Option<Difference> {
-    let right_name = if is_for_libraries(name) {
+    let correct_name = if is_for_libraries(name) {
         name.to_owned()
     } else {
         let flag = name.strip_prefix("BBB_").unwrap_or(name);
@@ -87,18 +88,18 @@ fn difference(
         ),
         Some(found) if found.line > line => (
             format!("systemd drops line {line}, because line {} sets {name} again", found.line),
-            format!("Remove one. To repeat a flag, number it: {right_name}_2."),
+            format!("Remove one. To repeat a flag, number it: {correct_name}_2."),
         ),
         _ if !is_read => (
             format!(
                 "under systemd the node ignores line {line}, whose name does not begin with BBB_"
             ),
-            format!("Write {right_name}=VALUE."),
+            format!("Write {correct_name}=VALUE."),
         ),
         _ => (
             format!("systemd ignores line {line}"),
             format!(
-                "Write {right_name}=VALUE, without `export` or a byte-order mark before it. \
+                "Write {correct_name}=VALUE, without `export` or a byte-order mark before it. \
                  The line above must not end with a backslash."
             ),
         ),

@@ -1,4 +1,5 @@
-//! What the checks found, and how it is printed.
+//! The findings of `doctor`, as text and as JSON. A *finding* is the outcome of one check; a warning or an error comes
+//! with its consequence and its fix.
 
 use std::fmt::{self, Display};
 

@@ -1,4 +1,4 @@
-//! Checks the kernel, the disk and the sandbox.
+//! The checks of `doctor` for the limits in the settings, the kernel, the disk and the sandbox.
 
 use std::{
     fs::File,
@@ -54,7 +54,7 @@ pub(super) fn check_settings(mut check: Check<'_>, settings: &Settings) {
 pub(super) fn check_kernel(mut check: Check<'_>) {
     check.ok(format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
     let limit = getrlimit(Resource::Nofile).maximum;
-    if let Some(limit) = limit.filter(|limit| *limit < open_files::WANTED) {
+    if let Some(limit) = limit.filter(|limit| *limit < open_files::RECOMMENDED_LIMIT) {
         check.warning(
             format!("at most {limit} files may be open"),
             "The node refuses connections and transfers under load.",
@@ -107,8 +107,8 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
         Ok(sandbox) => {
-            judge_sandbox(&mut check, sandbox.probe(), settings.sandbox);
-            judge_network(&mut check, sandbox.probe(), settings.sandbox_network);
+            report_sandbox(&mut check, sandbox.probe(), settings.sandbox);
+            report_network(&mut check, sandbox.probe(), settings.sandbox_network);
         }
         Err(error) => {
             let (flag, fix) = sandbox_remedy(&error, settings);
@@ -126,7 +126,7 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings) {
     let _ = bbb_sandbox::remove_tree(scratch.path());
 }
 
-fn judge_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {
+fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {
     let reach = "whatever this machine reaches, its cloud role included";
     if probe.forbids_network {
         check.ok("no action can use the host network");
@@ -143,7 +143,7 @@ fn judge_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {
     }
 }
 
-fn judge_sandbox(check: &mut Check<'_>, probe: &Probe, choice: SandboxChoice) {
+fn report_sandbox(check: &mut Check<'_>, probe: &Probe, choice: SandboxChoice) {
     let consequence = "Actions can read and change all that the node can, including the cache.";
     match (probe.mode, choice) {
         (Mode::None, SandboxChoice::None) => {

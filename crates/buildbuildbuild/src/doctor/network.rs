@@ -1,4 +1,4 @@
-//! Checks the node's ports, and whether it and its peers reach and trust each other.
+//! The checks of `doctor` for the node's ports, and whether it and its peers reach and trust each other.
 
 use std::{
     io,
@@ -14,16 +14,17 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
 use super::{
-    bucket::judge_clock,
+    bucket::report_clock,
     finding::{Check, Findings},
 };
 use crate::{
+    exposure,
     flags::{ClusterFlags, Settings},
-    membership, summary,
+    membership,
 };
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// The most peers that are asked.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most peers that are probed.
 const MAX_PEERS: usize = 20;
 
 /// The part of a running node's `/cluster` that matters here.
@@ -72,24 +73,24 @@ pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Op
     let bound = TcpListener::bind(address).map(drop);
     if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
         if let Some(page) = cluster_page(settings, &address.to_string()).await {
-            judge_health(check, address, &page);
+            report_health(check, address, &page);
             return Some(page);
         }
-        // The doctor has no client certificate with which to tell a node from another program.
-        if summary::has_client_ca(settings) {
+        // The doctor has no client certificate with which to distinguish a node from another program.
+        if settings.has_client_ca() {
             let fix = "If the node is not running, stop that program or change --port.";
             check.warning(format!("{address} is in use"), "A second node cannot start there.", fix);
             return None;
         }
     }
-    judge_bind(&mut check, bound, address, "--listen and --port");
+    report_bind(&mut check, bound, address, "--listen and --port");
     if let Some(address) = settings.pages.listen {
-        judge_bind(&mut check, TcpListener::bind(address).map(drop), address, "--pages_listen");
+        report_bind(&mut check, TcpListener::bind(address).map(drop), address, "--pages_listen");
     }
     if let Some(cluster) = &settings.cluster {
         let bound = UdpSocket::bind(cluster.bind).map(drop);
-        judge_bind(&mut check, bound, cluster.bind, "--bind_host and --bind_port");
-        if let Some(problem) = summary::unreachable_port(cluster, address) {
+        report_bind(&mut check, bound, cluster.bind, "--bind_host and --bind_port");
+        if let Some(problem) = exposure::unreachable_port(cluster, address) {
             let fix = "Set --listen to the advertised address, or to 0.0.0.0.";
             check.error(problem, "Other nodes do not admit this one.", fix);
         }
@@ -97,7 +98,7 @@ pub(super) async fn check_ports(mut check: Check<'_>, settings: &Settings) -> Op
     None
 }
 
-fn judge_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr, flags: &str) {
+fn report_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr, flags: &str) {
     let Err(error) = bound else { return check.ok(format!("{address} is free ({flags})")) };
     let fix = match error.kind() {
         io::ErrorKind::AddrInUse => "Stop the program that has the port, or choose another.",
@@ -111,7 +112,7 @@ fn judge_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr,
     );
 }
 
-fn judge_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) {
+fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterPage) {
     let node = &page.node;
     let running = format!("the node {} runs at {address}", node.name);
     match node.health.as_deref().filter(|health| *health != "ok" && page.findings.is_empty()) {
@@ -140,7 +141,7 @@ pub(super) fn check_health(mut check: Check<'_>, page: &ClusterPage) {
     }
 }
 
-/// Asks the peers that are named, and the members that the running node lists.
+/// Probes the peers that are named, and the members that the running node lists.
 pub(super) async fn check_peers(
     findings: &mut Findings,
     settings: &Settings,
@@ -178,13 +179,13 @@ pub(super) async fn check_peers(
             );
         }
     };
-    let answers = join_all(peers.iter().map(|peer| ask_peer(settings, &tls, peer))).await;
-    for (peer, answer) in peers.iter().zip(answers) {
-        judge_peer(findings, peer, answer, running);
+    let probes = join_all(peers.iter().map(|peer| probe_peer(settings, &tls, peer))).await;
+    for (peer, probe) in peers.iter().zip(probes) {
+        report_peer(findings, peer, probe, running);
     }
 }
 
-enum PeerAnswer {
+enum PeerProbe {
     Unreachable(io::Error),
     /// The TLS handshake between nodes failed, for this reason.
     Foreign(String),
@@ -192,35 +193,37 @@ enum PeerAnswer {
     Trusted(Option<ClusterPage>),
 }
 
-async fn ask_peer(settings: &Settings, tls: &NodeTls, peer: &str) -> PeerAnswer {
-    let stream = match within(TcpStream::connect(peer)).await {
+async fn probe_peer(settings: &Settings, tls: &NodeTls, peer: &str) -> PeerProbe {
+    let stream = match with_timeout(TcpStream::connect(peer)).await {
         Ok(stream) => stream,
-        Err(error) => return PeerAnswer::Unreachable(error),
+        Err(error) => return PeerProbe::Unreachable(error),
     };
-    match within(TlsConnector::from(tls.client()).connect(NodeTls::server_name(), stream)).await {
-        Ok(_) => PeerAnswer::Trusted(cluster_page(settings, peer).await),
-        Err(error) => PeerAnswer::Foreign(tls.explain(&error)),
+    match with_timeout(TlsConnector::from(tls.client()).connect(NodeTls::server_name(), stream))
+        .await
+    {
+        Ok(_) => PeerProbe::Trusted(cluster_page(settings, peer).await),
+        Err(error) => PeerProbe::Foreign(tls.explain(&error)),
     }
 }
 
-fn judge_peer(
+fn report_peer(
     findings: &mut Findings,
     peer: &str,
-    answer: PeerAnswer,
+    probe: PeerProbe,
     running: Option<&ClusterPage>,
 ) {
     let mut check = findings.of("peers");
-    let apart = "The two nodes do not share their cache and their work.";
-    let page = match answer {
-        PeerAnswer::Unreachable(error) => {
+    let consequence = "The two nodes do not share their cache and their work.";
+    let page = match probe {
+        PeerProbe::Unreachable(error) => {
             let fix = "Start that node, and allow TCP to its --port. If that differs from this node's, give it as --peer.";
-            return check.warning(format!("cannot connect to {peer}: {error}"), apart, fix);
+            return check.warning(format!("cannot connect to {peer}: {error}"), consequence, fix);
         }
-        PeerAnswer::Foreign(why) => {
+        PeerProbe::Foreign(why) => {
             let fix = "Give both the same --bucket, --cluster_name and --secret_key.";
-            return check.error(format!("{peer} {why}"), apart, fix);
+            return check.error(format!("{peer} {why}"), consequence, fix);
         }
-        PeerAnswer::Trusted(page) => page,
+        PeerProbe::Trusted(page) => page,
     };
     match running.zip(page.as_ref()).map(|(own, its)| (own.lists(its), its.lists(own))) {
         None => check.ok(format!("{peer} answers, and has the same key")),
@@ -232,11 +235,11 @@ fn judge_peer(
                 _ => format!("{peer} and this node have the same key, but neither lists the other"),
             };
             let fix = "Check --join, --advertise_host and --bucket, and allow UDP to --bind_port and TCP to --port both ways.";
-            check.error(what, apart, fix);
+            check.error(what, consequence, fix);
         }
     }
     if let Some(ahead_s) = page.and_then(|page| page.clock_ahead_s) {
-        judge_clock(findings.of("clock"), ahead_s, peer);
+        report_clock(findings.of("clock"), ahead_s, peer);
     }
 }
 
@@ -250,7 +253,7 @@ async fn cluster_page(settings: &Settings, address: &str) -> Option<ClusterPage>
     if let Some(header) = settings.access.header() {
         request = request.header(&header.name, &header.value);
     }
-    let response = request.timeout(ANSWER_WITHIN).send().await.ok()?;
+    let response = request.timeout(RESPONSE_TIMEOUT).send().await.ok()?;
     let date = response.headers().get(DATE).and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| httpdate::parse_http_date(date).ok());
     let seconds = |time: SystemTime| {
@@ -261,6 +264,6 @@ async fn cluster_page(settings: &Settings, address: &str) -> Option<ClusterPage>
     Some(ClusterPage { clock_ahead_s, ..page })
 }
 
-async fn within<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_WITHIN, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(RESPONSE_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

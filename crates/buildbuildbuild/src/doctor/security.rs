@@ -1,9 +1,13 @@
-//! Checks the certificates, and who can use the node or read its secrets.
+//! The checks of `doctor` for the certificates, and who can use the node or read its secrets.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use super::finding::Check;
-use crate::{flags::Settings, services, summary};
+use crate::{exposure, flags::Settings, services};
 
 const MIN_VALID_DAYS: u64 = 14;
 
@@ -27,12 +31,12 @@ pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
 
 pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
     let consequence = "Anyone on that network can run commands and poison the cache.";
-    match summary::open_executor(settings, settings.listen) {
+    match exposure::open_executor(settings, settings.listen) {
         Some(problem) => {
             check.warning(problem, consequence, "`buildbuildbuild init` makes a header.");
         }
         None if settings.access.header().is_some() => check.ok("writing needs a header"),
-        None if summary::has_client_ca(settings) => check.ok("clients need a certificate"),
+        None if settings.has_client_ca() => check.ok("clients need a certificate"),
         None if settings.listen.ip().is_loopback() => check.ok("only this machine can connect"),
         None => check.warning(
             format!("anyone who can reach {} can write to the cache", settings.listen),
@@ -41,14 +45,18 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
         ),
     }
     let cluster = settings.cluster.as_ref();
-    if let Some(problem) = cluster.and_then(|it| summary::open_cluster(settings, it, it.bind)) {
+    if let Some(problem) = cluster.and_then(|it| exposure::open_cluster(settings, it, it.bind)) {
         check.warning(problem, consequence, "`buildbuildbuild init` makes a key.");
     }
     for path in &settings.secret_files {
-        if summary::is_readable_by_all(path) {
+        if is_readable_by_all(path) {
             let path = path.display();
             let what = format!("every user may read the secret in {path}");
             check.warning(what, "Any of them can act as this node.", format!("chmod o-r {path}"));
         }
     }
+}
+
+fn is_readable_by_all(file: &Path) -> bool {
+    file.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
 }

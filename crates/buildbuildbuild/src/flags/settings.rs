@@ -250,6 +250,16 @@ impl Settings {
         format!("{scheme}{secure}://{}", self.client_address(bound))
     }
 
+    /// Whether the node accepts actions, to run locally or on other nodes.
+    pub(crate) const fn takes_actions(&self) -> bool {
+        self.worker_slots > 0 || self.cluster.is_some()
+    }
+
+    /// Whether clients need a certificate (`--tls_client_ca`).
+    pub(crate) fn has_client_ca(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())
+    }
+
     /// The settings of a sandbox whose actions work in `folder`.
     pub fn sandbox_config(&self, folder: &Path) -> bbb_sandbox::Config {
         bbb_sandbox::Config {

@@ -12,7 +12,7 @@ const PROFILE_FILES: [&str; 2] = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FIL
 
 /// What the files get besides the flags.
 #[derive(Debug, Default)]
-pub(super) struct Inherited {
+pub(super) struct InheritedVariables {
     /// Names and values.
     pub(super) variables: Vec<(String, String)>,
     /// Whether the bucket needs credentials that are not among them.
@@ -20,7 +20,7 @@ pub(super) struct Inherited {
     left_out: Vec<String>,
 }
 
-impl Inherited {
+impl InheritedVariables {
     /// # Errors
     /// If the path in a variable cannot be made absolute.
     pub(super) fn of(

@@ -1,4 +1,5 @@
-//! The unit that `init` writes, and the commands that give the service's user what the settings name.
+//! The systemd unit that `init` writes, and the shell commands that install it and let its user access the files and
+//! folders in the settings.
 
 use std::{
     fs,
@@ -11,7 +12,7 @@ use bbb_tiers::BucketLocation;
 
 use super::{
     FILE_FLAGS,
-    inherited::{Inherited, names_a_file},
+    inherited::{InheritedVariables, names_a_file},
     quoted,
 };
 use crate::flags::{Flags, Settings, variable_of};
@@ -29,7 +30,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
 /// What a service with some settings needs.
-pub(super) struct Service {
+pub(super) struct SystemdService {
     program: PathBuf,
     /// The folders outside its state directory that it writes to.
     writable: Vec<PathBuf>,
@@ -39,12 +40,12 @@ pub(super) struct Service {
     lowest_port: Option<u16>,
 }
 
-impl Service {
+impl SystemdService {
     pub(super) fn new(
         program: PathBuf,
         flags: &Flags,
         settings: &Settings,
-        inherited: &Inherited,
+        inherited: &InheritedVariables,
     ) -> Self {
         let bucket = settings.bucket.as_ref().and_then(|bucket| match &bucket.location {
             BucketLocation::Folder(folder) => Some(folder.clone()),
@@ -63,7 +64,9 @@ impl Service {
             program,
             writable: bucket.into_iter().chain(cache_dir).collect(),
             unreadable: files
-                .filter(|(_, path)| obstacle(path).is_some() || !allows_others(path, 0o004))
+                .filter(|(_, path)| {
+                    inaccessible_ancestor(path).is_some() || !allows_others(path, 0o004)
+                })
                 .collect(),
             stop_timeout: STOP_TIMEOUT.max(settings.drain_timeout.saturating_add(STOP_MARGIN)),
             lowest_port: addresses.map(|address| address.port()).filter(|port| *port > 0).min(),
@@ -94,7 +97,7 @@ impl Service {
             vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
         for folder in &self.writable {
             lines.push(format!("install -d -o buildbuildbuild {}", quoted(folder)));
-            // The trial has made files in it.
+            // The instructions start a node by hand first, which creates files in it.
             if !has_foreign_files(folder) {
                 lines.push(format!("chown -R buildbuildbuild: {}", quoted(folder)));
             }
@@ -116,7 +119,7 @@ impl Service {
         lines
     }
 
-    /// What the commands cannot put right.
+    /// The problems that the commands do not fix.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         let program = (&self.program, "Move the program to /usr/local/bin, and run init again");
@@ -125,7 +128,7 @@ impl Service {
             .iter()
             .map(|folder| (folder, "For a service, choose a folder such as /srv/buildbuildbuild"));
         for (path, fix) in folders.chain([program]) {
-            notes.extend(obstacle(path).map(|parent| {
+            notes.extend(inaccessible_ancestor(path).map(|parent| {
                 format!(
                     "the service cannot reach {} below {}. {fix}",
                     path.display(),
@@ -154,15 +157,15 @@ impl Service {
 }
 
 /// The folder above `path` that the unit hides, or that the service's user may not enter.
-fn obstacle(path: &Path) -> Option<PathBuf> {
-    let is_obstacle = |folder: &&Path| {
+fn inaccessible_ancestor(path: &Path) -> Option<PathBuf> {
+    let is_inaccessible = |folder: &&Path| {
         HIDDEN.iter().any(|hidden| *folder == Path::new(hidden))
             || folder.exists()
                 && !allows_others(folder, 0o001)
                 && *folder != Path::new("/var/lib/buildbuildbuild")
     };
     let find =
-        |path: &Path| path.ancestors().skip(1).filter(is_obstacle).last().map(Path::to_owned);
+        |path: &Path| path.ancestors().skip(1).filter(is_inaccessible).last().map(Path::to_owned);
     find(path).or_else(|| find(&path.canonicalize().ok()?))
 }
 

@@ -46,10 +46,10 @@ impl DiskUsage {
             let usage = self.clone();
             let bytes = bbb_sync::spawn_blocking(move || usage.trim()).await.unwrap_or(reserved);
             let pause = MIN_PAUSE.max(started.elapsed() * PAUSE_PER_SCAN);
-            // If the store has no space now, the next scan asks again.
+            // If the store has no space now, the next scan tries again.
             match &mut reservation {
-                Some(held) if bytes > reserved => _ = held.grow(bytes - reserved).await,
-                Some(held) => held.give_back(reserved - bytes),
+                Some(existing) if bytes > reserved => _ = existing.grow(bytes - reserved).await,
+                Some(existing) => existing.give_back(reserved - bytes),
                 None if bytes > 0 => reservation = disk.reserve(bytes).await.ok(),
                 None => {}
             }
@@ -72,34 +72,35 @@ impl DiskUsage {
         segments.sort();
         rows.extend(segments);
         let row_bytes: u64 = rows.iter().map(|path| size(path)).sum();
-        let event_bytes = keep_last(&builds, self.max_bytes - row_bytes.min(self.max_bytes / 2));
-        keep_last(&rows, self.max_bytes - event_bytes);
+        let event_bytes =
+            delete_oldest(&builds, self.max_bytes - row_bytes.min(self.max_bytes / 2));
+        delete_oldest(&rows, self.max_bytes - event_bytes);
         size(&self.folder)
     }
 }
 
 /// Deletes `paths` from the first until the rest fits, and any that is too large by itself. Returns the size of the rest.
-fn keep_last(paths: &[PathBuf], max_bytes: u64) -> u64 {
+fn delete_oldest(paths: &[PathBuf], max_bytes: u64) -> u64 {
     let mut bytes = 0;
-    let mut kept = 0;
+    let mut retained_bytes = 0;
     let mut is_full = false;
     for path in paths.iter().rev() {
         let size = size(path);
         bytes += size;
-        is_full |= size <= max_bytes && kept + size > max_bytes;
+        is_full |= size <= max_bytes && retained_bytes + size > max_bytes;
         if size <= max_bytes && !is_full {
-            kept += size;
+            retained_bytes += size;
         } else if let Err(error) = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)) {
             tracing::debug!(path = %path.display(), %error, "Failed to delete recorded data");
         }
     }
-    if bytes > kept {
+    if bytes > retained_bytes {
         tracing::info!(
-            bytes = bytes - kept,
+            bytes = bytes - retained_bytes,
             "Deleted the oldest recorded builds to stay within --cache_size"
         );
     }
-    kept
+    retained_bytes
 }
 
 /// The size of a file or of the files in a folder. Deletes abandoned uploads on the way.

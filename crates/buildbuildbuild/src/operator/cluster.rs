@@ -23,7 +23,7 @@ const MAX_SHOWN: usize = 1000;
 
 /// The timeout for the scheduler's snapshot, so that the page also loads while the scheduler is
 /// down.
-const SCHEDULER_WITHIN: Duration = Duration::from_millis(250);
+const SCHEDULER_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], format!("{:#}\n", node.as_json().await))
@@ -89,7 +89,7 @@ impl NodeState {
             "scheduler": scheduler,
             "own": { "busy_slots": busy_slots, "accepted": accepted },
         });
-        match self.scheduled(SCHEDULER_WITHIN).await {
+        match self.scheduler_snapshot(SCHEDULER_TIMEOUT).await {
             Ok(snapshot) => add_scheduled(&mut work, &snapshot),
             Err(error) => work["error"] = error.into(),
         }

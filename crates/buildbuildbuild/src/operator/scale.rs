@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 use super::NodeState;
 use crate::work::pool_loads;
 
-const SCHEDULER_WITHIN: Duration = Duration::from_secs(2);
+const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
-pub(super) struct Parameters {
+pub(super) struct ScaleQuery {
     /// The value of the platform property `Pool`.
     #[serde(default)]
     pool: String,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Demand {
+pub(super) struct SlotDemand {
     queued: u64,
     running: u64,
     slots: u64,
@@ -35,23 +35,28 @@ pub(super) struct Demand {
 /// Without an answer from the scheduler this fails, because zeros would remove all workers.
 pub(super) async fn page(
     State(node): State<Arc<NodeState>>,
-    Query(Parameters { pool }): Query<Parameters>,
-) -> Result<Json<Demand>, (StatusCode, String)> {
-    let snapshot = node.scheduled(SCHEDULER_WITHIN).await;
+    Query(ScaleQuery { pool }): Query<ScaleQuery>,
+) -> Result<Json<SlotDemand>, (StatusCode, String)> {
+    let snapshot = node.scheduler_snapshot(SCHEDULER_TIMEOUT).await;
     let snapshot = snapshot.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error + "\n"))?;
     let pool = pools([("Pool", pool.trim())].into_iter()).next().unwrap_or_default();
     let run_time = node.telemetry.metrics.mean_run_time(pool);
     Ok(Json(demand(&snapshot, pool, run_time, node.slot_wait)))
 }
 
-/// Asks for the slots that are in use, and for enough further ones to start all queued actions within `wait`.
-fn demand(snapshot: &Snapshot, pool: &str, run_time: Option<Duration>, wait: Duration) -> Demand {
+/// Counts the slots that are in use, and enough further ones to start all queued actions within `wait`.
+fn demand(
+    snapshot: &Snapshot,
+    pool: &str,
+    run_time: Option<Duration>,
+    wait: Duration,
+) -> SlotDemand {
     let PoolRow { queued, running, slots, .. } =
         pool_loads(snapshot).remove(pool).unwrap_or_default();
     let slots_per_action =
         run_time.map_or(1.0, |time| time.div_duration_f64(wait).clamp(1e-6, 1.0));
     let desired_slots = running + (queued as f64 * slots_per_action).ceil() as u64;
-    Demand { queued, running, slots, desired_slots }
+    SlotDemand { queued, running, slots, desired_slots }
 }
 
 #[cfg(test)]
@@ -92,13 +97,16 @@ mod tests {
             [(None, 104), (Some(600), 104), (Some(3), 14), (Some(0), 5)]
         {
             let found = demand(&cluster(), "gpu", run_time_s.map(Duration::from_secs), WAIT);
-            assert_eq!(found, Demand { queued: 100, running: 4, slots: 4, desired_slots });
+            assert_eq!(found, SlotDemand { queued: 100, running: 4, slots: 4, desired_slots });
         }
     }
 
     #[test]
     fn an_idle_pool_needs_no_slots() {
-        assert_eq!(demand(&cluster(), "", None, WAIT), Demand { slots: 12, ..Demand::default() });
-        assert_eq!(demand(&cluster(), "unknown", None, WAIT), Demand::default());
+        assert_eq!(
+            demand(&cluster(), "", None, WAIT),
+            SlotDemand { slots: 12, ..SlotDemand::default() }
+        );
+        assert_eq!(demand(&cluster(), "unknown", None, WAIT), SlotDemand::default());
     }
 }

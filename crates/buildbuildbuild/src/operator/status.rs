@@ -1,4 +1,5 @@
-//! The route `/status`: answers to an operator's five questions, as text and as `/status.json`.
+//! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's health, its current work,
+//! and the speed, users and hit rate of the last hour.
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,7 +18,7 @@ use super::NodeState;
 use crate::health::Finding;
 
 /// How long the scheduler and the index may take to answer.
-const PATIENCE: Duration = Duration::from_secs(4);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const HOUR_US: i64 = 3_600_000_000;
 /// The most builds of the last hour that are counted.
 const MAX_BUILDS: usize = 1000;
@@ -25,8 +26,8 @@ const MAX_BUILDS: usize = 1000;
 const MAX_LISTED: usize = 5;
 const MAX_NAME_CHARS: usize = 60;
 
-/// What the answers are made from.
-struct Facts {
+/// What both routes show.
+struct StatusData {
     state: HealthState,
     findings: Vec<Finding>,
     /// The builds of the last hour; `None` while the index does not answer.
@@ -35,14 +36,14 @@ struct Facts {
     scheduled: Result<Snapshot, String>,
 }
 
-impl Facts {
+impl StatusData {
     async fn of(node: &NodeState) -> Self {
         let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
         let filter = BuildFilter { since, ..BuildFilter::default() };
         let (builds, live, scheduled, ()) = tokio::join!(
-            timeout(PATIENCE, node.insight.index.builds(&filter, None, MAX_BUILDS)),
-            timeout(PATIENCE, node.tracker.live(None, None, MAX_LISTED)),
-            node.scheduled(PATIENCE),
+            timeout(QUERY_TIMEOUT, node.insight.index.builds(&filter, None, MAX_BUILDS)),
+            timeout(QUERY_TIMEOUT, node.tracker.live(None, None, MAX_LISTED)),
+            node.scheduler_snapshot(QUERY_TIMEOUT),
             node.health.refresh(),
         );
         Self {
@@ -55,9 +56,9 @@ impl Facts {
     }
 }
 
-/// The same answers for programs. A part that is not known is null.
+/// The status for programs. A part that is not known is null.
 pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
-    let Facts { state, findings, builds, scheduled, .. } = Facts::of(&node).await;
+    let StatusData { state, findings, builds, scheduled, .. } = StatusData::of(&node).await;
     let work = scheduled.ok().map(|snapshot| {
         json!({ "executing": snapshot.executing, "queued": snapshot.queued, "slots": slots(&snapshot) })
     });
@@ -90,7 +91,7 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
 }
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
-    let Facts { state, findings, builds, live, scheduled } = Facts::of(&node).await;
+    let StatusData { state, findings, builds, live, scheduled } = StatusData::of(&node).await;
     let history = |answer: fn(&[Build]) -> Vec<String>| match builds.as_deref() {
         None => vec!["not known: the index of builds does not answer".to_owned()],
         Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
@@ -184,7 +185,7 @@ fn live_action(action: &LiveAction, builds: &[Build]) -> String {
     let name =
         [&action.target, &action.output, &action.action].into_iter().find(|name| !name.is_empty());
     let name = format::clip(name.map_or("", |name| name), MAX_NAME_CHARS);
-    let place = if action.worker.is_empty() {
+    let location = if action.worker.is_empty() {
         "queued".to_owned()
     } else {
         format!("on {}", action.worker)
@@ -192,7 +193,7 @@ fn live_action(action: &LiveAction, builds: &[Build]) -> String {
     let build = builds.iter().find(|build| build.row.invocation == action.invocation);
     let user = build.map(|build| format!(" of {}", user(build))).unwrap_or_default();
     let age = micros(Timestamp::now().micros_since(action.queued));
-    format!("{age:>8}  {name}, {place}, for build {}{user}", format::short(&action.invocation))
+    format!("{age:>8}  {name}, {location}, for build {}{user}", format::short(&action.invocation))
 }
 
 fn phases(builds: &[Build]) -> Vec<String> {

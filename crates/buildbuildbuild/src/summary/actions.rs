@@ -94,7 +94,7 @@ impl WorkerCapabilities {
                 .filter(|(_, each)| (*each == Enforced::Action) == is_limited)
                 .map(|(name, _)| *name);
             let names: Vec<_> = names.collect();
-            (!names.is_empty()).then(|| format!("{} {how}", listed(&names)))
+            (!names.is_empty()).then(|| format!("{} {how}", join_names(&names)))
         });
         let scopes = scopes.collect::<Vec<_>>().join(", ");
         let groups = match self.probe.groups {
@@ -114,7 +114,7 @@ impl WorkerCapabilities {
 
     fn folders(&self, settings: &Settings) -> String {
         let folder = self.folder.display();
-        let kept = match settings.keep_exec_root {
+        let retention_note = match settings.keep_exec_root {
             KeepExecRoot::Never => String::new(),
             KeepExecRoot::Failed => {
                 format!("; exec roots of failed actions are kept in {folder}/kept")
@@ -127,15 +127,15 @@ impl WorkerCapabilities {
                 let folders: Vec<_> =
                     folders.iter().map(|path| path.display().to_string()).collect();
                 let folders: Vec<_> = folders.iter().map(String::as_str).collect();
-                format!("; they see {} too", listed(&folders))
+                format!("; they see {} too", join_names(&folders))
             }
         };
-        format!("actions work in {folder}{kept}{shown}")
+        format!("actions work in {folder}{retention_note}{shown}")
     }
 }
 
 /// Joins names as "a, b and c".
-fn listed(names: &[&str]) -> String {
+fn join_names(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [one] => (*one).to_owned(),
@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn joins_names_with_commas_and_a_final_and() {
-        assert_eq!(listed(&["a"]), "a");
-        assert_eq!(listed(&["a", "b"]), "a and b");
-        assert_eq!(listed(&["a", "b", "c"]), "a, b and c");
+        assert_eq!(join_names(&["a"]), "a");
+        assert_eq!(join_names(&["a", "b"]), "a and b");
+        assert_eq!(join_names(&["a", "b", "c"]), "a, b and c");
     }
 }

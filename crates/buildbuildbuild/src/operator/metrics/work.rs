@@ -178,14 +178,14 @@ mod tests {
             assert!(here.lines().any(|found| found == line), "{line} in {here}");
         }
         // Every sample follows the TYPE line of its metric.
-        let mut told = Vec::new();
+        let mut declared = Vec::new();
         for line in here.lines() {
             match line.strip_prefix("# TYPE ") {
-                Some(kind) => told.push(kind.split(' ').next().unwrap()),
+                Some(kind) => declared.push(kind.split(' ').next().unwrap()),
                 None if line.starts_with('#') => {}
                 None => {
                     let name = line.split(['{', ' ']).next().unwrap();
-                    assert_eq!(told.last(), Some(&name), "{here}");
+                    assert_eq!(declared.last(), Some(&name), "{here}");
                 }
             }
         }
