@@ -1,4 +1,4 @@
-//! The real binary, as far as it goes without a client.
+//! Tests of the real binary that need no client: refusals, help, `sockaddr` and a first start.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -29,10 +29,10 @@ fn a_wrong_command_line_is_refused_in_one_line() {
     ] {
         let output = run(line);
         assert_eq!(output.status.code(), Some(2), "{line:?}");
-        let told = text(&output.stderr);
+        let stderr = text(&output.stderr);
         assert!(
-            told.starts_with("buildbuildbuild: ") && told.lines().count() == 1,
-            "{line:?}: {told}"
+            stderr.starts_with("buildbuildbuild: ") && stderr.lines().count() == 1,
+            "{line:?}: {stderr}"
         );
         assert!(output.stdout.is_empty());
     }
@@ -72,7 +72,7 @@ fn the_sandbox_works_in_a_fresh_folder() {
     let mut log = String::new();
     node.stderr.take().unwrap().read_to_string(&mut log).unwrap();
     node.wait().unwrap();
-    let walls = summary.iter().find(|line| line.starts_with("actions run"));
-    assert!(walls.is_some_and(|line| !line.contains("No such file")), "{summary:?} {log}");
+    let sandbox_line = summary.iter().find(|line| line.starts_with("actions run"));
+    assert!(sandbox_line.is_some_and(|line| !line.contains("No such file")), "{summary:?} {log}");
     assert!(!log.contains("No such file"), "{log}");
 }

@@ -1,4 +1,4 @@
-//! A node on a folder as bucket.
+//! Write-back of a node whose bucket is a folder that disappears and returns.
 
 use std::{
     fs,

@@ -15,9 +15,9 @@ use crate::rig::Node;
 const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 
 /// A folder in which the doctor runs. Flags of a case take precedence over the variables that make it healthy.
-struct Machine(tempfile::TempDir);
+struct DoctorFolder(tempfile::TempDir);
 
-impl Machine {
+impl DoctorFolder {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -76,7 +76,7 @@ impl Machine {
 
 #[test]
 fn right_settings_have_no_error_and_leave_nothing_behind() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     let findings = machine
         .findings("--worker_slots=1 --bucket=DIR/bucket --expire_after=30d --autojoin_s3=members");
     for check in ["settings", "kernel", "sandbox", "ports", "bucket", "clock", "access"] {
@@ -92,7 +92,7 @@ fn right_settings_have_no_error_and_leave_nothing_behind() {
 
 #[test]
 fn names_wrong_settings_of_the_machine() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let taken_tcp = format!("--port={}", tcp.local_addr().unwrap().port());
@@ -116,7 +116,7 @@ fn names_wrong_settings_of_the_machine() {
 
 #[test]
 fn names_wrong_addresses_and_exposed_secrets() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     machine.write("key", KEY);
     let mut params = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap();
     params.not_after = (std::time::SystemTime::now() + std::time::Duration::from_hours(24)).into();
@@ -173,7 +173,7 @@ fn serve_strict_bucket(listener: &TcpListener) {
 
 #[test]
 fn names_each_problem_of_a_bucket() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     machine.write("newer/v1/meta/version", "buildbuildbuild bucket 9\n");
     machine.write("file", "");
     machine.expect(
@@ -204,7 +204,7 @@ fn names_each_problem_of_a_bucket() {
 
 #[tokio::test]
 async fn checks_peers_before_and_while_the_node_runs() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     let bucket = machine.0.path().join("b");
     let key = format!("--secret_key={KEY}");
     let peer = Node::start_member(&bucket, &[&key]).await;
@@ -235,7 +235,7 @@ async fn checks_peers_before_and_while_the_node_runs() {
 
 #[test]
 fn names_wrong_lines_of_a_bazelrc() {
-    let machine = Machine::new();
+    let machine = DoctorFolder::new();
     let guarded = "--required_header=x-key=write --read_only_header=x-key=read --worker_slots=1";
     machine.write("shared.rc", "build:remote --remote_executor \\\r\n  grpc://node:0\r\n");
     for (rc, flags, kind, text) in [

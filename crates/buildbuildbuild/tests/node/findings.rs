@@ -66,19 +66,19 @@ async fn start_cache(bucket: &std::path::Path, flags: &[&str]) -> Node {
 #[tokio::test]
 async fn a_cluster_without_workers_is_ok_until_an_action_fails_and_all_nodes_stay_in_service() {
     let bucket = tempfile::tempdir().unwrap();
-    let asked = start_cache(bucket.path(), &[]).await;
-    let other = start_cache(bucket.path(), &[&asked.join_flag()]).await;
-    asked.await_text("/metrics", "bbb_members 2").await;
-    assert_eq!(check(&asked, &[]).0, Some(0));
-    assert_eq!(check(&asked, &["--json"]).0, Some(0));
+    let accepting = start_cache(bucket.path(), &[]).await;
+    let other = start_cache(bucket.path(), &[&accepting.join_flag()]).await;
+    accepting.await_text("/metrics", "bbb_members 2").await;
+    assert_eq!(check(&accepting, &[]).0, Some(0));
+    assert_eq!(check(&accepting, &["--json"]).0, Some(0));
 
-    let request = asked.upload(&Files::new(), "true", reapi::Action::default()).await;
-    assert_eq!(asked.response(request).await.unwrap().status.unwrap().code, 9);
+    let request = accepting.upload(&Files::new(), "true", reapi::Action::default()).await;
+    assert_eq!(accepting.response(request).await.unwrap().status.unwrap().code, 9);
     expect_everywhere(&other, "no_worker", 200, "--worker_slots above 0").await;
-    assert_eq!(asked.get("/healthz").await, (200, "no worker\n".into()));
+    assert_eq!(accepting.get("/healthz").await, (200, "no worker\n".into()));
 
-    let _worker = Node::start_member(bucket.path(), &[&asked.join_flag()]).await;
-    for node in [&asked, &other] {
+    let _worker = Node::start_member(bucket.path(), &[&accepting.join_flag()]).await;
+    for node in [&accepting, &other] {
         node.await_text("/healthz", "ok").await;
     }
 }

@@ -1,4 +1,4 @@
-//! Flags about actions, as far as actions notice them.
+//! The effect of flags on a running node and its actions: the cache size, host folders, the input root and exec roots.
 
 use std::{fs, path::Path, process::Command};
 
@@ -40,10 +40,10 @@ fn a_folder_that_is_not_there_is_refused_before_anything_is_made() {
         .arg("--sandbox_folder=/no/such/folder")
         .output()
         .unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2));
     let line = "buildbuildbuild: --sandbox_folder=/no/such/folder: cannot be accessed: No such file or directory";
-    assert!(told.starts_with(line) && told.lines().count() == 1, "{told}");
+    assert!(stderr.starts_with(line) && stderr.lines().count() == 1, "{stderr}");
     assert!(output.stdout.is_empty() && !store.exists());
 }
 
@@ -75,13 +75,13 @@ fn an_input_root_path_requires_namespaces() {
         .args(["--sandbox=none", "--platform=InputRootAbsolutePath=/src"])
         .output()
         .unwrap();
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(!output.status.success(), "{told}");
-    assert!(told.contains("InputRootAbsolutePath=/src: needs namespaces"), "{told}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success(), "{stderr}");
+    assert!(stderr.contains("InputRootAbsolutePath=/src: needs namespaces"), "{stderr}");
 }
 
 /// The paths of kept exec roots in the log.
-fn kept(log: &str) -> Vec<&Path> {
+fn exec_root_paths(log: &str) -> Vec<&Path> {
     let lines = log.lines().filter(|line| line.contains("Kept the exec root"));
     lines
         .map(|line| {
@@ -93,19 +93,21 @@ fn kept(log: &str) -> Vec<&Path> {
 
 #[tokio::test]
 async fn exec_roots_are_kept_where_the_log_says() {
-    for (flag, good) in [("--no_cleanup_execroot=fail", 0), ("--no_cleanup_execroot=all", 1)] {
+    for (flag, from_successes) in
+        [("--no_cleanup_execroot=fail", 0), ("--no_cleanup_execroot=all", 1)]
+    {
         for sandbox in ["--sandbox=auto", "--sandbox=none"] {
             let node = Node::start(&[flag, sandbox]).await;
             let inputs = files([("in", "input\n"), ("dir/a", "a\n")]);
             let done = node.run(&inputs, "echo made >out").await;
             assert_eq!(done.code, 0, "{done:?}");
-            assert_eq!(kept(&node.log()).len(), good, "{}", node.log());
+            assert_eq!(exec_root_paths(&node.log()).len(), from_successes, "{}", node.log());
             let done = node.run(&inputs, "echo made >dir/out; exit 3").await;
             assert_eq!(done.code, 3, "{done:?}");
             let log = node.log();
-            let kept = kept(&log);
-            assert_eq!(kept.len(), good + 1, "{log}");
-            let last = kept.last().unwrap();
+            let paths = exec_root_paths(&log);
+            assert_eq!(paths.len(), from_successes + 1, "{log}");
+            let last = paths.last().unwrap();
             assert!(last.starts_with(node.actions().join("kept")), "{log}");
             assert!(done.message.contains(&last.display().to_string()), "{done:?}");
             // The folder is moved only after the action has fully ended.

@@ -20,7 +20,7 @@ use std::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tonic::Code;
 
-use steps::{BLOB_LENS, BLOBS, End, Flags, Step};
+use steps::{BLOB_LENS, BLOBS, NodeFlags, Step, Termination};
 use volume::{Fault, shell};
 use world::World;
 
@@ -47,12 +47,12 @@ async fn random_histories_keep_the_promises() {
         return random_history(&dir, first).await;
     }
     let began = Instant::now();
-    let goes_on = |seed: &u64| match number(SECONDS) {
+    let should_run = |seed: &u64| match number(SECONDS) {
         Some(seconds) => *seed == first || began.elapsed().as_secs() < seconds,
         None => *seed < first + 4,
     };
     let (passed, failed): (Vec<_>, Vec<_>) =
-        (first..).take_while(goes_on).partition(|seed| run_child(*seed));
+        (first..).take_while(should_run).partition(|seed| run_child(*seed));
     println!("{} seeds passed, {} failed", passed.len(), failed.len());
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }
@@ -62,7 +62,7 @@ async fn random_history(dir: &Path, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let has_bucket = !seed.is_multiple_of(4);
     let nodes = (seed as usize % 4).max(1);
-    let flags: Vec<_> = (0..nodes).map(|_| Flags::random(&mut random)).collect();
+    let flags: Vec<_> = (0..nodes).map(|_| NodeFlags::random(&mut random)).collect();
     println!("bucket: {has_bucket}, {flags:?}");
     let mut world = World::start(dir, has_bucket, &flags);
     let mut written = vec![0];
@@ -87,7 +87,7 @@ async fn random_history(dir: &Path, seed: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_lost_at_write_out_are_missing_and_can_be_uploaded_again() {
     let Some(dir) = isolated() else { return };
-    let mut world = World::start(&dir, false, &[Flags::default()]);
+    let mut world = World::start(&dir, false, &[NodeFlags::default()]);
     // The folders still fit into the pool, but no large blob does.
     world.apply(0, Step::BreakDisk(Fault::PoolFull)).await;
     let [read, staged, restarted] = [0, 1, 2].map(|nth| LARGE + nth * BLOB_LENS.len());
@@ -98,7 +98,7 @@ async fn blobs_lost_at_write_out_are_missing_and_can_be_uploaded_again() {
     }
     assert!(is_missing(&world, read).await);
     assert!(world.process(0).execute(&world.blobs[staged]).await.is_err());
-    world.apply(0, Step::Restart(End::Sigterm, Flags::default())).await;
+    world.apply(0, Step::Restart(Termination::Sigterm, NodeFlags::default())).await;
     assert!(world.log(0).contains("failed to write to its device"));
     assert!(is_missing(&world, restarted).await);
     writes_again(&mut world, staged).await;
@@ -126,12 +126,12 @@ async fn a_read_that_meets_bad_blocks_continues_from_the_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn synced_writes_survive_a_power_loss() {
     let Some(dir) = isolated() else { return };
-    let flags = Flags { sync_writes: true, ..Flags::default() };
+    let flags = NodeFlags { sync_writes: true, ..NodeFlags::default() };
     let mut world = World::start(&dir, false, &[flags]);
     for blob in 0..BLOBS / 3 {
         world.apply(0, Step::WriteResult(blob)).await;
     }
-    world.apply(0, Step::Restart(End::PowerLoss { after_commit: false }, flags)).await;
+    world.apply(0, Step::Restart(Termination::PowerLoss { after_commit: false }, flags)).await;
     for bytes in &world.blobs[..BLOBS / 3] {
         world.process(0).read_result(bytes).await.unwrap();
         world.process(0).read(bytes, 0).await.unwrap();
@@ -140,7 +140,7 @@ async fn synced_writes_survive_a_power_loss() {
 
 /// A node that has stored [`LARGE`] and its result, and whose device then fails before the end of that blob.
 async fn with_bad_blocks_in_a_blob(dir: &Path, has_bucket: bool) -> World {
-    let mut world = World::start(dir, has_bucket, &[Flags::default()]);
+    let mut world = World::start(dir, has_bucket, &[NodeFlags::default()]);
     world.apply(0, Step::WriteResult(LARGE)).await;
     world.process(0).read(&world.blobs[LARGE], 0).await.unwrap();
     world.apply(0, Step::DropPageCache).await;

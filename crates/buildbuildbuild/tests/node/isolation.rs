@@ -9,7 +9,7 @@ const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 const MEMBER: [&str; 3] = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
 
 /// Runs the node as an ordinary user, after `setup` has run as root of new user and mount namespaces.
-fn after(setup: &str) -> Vec<String> {
+fn command_after(setup: &str) -> Vec<String> {
     let script = format!(
         "exec 3<\"$0\"; {setup}; exec unshare -U --map-user=1000 --map-group=1000 /proc/self/fd/3 \"$@\""
     );
@@ -42,7 +42,7 @@ async fn actions_see_neither_the_bucket_nor_credentials_below_opt() {
     );
     let flags = ["--bucket=/opt/bucket", "--secret_key_file=key", "--config=/opt/tools/settings"];
     let flags = [flags, MEMBER].concat();
-    let node = Node::start_by(&after(&setup), tempfile::tempdir().unwrap(), &flags).await;
+    let node = Node::start_by(&command_after(&setup), tempfile::tempdir().unwrap(), &flags).await;
     let done = node.run(&Files::new(), "find /opt -type f").await;
     assert_eq!((&*done.stdout, &*done.stderr), ("/opt/tools/cc\n", ""));
 }
@@ -67,7 +67,7 @@ fn a_worker_that_could_not_forbid_the_network_does_not_start() {
         assert!(error.contains(text), "{error}");
     }
     // The limit holds for this user namespace alone, and the node's own uses it up.
-    let no_namespaces = after("echo 1 >/proc/sys/user/max_user_namespaces");
+    let no_namespaces = command_after("echo 1 >/proc/sys/user/max_user_namespaces");
     let error = refusal(&no_namespaces, &["--platform=network=off"]);
     assert!(error.contains("network=off needs namespaces"), "{error}");
     assert!(error.contains("/etc/apparmor.d/buildbuildbuild"), "{error}");
@@ -100,7 +100,8 @@ async fn the_process_list_shows_no_secret_and_the_node_still_has_them() {
 #[tokio::test]
 async fn an_action_without_a_sandbox_cannot_open_the_memory_of_the_node() {
     let node =
-        Node::start_by(&after("true"), tempfile::tempdir().unwrap(), &["--sandbox=none"]).await;
+        Node::start_by(&command_after("true"), tempfile::tempdir().unwrap(), &["--sandbox=none"])
+            .await;
     let script = format!(
         "cd /proc/{}; for f in status environ mem; do (: <$f) 2>/dev/null && echo $f; done",
         node.id()
@@ -110,7 +111,9 @@ async fn an_action_without_a_sandbox_cannot_open_the_memory_of_the_node() {
 
 #[tokio::test]
 async fn warns_if_the_kernel_would_kill_the_node_with_an_action() {
-    let line = after("mount -t tmpfs none /sys/fs/cgroup; echo 1 >/sys/fs/cgroup/memory.oom.group");
+    let line = command_after(
+        "mount -t tmpfs none /sys/fs/cgroup; echo 1 >/sys/fs/cgroup/memory.oom.group",
+    );
     let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &[]).await;
     assert!(node.log().contains("singleProcessOOMKill"), "{}", node.log());
     let folder = tempfile::tempdir().unwrap();

@@ -28,7 +28,7 @@ use tonic::{
 use crate::rig::{Node, files};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
-const PATIENCE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Starts a node through a shell, which reports the process id and runs `setup` first.
 async fn start(setup: &str, flags: &[&str]) -> Node {
@@ -57,7 +57,7 @@ async fn get(address: &str, path: &str) -> String {
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
         stream.read_to_string(&mut response).await
     };
-    let _ = timeout(PATIENCE, exchange).await;
+    let _ = timeout(DEADLINE, exchange).await;
     response
 }
 
@@ -67,7 +67,7 @@ async fn eventually(what: &str, is_met: impl AsyncFn() -> bool) {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(timeout(PATIENCE, polling).await.is_ok(), "timed out: {what}");
+    assert!(timeout(DEADLINE, polling).await.is_ok(), "timed out: {what}");
 }
 
 /// The message that uploads `content` whole.
@@ -111,7 +111,7 @@ async fn submit(node: &Node, script: &str) -> (String, Streaming<Operation>) {
 /// Follows an operation until it is done, or until its stream ends with an error.
 async fn outcome(operations: &mut Streaming<Operation>) -> Result<(), Code> {
     loop {
-        let next = timeout(PATIENCE, operations.message()).await.unwrap();
+        let next = timeout(DEADLINE, operations.message()).await.unwrap();
         if next.map_err(|status| status.code())?.unwrap().done {
             return Ok(());
         }
@@ -243,7 +243,7 @@ async fn refuses_connections_until_the_bucket_has_answered() {
                 ("AWS_REGION", "test"),
             ]),
     );
-    let _unanswered = timeout(PATIENCE, bucket.accept()).await.unwrap().unwrap();
+    let _unanswered = timeout(DEADLINE, bucket.accept()).await.unwrap().unwrap();
     assert!(TcpStream::connect(&node.address).await.is_err());
 }
 
@@ -288,12 +288,12 @@ async fn serves_a_new_client_beside_thousands_of_silent_or_idle_connections() {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let count = std::env::var("BBB_CONNECTIONS").map_or(2_000, |count| count.parse().unwrap());
     let count = maximum.map_or(count, |files| (files / 2).min(count));
-    for summary in [b"", HTTP2_PREFACE_AND_SETTINGS] {
+    for first_bytes in [b"", HTTP2_PREFACE_AND_SETTINGS] {
         let node = start("", &["--memory=256MiB"]).await;
         let mut open = Vec::new();
         for _ in 0..count {
             let mut stream = TcpStream::connect(address(&node)).await.unwrap();
-            stream.write_all(summary).await.unwrap();
+            stream.write_all(first_bytes).await.unwrap();
             open.push(stream);
         }
         let is_served = async || get(address(&node), "/healthz").await.ends_with("ok\n");

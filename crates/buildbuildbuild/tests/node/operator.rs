@@ -99,7 +99,7 @@ async fn each_action_gets_one_log_line_even_if_nothing_is_recorded() {
 }
 
 #[tokio::test]
-async fn status_answers_all_five_questions() {
+async fn status_shows_health_work_speed_users_and_cache() {
     let node = Node::start(&["--node_name=n"]).await;
     let request = node.upload(&Files::new(), "sleep 0.2", reapi::Action::default()).await;
     for _ in 0..4 {
@@ -160,9 +160,11 @@ async fn a_stopping_node_sends_the_trace_of_its_last_action() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("--otlp_endpoint=http://{}/", listener.local_addr().unwrap());
     let (requests, mut received) = mpsc::unbounded_channel();
-    let keep = async move |headers: HeaderMap, body: Bytes| requests.send((headers, body)).unwrap();
+    let collect_request =
+        async move |headers: HeaderMap, body: Bytes| requests.send((headers, body)).unwrap();
     let collector = async {
-        let service = TowerToHyperService::new(Router::new().route("/v1/traces", post(keep)));
+        let service =
+            TowerToHyperService::new(Router::new().route("/v1/traces", post(collect_request)));
         let io = TokioIo::new(listener.accept().await.unwrap().0);
         hyper::server::conn::http1::Builder::new().serve_connection(io, service).await
     };
@@ -183,7 +185,7 @@ async fn a_stopping_node_sends_the_trace_of_its_last_action() {
 }
 
 #[tokio::test]
-async fn the_service_manager_hears_of_readiness_liveness_and_the_stop() {
+async fn notifies_the_service_manager_of_readiness_liveness_and_the_stop() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("notify");
     let manager = UnixDatagram::bind(&path).unwrap();

@@ -1,4 +1,4 @@
-//! A node process on loopback, and a client that runs actions on it.
+//! The tool of all tests in this folder: starts a node process on loopback, runs actions on it and fetches its pages.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,7 @@ pub(crate) struct Node {
 
 /// The result of an action.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct ActionOutcome {
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -198,15 +198,15 @@ impl Node {
         fs::read_to_string(self.folder.path().join("log")).unwrap()
     }
 
-    /// The only line of the startup summary that starts with `begin`.
-    pub(crate) fn line(&self, begin: &str) -> &str {
-        let lines: Vec<_> = self.summary.iter().filter(|line| line.starts_with(begin)).collect();
-        assert_eq!(lines.len(), 1, "{begin:?}: {:?}", self.summary);
+    /// The only line of the startup summary that starts with `prefix`.
+    pub(crate) fn line(&self, prefix: &str) -> &str {
+        let lines: Vec<_> = self.summary.iter().filter(|line| line.starts_with(prefix)).collect();
+        assert_eq!(lines.len(), 1, "{prefix:?}: {:?}", self.summary);
         lines[0]
     }
 
     /// Runs a shell script over some inputs.
-    pub(crate) async fn run(&self, files: &Files, script: &str) -> Done {
+    pub(crate) async fn run(&self, files: &Files, script: &str) -> ActionOutcome {
         let action = reapi::Action { do_not_cache: true, ..Default::default() };
         self.execute(self.upload(files, script, action).await).await
     }
@@ -242,8 +242,8 @@ impl Node {
         let request =
             BatchUpdateBlobsRequest { requests: requests.collect(), ..Default::default() };
         let mut cas = ContentAddressableStorageClient::new(self.channel.clone());
-        let answer = cas.batch_update_blobs(request).await.unwrap().into_inner();
-        assert!(answer.responses.iter().all(|one| one.status.as_ref().unwrap().code == 0));
+        let response = cas.batch_update_blobs(request).await.unwrap().into_inner();
+        assert!(response.responses.iter().all(|one| one.status.as_ref().unwrap().code == 0));
         ExecuteRequest { action_digest: Some(action), ..Default::default() }
     }
 
@@ -265,25 +265,25 @@ impl Node {
     }
 
     /// Executes an action that must come to a result.
-    pub(crate) async fn execute(&self, request: ExecuteRequest) -> Done {
+    pub(crate) async fn execute(&self, request: ExecuteRequest) -> ActionOutcome {
         let response = self.response(request).await.unwrap();
         let status = response.status.unwrap_or_default();
         assert_eq!(status.code, 0, "{}", status.message);
         let result = response.result.unwrap();
-        let said =
+        let streams =
             [(result.stdout_raw, result.stdout_digest), (result.stderr_raw, result.stderr_digest)];
         let mut texts = Vec::new();
-        for (raw, digest) in said {
+        for (raw, digest) in streams {
             texts.push(self.text(raw, digest).await);
         }
         let [stdout, stderr] = texts.try_into().unwrap();
-        Done { code: result.exit_code, stdout, stderr, message: response.message }
+        ActionOutcome { code: result.exit_code, stdout, stderr, message: response.message }
     }
 
     async fn text(&self, raw: Vec<u8>, digest: Option<reapi::Digest>) -> String {
-        let is_given =
+        let is_inline =
             !raw.is_empty() || digest.as_ref().is_none_or(|digest| digest.size_bytes == 0);
-        let bytes = if is_given {
+        let bytes = if is_inline {
             raw
         } else {
             let request = reapi::BatchReadBlobsRequest {
@@ -291,8 +291,8 @@ impl Node {
                 ..Default::default()
             };
             let mut cas = ContentAddressableStorageClient::new(self.channel.clone());
-            let answer = cas.batch_read_blobs(request).await.unwrap().into_inner();
-            answer.responses.into_iter().next().unwrap().data
+            let response = cas.batch_read_blobs(request).await.unwrap().into_inner();
+            response.responses.into_iter().next().unwrap().data
         };
         String::from_utf8(bytes).unwrap()
     }
@@ -305,20 +305,20 @@ impl Drop for Node {
     }
 }
 
-type Blobs = Vec<(Digest, Vec<u8>)>;
+type BlobList = Vec<(Digest, Vec<u8>)>;
 
-pub(crate) fn blob(blobs: &mut Blobs, content: Vec<u8>) -> reapi::Digest {
+pub(crate) fn blob(blobs: &mut BlobList, content: Vec<u8>) -> reapi::Digest {
     let digest = Digest::of(Function::Sha256, &content);
     blobs.push((digest, content));
     digest.to_proto()
 }
 
 /// The directory at a path, which ends with a slash unless it is the root's.
-pub(crate) fn directory(blobs: &mut Blobs, files: &Files, path: &str) -> reapi::Digest {
-    let mut made = Directory::default();
+pub(crate) fn directory(blobs: &mut BlobList, files: &Files, path: &str) -> reapi::Digest {
+    let mut message = Directory::default();
     let inside = || files.iter().filter_map(|(at, file)| Some((at.strip_prefix(path)?, file)));
     for (name, (content, is_executable)) in inside().filter(|(name, _)| !name.contains('/')) {
-        made.files.push(FileNode {
+        message.files.push(FileNode {
             name: name.to_owned(),
             digest: Some(blob(blobs, content.clone())),
             is_executable: *is_executable,
@@ -329,9 +329,9 @@ pub(crate) fn directory(blobs: &mut Blobs, files: &Files, path: &str) -> reapi::
         inside().filter_map(|(name, _)| Some(name.split_once('/')?.0)).collect();
     for name in below {
         let digest = Some(directory(blobs, files, &format!("{path}{name}/")));
-        made.directories.push(DirectoryNode { name: name.to_owned(), digest });
+        message.directories.push(DirectoryNode { name: name.to_owned(), digest });
     }
-    blob(blobs, made.encode_to_vec())
+    blob(blobs, message.encode_to_vec())
 }
 
 /// Waits for a condition, for at most ten seconds.
@@ -347,9 +347,9 @@ pub(crate) async fn until(mut is_met: impl FnMut() -> bool) -> bool {
 
 /// A minimal root file system with `/bin/sh` and its libraries.
 pub(crate) fn root_with_shell() -> Files {
-    let told = Command::new("ldd").arg("/bin/sh").output().unwrap().stdout;
-    let told = String::from_utf8(told).unwrap();
-    let libraries = told.split_whitespace().filter(|word| word.starts_with('/'));
+    let ldd_output = Command::new("ldd").arg("/bin/sh").output().unwrap().stdout;
+    let ldd_output = String::from_utf8(ldd_output).unwrap();
+    let libraries = ldd_output.split_whitespace().filter(|word| word.starts_with('/'));
     let paths = libraries.chain(["/bin/sh"]);
     paths
         .map(|path| {

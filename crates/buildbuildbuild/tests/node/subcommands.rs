@@ -7,7 +7,7 @@ use crate::rig::Node;
 #[tokio::test]
 async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
     let folder = tempfile::tempdir().unwrap();
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let write = |name: &str, label, der: &[u8]| {
         let text = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, der);
         let path = folder.path().join(name);
@@ -15,8 +15,8 @@ async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
             .unwrap();
         path.display().to_string()
     };
-    let cert = write("cert", "CERTIFICATE", made.cert.der());
-    let key = write("key", "PRIVATE KEY", &made.signing_key.serialize_der());
+    let cert = write("cert", "CERTIFICATE", certified.cert.der());
+    let key = write("key", "PRIVATE KEY", &certified.signing_key.serialize_der());
     let flags =
         [&format!("--tls_cert={cert}"), &format!("--tls_key={key}"), "--required_header=a=b"];
     let node = Node::start(&flags).await;

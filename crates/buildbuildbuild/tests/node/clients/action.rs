@@ -1,4 +1,4 @@
-//! Blobs and actions for the scripts.
+//! Blobs and actions for the scripted clients.
 
 use bbb_digest::Function;
 use bbb_reapi::{

@@ -1,4 +1,4 @@
-//! The single calls that the scripts are made of.
+//! The single REAPI calls that the scripted clients are made of.
 
 use std::{collections::HashSet, io::Read as _, time::Duration};
 

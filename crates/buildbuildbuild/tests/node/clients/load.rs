@@ -25,7 +25,7 @@ async fn a_connection_survives_20_000_uploads_of_known_blobs() {
     let long = content(1, 20_000);
     let [first, last] = write_requests(&upload_name("blobs", &long), 0, &long).try_into().unwrap();
     let (finish, finished) = oneshot::channel();
-    let held_open = stream::iter([first]).chain(stream::once(async { finished.await.unwrap() }));
+    let open_upload = stream::iter([first]).chain(stream::once(async { finished.await.unwrap() }));
     let uploads = async {
         stream::iter(0..20_000)
             .for_each_concurrent(200, async |number| {
@@ -38,7 +38,7 @@ async fn a_connection_survives_20_000_uploads_of_known_blobs() {
         finish.send(last).unwrap();
     };
     let mut bytestream = client.bytestream();
-    let (written, ()) = tokio::join!(bytestream.write(held_open), uploads);
+    let (written, ()) = tokio::join!(bytestream.write(open_upload), uploads);
     assert_eq!(written.unwrap().into_inner().committed_size, 20_000);
 }
 

@@ -1,4 +1,4 @@
-//! A node process, and calls to it that may fail.
+//! A node process of a history, and calls to it. A call may fail, but panics if it returns wrong bytes.
 
 use std::{
     fs::{self, File},
@@ -28,12 +28,12 @@ use tonic::{
 };
 
 /// A running node; killed when dropped.
-pub(super) struct Process {
+pub(super) struct NodeProcess {
     child: Child,
     channel: Channel,
 }
 
-impl Process {
+impl NodeProcess {
     pub(super) fn start(flags: &[String], log: &Path) -> Self {
         let built = env!("CARGO_BIN_EXE_buildbuildbuild");
         let binary = std::env::var_os("BBB_HISTORY_BINARY").unwrap_or_else(|| built.into());
@@ -177,7 +177,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for NodeProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -9,7 +9,7 @@ pub(super) enum Item {
 
 /// Where an item was when its write was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum Location {
     Bucket,
     /// The device of a node.
     Device(usize),
@@ -23,40 +23,41 @@ pub(super) struct Promises(Vec<Promise>);
 #[derive(Debug)]
 struct Promise {
     item: Item,
-    holder: Holder,
+    location: Location,
     age_minutes: u64,
 }
 
 impl Promises {
-    pub(super) fn acknowledge(&mut self, item: Item, holder: Holder) {
-        self.0.push(Promise { item, holder, age_minutes: 0 });
+    pub(super) fn acknowledge(&mut self, item: Item, location: Location) {
+        self.0.push(Promise { item, location, age_minutes: 0 });
     }
 
     /// Whether `node` must not answer NOT_FOUND for the item.
-    pub(super) fn binds(&self, node: usize, item: Item) -> bool {
-        let reachable = [Holder::Bucket, Holder::Device(node), Holder::PageCache(node)];
-        let is_held = self.0.iter().any(|one| one.item == item && reachable.contains(&one.holder));
+    pub(super) fn must_serve(&self, node: usize, item: Item) -> bool {
+        let reachable = [Location::Bucket, Location::Device(node), Location::PageCache(node)];
+        let is_promised =
+            self.0.iter().any(|one| one.item == item && reachable.contains(&one.location));
         match item {
-            Item::Blob(_) => is_held,
-            Item::Result(blob) => is_held && self.binds(node, Item::Blob(blob)),
+            Item::Blob(_) => is_promised,
+            Item::Result(blob) => is_promised && self.must_serve(node, Item::Blob(blob)),
         }
     }
 
     pub(super) fn stopped_cleanly(&mut self, node: usize) {
-        for promise in self.0.iter_mut().filter(|one| one.holder == Holder::PageCache(node)) {
-            promise.holder = Holder::Device(node);
+        for promise in self.0.iter_mut().filter(|one| one.location == Location::PageCache(node)) {
+            promise.location = Location::Device(node);
         }
     }
 
     pub(super) fn lose_page_cache(&mut self, node: usize) {
-        self.0.retain(|one| one.holder != Holder::PageCache(node));
+        self.0.retain(|one| one.location != Location::PageCache(node));
     }
 
     /// Returns whether that ended any promise.
     pub(super) fn lose_disk(&mut self, node: usize) -> bool {
         let before = self.0.len();
         self.lose_page_cache(node);
-        self.0.retain(|one| one.holder != Holder::Device(node));
+        self.0.retain(|one| one.location != Location::Device(node));
         self.0.len() < before
     }
 

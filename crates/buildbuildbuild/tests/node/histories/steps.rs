@@ -1,4 +1,4 @@
-//! The steps of a history, and how a seed chooses them.
+//! The steps of a history (writes, faults, restarts), and how a seed chooses them.
 
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
@@ -12,7 +12,7 @@ pub(super) const BLOB_LENS: [usize; 6] = [100, 5000, 60_000, 70_000, 300_000, 1_
 
 /// The flags that change from start to start.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Flags {
+pub(super) struct NodeFlags {
     /// A cache that holds a third of the blobs instead of all.
     pub(super) small_cache: bool,
     pub(super) sync_writes: bool,
@@ -24,7 +24,7 @@ pub(super) struct Flags {
 
 /// How a node's process ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End {
+pub(super) enum Termination {
     Sigterm,
     Sigkill,
     PowerLoss { after_commit: bool },
@@ -43,12 +43,12 @@ pub(super) enum Step {
     BreakBucket(Fault),
     /// Ends the faults of the node's disk and of the bucket.
     Heal,
-    Restart(End, Flags),
+    Restart(Termination, NodeFlags),
     /// So many minutes pass while all nodes are down.
     Age(u64),
 }
 
-impl Flags {
+impl NodeFlags {
     pub(super) fn random(random: &mut StdRng) -> Self {
         Self {
             small_cache: random.random_bool(0.3),
@@ -65,19 +65,25 @@ impl Step {
         use Fault::{BadBlocks, Full, LockedFolders, PoolFull, ReadOnly, Slow, Unmounted};
         let blob = random.random_range(0..BLOBS);
         let bad_blocks = BadBlocks(4 * random.random_range(0..1500));
-        let power_loss = End::PowerLoss { after_commit: random.random() };
+        let power_loss = Termination::PowerLoss { after_commit: random.random() };
         let disk_faults =
             [bad_blocks, bad_blocks, PoolFull, PoolFull, Full, LockedFolders, Slow, ReadOnly];
         let bucket_faults = [Full, LockedFolders, Slow, Unmounted];
-        let ends =
-            [End::Sigterm, End::Sigkill, End::Sigkill, power_loss, power_loss, End::DiskReplaced];
+        let ends = [
+            Termination::Sigterm,
+            Termination::Sigkill,
+            Termination::Sigkill,
+            power_loss,
+            power_loss,
+            Termination::DiskReplaced,
+        ];
         match random.random_range(0..100) {
             0..20 => Self::WriteResult(blob),
             20..27 => Self::Execute(last_written),
             27..37 => Self::DropPageCache,
             37..44 => Self::BreakDisk(*disk_faults.choose(random).unwrap()),
             44..54 => Self::Heal,
-            54..62 => Self::Restart(*ends.choose(random).unwrap(), Flags::random(random)),
+            54..62 => Self::Restart(*ends.choose(random).unwrap(), NodeFlags::random(random)),
             62..65 if has_bucket => Self::BreakBucket(*bucket_faults.choose(random).unwrap()),
             65..67 if has_bucket => Self::Age(*[20, 20, 70, 200].choose(random).unwrap()),
             _ => Self::Write(blob),

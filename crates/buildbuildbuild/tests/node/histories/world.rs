@@ -1,4 +1,5 @@
-//! Nodes, their volumes and a bucket: applies steps to them and checks the answers against the promises.
+//! The nodes, volumes and bucket of one history. Applies steps to them, and checks each response against the *promises*:
+//! the acknowledged writes that must still be readable.
 
 use std::{
     collections::BTreeMap,
@@ -12,20 +13,20 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tonic::{Code, Result, Status};
 
 use super::{
-    client::Process,
-    promises::{Holder, Item, Promises},
-    steps::{BLOB_LENS, BLOBS, End, Flags, Step},
+    client::NodeProcess,
+    promises::{Item, Location, Promises},
+    steps::{BLOB_LENS, BLOBS, NodeFlags, Step, Termination},
     volume::{Fault, Volume, shell, walk},
 };
 
-/// Half of the shortest `--expire_after` in [`Flags`].
+/// Half of the shortest `--expire_after` in [`NodeFlags`].
 const PROMISED_MINUTES: u64 = 30;
 
 /// How long a call may take while the bucket works.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// After how long a call is cancelled while the bucket is broken. A cancelled call proves nothing and fails no test.
-const IMPATIENT_DEADLINE: Duration = Duration::from_millis(400);
+const BROKEN_BUCKET_DEADLINE: Duration = Duration::from_millis(400);
 
 pub(super) struct World {
     nodes: Vec<Node>,
@@ -41,9 +42,9 @@ pub(super) struct World {
 }
 
 struct Node {
-    process: Option<Process>,
+    process: Option<NodeProcess>,
     volume: Volume,
-    flags: Flags,
+    flags: NodeFlags,
     fault: Option<Fault>,
     /// Whether the device has failed since the file system was mounted.
     is_damaged: bool,
@@ -52,8 +53,8 @@ struct Node {
 
 impl World {
     /// Starts one node for each element of `flags`.
-    pub(super) fn start(dir: &Path, has_bucket: bool, flags: &[Flags]) -> Self {
-        let node = |(number, flags): (usize, &Flags)| Node {
+    pub(super) fn start(dir: &Path, has_bucket: bool, flags: &[NodeFlags]) -> Self {
+        let node = |(number, flags): (usize, &NodeFlags)| Node {
             process: None,
             volume: Volume::new(dir.join(format!("node{number}"))),
             flags: *flags,
@@ -75,7 +76,7 @@ impl World {
         world
     }
 
-    pub(super) fn process(&self, node: usize) -> &Process {
+    pub(super) fn process(&self, node: usize) -> &NodeProcess {
         self.nodes[node].process.as_ref().unwrap()
     }
 
@@ -94,8 +95,9 @@ impl World {
             Step::Execute(blob) => {
                 let action = self.process(node).execute(&self.blobs[blob]);
                 // After a restart the cluster may need several seconds to agree on a scheduler.
-                let _ = tokio::time::timeout(IMPATIENT_DEADLINE * 2, self.call("execute", action))
-                    .await;
+                let _ =
+                    tokio::time::timeout(BROKEN_BUCKET_DEADLINE * 2, self.call("execute", action))
+                        .await;
             }
             Step::DropPageCache => self.nodes[node].volume.drop_page_cache(),
             Step::BreakDisk(fault) => {
@@ -135,7 +137,7 @@ impl World {
         for (item, is_missing) in
             [(Item::Blob(blob), is_missing), (Item::Result(blob), result == Code::NotFound)]
         {
-            if self.promises.binds(node, item) {
+            if self.promises.must_serve(node, item) {
                 assert!(!is_missing, "node {node} lost {item:?}: {codes:?}");
                 self.count("promises checked".to_owned());
             }
@@ -163,7 +165,7 @@ impl World {
         for node in 0..self.nodes.len() {
             self.heal(node);
             if self.nodes[node].is_damaged {
-                self.apply(node, Step::Restart(End::Sigkill, self.nodes[node].flags)).await;
+                self.apply(node, Step::Restart(Termination::Sigkill, self.nodes[node].flags)).await;
             }
         }
         for node in 0..self.nodes.len() {
@@ -188,15 +190,15 @@ impl World {
             }
         };
         let flags = self.nodes[node].flags;
-        let holder = if self.bucket.is_some() && !flags.write_back {
-            Holder::Bucket
+        let location = if self.bucket.is_some() && !flags.write_back {
+            Location::Bucket
         } else if flags.sync_writes {
-            Holder::Device(node)
+            Location::Device(node)
         } else {
-            Holder::PageCache(node)
+            Location::PageCache(node)
         };
         if code == Code::Ok {
-            self.promises.acknowledge(item, holder);
+            self.promises.acknowledge(item, location);
         }
     }
 
@@ -216,17 +218,17 @@ impl World {
         self.is_bucket_broken = false;
     }
 
-    fn end_node(&mut self, number: usize, end: End) {
+    fn end_node(&mut self, number: usize, end: Termination) {
         let node = &mut self.nodes[number];
         let process = node.process.take().unwrap();
         match end {
-            End::Sigterm => {
+            Termination::Sigterm => {
                 if process.stop() {
                     self.promises.stopped_cleanly(number);
                 }
             }
-            End::Sigkill | End::DiskReplaced => drop(process),
-            End::PowerLoss { after_commit } => {
+            Termination::Sigkill | Termination::DiskReplaced => drop(process),
+            Termination::PowerLoss { after_commit } => {
                 node.volume.cut_power(after_commit);
                 drop(process);
                 node.boots += 1;
@@ -241,7 +243,7 @@ impl World {
             node.volume.remount();
         }
         self.heal(number);
-        if matches!(end, End::DiskReplaced) {
+        if matches!(end, Termination::DiskReplaced) {
             let dir = &self.nodes[number].volume.dir;
             fs::remove_dir_all(dir.join("cache")).unwrap();
             self.promises.lose_disk(number);
@@ -250,7 +252,7 @@ impl World {
 
     fn start_node(&mut self, number: usize) {
         let node = &self.nodes[number];
-        let Flags { small_cache, sync_writes, write_back, compress, expire_hours } = node.flags;
+        let NodeFlags { small_cache, sync_writes, write_back, compress, expire_hours } = node.flags;
         let mut flags = vec![
             format!("--port={}", 1230 + number),
             format!("--cache_dir={}/cache", node.volume.dir.display()),
@@ -270,11 +272,11 @@ impl World {
         let boot_id = self.dir.join(format!("boot{number}"));
         fs::write(&boot_id, format!("boot-{}\n", node.boots)).unwrap();
         shell(&format!("mount --bind '{}' /proc/sys/kernel/random/boot_id", boot_id.display()));
-        self.nodes[number].process = Some(Process::start(&flags, &self.log_path(number)));
+        self.nodes[number].process = Some(NodeProcess::start(&flags, &self.log_path(number)));
     }
 
     fn age(&mut self, minutes: u64) {
-        (0..self.nodes.len()).for_each(|node| self.end_node(node, End::Sigkill));
+        (0..self.nodes.len()).for_each(|node| self.end_node(node, Termination::Sigkill));
         for path in walk(&self.bucket.as_ref().unwrap().dir) {
             let file = File::open(path).unwrap();
             let modified = file.metadata().unwrap().modified().unwrap();
@@ -285,7 +287,7 @@ impl World {
     }
 
     async fn call<T>(&self, name: &str, call: impl Future<Output = Result<T>>) -> Code {
-        let deadline = if self.is_bucket_broken { IMPATIENT_DEADLINE } else { DEADLINE };
+        let deadline = if self.is_bucket_broken { BROKEN_BUCKET_DEADLINE } else { DEADLINE };
         let answer = tokio::time::timeout(deadline, call).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::cancelled("no answer in time")));
         let status = answer.err().unwrap_or_else(|| Status::ok(""));

@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(150);
 
 /// An action, and the metadata that is sent with it.
 #[derive(Clone, Default)]
-pub(super) struct Step {
+pub(super) struct BuildStep {
     pub(super) metadata: reapi::RequestMetadata,
     pub(super) action: reapi::Action,
     pub(super) command: reapi::Command,
@@ -34,7 +34,7 @@ pub(super) struct Step {
     pub(super) skip_cache_lookup: bool,
 }
 
-impl Step {
+impl BuildStep {
     /// The target `//:NAME`, which writes its name to the output `NAME`.
     pub(super) fn new(name: &str) -> Self {
         let mut step = Self::default();

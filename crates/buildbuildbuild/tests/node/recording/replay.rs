@@ -5,13 +5,13 @@ use std::fs;
 use bbb_reapi::proto::reapi::{Directory, FileNode, SymlinkNode};
 use prost::Message as _;
 
-use super::client::{Step, command};
+use super::client::{BuildStep, command};
 use crate::rig::Node;
 
 #[tokio::test]
 async fn runs_with_the_inputs_environment_and_directory_of_the_action() {
     let node = Node::start(&[]).await;
-    let mut step = Step::new("out/copy");
+    let mut step = BuildStep::new("out/copy");
     let tool = "#!/bin/sh\ncp b/c/d/deep.h out/copy; echo \"$1 $WORD $HOME\"; exit 7\n";
     step.files.insert("a/tool".into(), (tool.into(), true));
     step.command.arguments = vec!["./tool".into(), "an argument".into()];
@@ -38,7 +38,7 @@ async fn runs_with_the_inputs_environment_and_directory_of_the_action() {
 #[tokio::test]
 async fn download_writes_nothing_outside_its_folder() {
     let node = Node::start(&[]).await;
-    let mut step = Step::new("link/made/out");
+    let mut step = BuildStep::new("link/made/out");
     let digest = Some(step.upload(&node, b"content".into()).await);
     let files = vec![FileNode { name: "../file".into(), digest, ..Default::default() }];
     let symlinks =

@@ -1,4 +1,4 @@
-//! Each request gives exactly one row.
+//! Each request of a client is recorded as exactly one row, which the tests read back by SQL.
 
 use bbb_reapi::proto::{
     longrunning::{CancelOperationRequest, operations_client::OperationsClient},
@@ -6,22 +6,22 @@ use bbb_reapi::proto::{
 };
 use serde_json::json;
 
-use super::client::{Step, assert_rows, finish, page_when};
+use super::client::{BuildStep, assert_rows, finish, page_when};
 use crate::rig::Node;
 
 #[tokio::test]
 async fn records_lookups_runs_conflicts_transfers_and_load() {
     let mut node = Node::start(&[]).await;
-    let mut random = Step::new("random");
+    let mut random = BuildStep::new("random");
     random.script("head -c 16 /dev/urandom >random");
-    let steady = Step::new("steady");
+    let steady = BuildStep::new("steady");
     for step in [&random, &steady] {
         step.build(&node).await;
         step.in_build("second").build(&node).await;
         finish(step.in_build("third").start(&node).await).await;
-        Step { skip_cache_lookup: true, ..step.in_build("again") }.build(&node).await;
+        BuildStep { skip_cache_lookup: true, ..step.in_build("again") }.build(&node).await;
     }
-    Step::new("anonymous").in_build("").build(&node).await;
+    BuildStep::new("anonymous").in_build("").build(&node).await;
     let mover = steady.in_build("mover");
     mover.download(&node, mover.upload(&node, vec![1; 1234]).await).await;
     node.terminate();
@@ -49,7 +49,7 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
 #[tokio::test]
 async fn records_the_message_of_a_failure_without_its_secrets() {
     let node = Node::start(&["--redact=made-up-[0-9]+"]).await;
-    let mut step = Step::new("out");
+    let mut step = BuildStep::new("out");
     step.script("mkdir out && mkfifo out/made-up-4242; exit 1");
     finish(step.start(&node).await).await;
     let expected = json!([["output out/<redacted> is a socket, FIFO or device and was left out"]]);
@@ -59,17 +59,18 @@ async fn records_the_message_of_a_failure_without_its_secrets() {
 #[tokio::test]
 async fn a_run_conflicts_with_a_result_from_before_the_start_of_its_node() {
     let mut node = Node::start(&[]).await;
-    let mut random = Step::new("random");
+    let mut random = BuildStep::new("random");
     random.script("head -c 16 /dev/urandom >random");
     random.build(&node).await;
     node.terminate();
     // Until the blocker is cancelled, the run cannot replace the result.
     let node = node.restart(&[]).await;
-    let mut blocker = Step::new("blocker");
+    let mut blocker = BuildStep::new("blocker");
     blocker.script("sleep 1000");
     let mut blocking = blocker.start(&node).await;
     let name = blocking.message().await.unwrap().unwrap().name;
-    let again = Step { skip_cache_lookup: true, ..random.in_build("again") }.start(&node).await;
+    let again =
+        BuildStep { skip_cache_lookup: true, ..random.in_build("again") }.start(&node).await;
     node.await_text("/cluster", r#""result_hits": 1"#).await;
     OperationsClient::new(node.channel())
         .cancel_operation(CancelOperationRequest { name })
@@ -101,14 +102,14 @@ async fn records_merged_and_resumed_executions_once_in_a_cluster() {
 
 /// While the pool's only slot is taken, a client of `one` leaves and resumes at `other`, where a second build joins it.
 async fn merge_leave_and_resume(one: &Node, other: &Node) {
-    let mut blocker = Step::new("blocker").in_build("blocking");
+    let mut blocker = BuildStep::new("blocker").in_build("blocking");
     blocker.require("Pool", "main");
     blocker.script("sleep 1000");
     let mut blocking = blocker.start(other).await;
     let blocker = blocking.message().await.unwrap().unwrap().name;
     page_when(one, "/queue", "", |page| page.to_string().contains(r#""stage":"running""#)).await;
 
-    let mut step = Step::new("shared");
+    let mut step = BuildStep::new("shared");
     step.require("Pool", "main");
     let name = step.start(one).await.message().await.unwrap().unwrap().name;
     page_when(other, "/queue", "", |page| page.to_string().contains("//:shared")).await;

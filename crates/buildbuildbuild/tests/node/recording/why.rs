@@ -5,10 +5,10 @@ use std::process::Command;
 use bbb_reapi::proto::protobuf;
 use serde_json::{Value, json};
 
-use super::client::{Step, assert_rows, command, page_when};
+use super::client::{BuildStep, assert_rows, command, page_when};
 use crate::rig::Node;
 
-type Edit = fn(&mut Step);
+type Edit = fn(&mut BuildStep);
 
 /// The target, an edit before the first build, one before the second, the reason, and a part of the answer.
 const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
@@ -58,7 +58,13 @@ const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
         "config",
         "wrote bazel-out/dbg/bin/out.",
     ),
-    ("new", |_| (), |step| *step = Step::new("other"), "new", "No earlier action with this target"),
+    (
+        "new",
+        |_| (),
+        |step| *step = BuildStep::new("other"),
+        "new",
+        "No earlier action with this target",
+    ),
     ("failed", |step| step.script("exit 1"), |_| (), "failed_before", "Earlier build:  first"),
     (
         "uncacheable",
@@ -77,14 +83,14 @@ const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
     ),
 ];
 
-fn configure(step: &mut Step, configuration: &str) {
+fn configure(step: &mut BuildStep, configuration: &str) {
     let output = format!("bazel-out/{configuration}/bin/out");
     step.script(&format!("echo >{output}"));
     step.command.output_paths = vec![output];
 }
 
 /// Checks the page's reason and the command's answer for the one run of the step's build.
-async fn assert_why(node: &Node, step: &Step, reason: &str, proof: &str) {
+async fn assert_why(node: &Node, step: &BuildStep, reason: &str, proof: &str) {
     let build = &step.metadata.tool_invocation_id;
     let report =
         page_when(node, "/why", build, |report| report["explained"][0]["run"]["shape"].is_number())
@@ -103,7 +109,7 @@ async fn names_each_change_between_two_builds() {
     let node = Node::start(&[]).await;
     let mut steps = Vec::new();
     for (name, prepare, change, ..) in CASES {
-        let mut step = Step::new(name);
+        let mut step = BuildStep::new(name);
         prepare(&mut step);
         step.build(&node).await;
         change(&mut step);
@@ -114,9 +120,9 @@ async fn names_each_change_between_two_builds() {
     for (step, (.., reason, proof)) in steps.iter().zip(CASES) {
         assert_why(&node, step, reason, proof).await;
     }
-    let against = format!("--against={}", Step::new("header").id());
+    let against = format!("--against={}", BuildStep::new("header").id());
     let digest = steps[0].id().to_uppercase();
-    for asked in [
+    for arguments in [
         &["//:header"][..],
         &["build-header"],
         &["BUILD-head"],
@@ -124,10 +130,10 @@ async fn names_each_change_between_two_builds() {
         &[&digest],
         &[&digest, &against],
     ] {
-        let answer = command(&node, &[&["why"], asked].concat());
+        let answer = command(&node, &[&["why"], arguments].concat());
         assert!(
             String::from_utf8_lossy(&answer.stdout).contains("deep.h changed."),
-            "{asked:?}: {answer:?}"
+            "{arguments:?}: {answer:?}"
         );
     }
     let report = command(&node, &["report", "http://node/i/build-header/log", "--wait=0s"]);
@@ -147,7 +153,7 @@ async fn names_each_change_between_two_builds() {
 #[tokio::test]
 async fn compares_with_actions_from_before_a_restart() {
     let mut node = Node::start(&[]).await;
-    let mut steps = ["hit", "unseen", "local"].map(Step::new);
+    let mut steps = ["hit", "unseen", "local"].map(BuildStep::new);
     for step in &steps {
         step.build(&node).await;
     }
@@ -180,7 +186,7 @@ async fn compares_with_actions_from_before_a_restart() {
 async fn every_node_compares_with_what_another_node_has_built() {
     let bucket = tempfile::tempdir().unwrap();
     let first = Node::start_member(bucket.path(), &[]).await;
-    let step = Step::new("shared");
+    let step = BuildStep::new("shared");
     step.build_locally(&first, b"output").await;
     page_when(&first, "/why", "first", |report| report["misses"] == 1).await;
     let second = Node::start_member(bucket.path(), &[&first.join_flag()]).await;
@@ -196,7 +202,7 @@ async fn every_node_compares_with_what_another_node_has_built() {
 async fn names_a_lost_output_and_an_evicted_result() {
     const MIB: usize = 1 << 20;
     let mut node = Node::start(&["--cache_size=16MiB"]).await;
-    let step = Step::new("out");
+    let step = BuildStep::new("out");
     let output = vec![b'o'; 100_000];
     step.build_locally(&node, &output).await;
     let lost = step.upload(&node, output.clone()).await;
