@@ -11,7 +11,7 @@ const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 16] = [
+const RELEASED_PATHS: [(&str, &str); 18] = [
     ("bbb_asset", "bbb_assets"),
     ("bbb_cas", "bbb_store"),
     ("bbb_cluster", "bbb_membership"),
@@ -20,8 +20,10 @@ const RELEASED_PATHS: [(&str, &str); 16] = [
     ("bbb_facts", "bbb_rows"),
     ("bbb_grpc", "bbb_access"),
     ("bbb_grpc", "bbb_port"),
+    ("bbb_grpc::access", "bbb_access"),
+    ("bbb_grpc::access", "bbb_grpc::early_refusal"),
     ("bbb_grpc::port", "bbb_port"),
-    ("bbb_grpc::tls", "bbb_port"),
+    ("bbb_grpc::tls", "bbb_port::tls"),
     ("bbb_index", "bbb_row_index"),
     ("bbb_journal", "bbb_row_archive"),
     ("bbb_peer", "bbb_node_rpc"),
@@ -98,7 +100,9 @@ mod tests {
             ("bbb_grpc", "bbb_access"),
             ("bbb_grpc", "bbb_grpc::execution"),
             ("bbb_grpc", "bbb_port"),
+            ("bbb_grpc::access", "bbb_grpc::early_refusal"),
             ("bbb_grpc::port", "bbb_port"),
+            ("bbb_grpc::port::acceptor", "bbb_port::acceptor"),
             ("bbb_grpc::tls", "bbb_port::tls"),
             ("bbb_index", "bbb_row_index"),
             ("bbb_journal", "bbb_row_archive"),
@@ -119,6 +123,7 @@ mod tests {
             ("bbb_facts", "bbb_row_index"),
             ("bbb_grpc::execution", "bbb_port"),
             ("bbb_grpc::port", "bbb_access"),
+            ("bbb_grpc::tls", "bbb_port::acceptor"),
             ("bbb_store", "bbb_tiers"),
         ] {
             assert_eq!(level(&format!("info,{target}=debug"), path), Level::INFO, "{target}");
