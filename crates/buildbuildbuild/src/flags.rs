@@ -6,16 +6,13 @@
 mod access;
 mod argv;
 mod bucket;
+mod cache_size;
 mod cluster;
-mod defaults;
 mod events;
 mod fetch;
 mod folders;
-mod hidden;
 mod hosts;
-mod known;
-mod literal;
-mod network;
+mod machine;
 mod node_name;
 mod oversize;
 mod pages;
@@ -24,6 +21,8 @@ mod raw;
 mod refusal;
 mod settings;
 mod sources;
+mod spec;
+mod subcommand;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -33,21 +32,25 @@ mod values;
 
 pub use access::AccessFlags;
 pub(crate) use argv::to_flags;
-pub use argv::{Invocation, parse, parse_in};
+pub use argv::{CommandLine, parse_in};
 pub use bucket::BucketFlags;
+pub(crate) use cache_size::free_bytes;
+pub use cache_size::remember_default_cache_size;
 pub use cluster::ClusterFlags;
-pub(crate) use defaults::free_bytes;
-pub use defaults::{Machine, remember_cache_size, remember_default_cache_size};
 pub use events::EventFlags;
 pub use fetch::FetchFlags;
+pub use machine::Machine;
 pub use pages::{PagesFlags, PagesMode};
 pub use print::describe;
 pub(crate) use print::without_secret;
-pub use raw::{Flags, Tool};
+pub use raw::Flags;
 pub use refusal::Refusal;
 pub use settings::{KeepExecRoot, LogFormat, SandboxChoice, Settings};
 pub use sources::{Environment, Sources};
-pub(crate) use sources::{Given, Origin, is_for_libraries, read_bytes, read_text, variable_of};
+pub(crate) use sources::{
+    Origin, RawSetting, is_for_libraries, read_bytes, read_text, variable_of,
+};
+pub use subcommand::{DoctorArgs, InitArgs, Subcommand};
 pub use tls::TlsFlags;
 pub use units::{format_bytes, format_duration};
 pub use values::RequiredHeader;

@@ -1,9 +1,10 @@
-//! Forgetting a build or a user's name: the route `PUT /forget`, and the subcommand that calls it.
+//! The route `PUT /forget`, which removes a build or a user's name from the recorded rows and build events. The
+//! subcommand `forget` calls it.
 
 use axum::{
     Router,
     extract::{Query, State},
-    http::{Extensions, HeaderMap, Method, StatusCode, header::ORIGIN},
+    http::{Extensions, HeaderMap, StatusCode, header::ORIGIN},
     routing::put,
 };
 use bbb_build_events::Builds;
@@ -11,41 +12,17 @@ use bbb_row_archive::Subject;
 use bbb_row_index::Index;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::inspect::connection::ServerArgs;
-
 /// How many builds have their events deleted at once.
 const CONCURRENT_BUILDS: usize = 16;
 
-/// The arguments of the subcommand.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Args {
-    /// Delete the rows and events of the invocation with this id
-    #[arg(long, value_name = "ID", required_unless_present = "user", conflicts_with = "user")]
-    build: Option<String>,
-    /// Remove this name from all rows, and delete the events of the user's builds
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
-    #[command(flatten)]
-    server: ServerArgs,
-}
-
-/// Sends the request and returns the node's answer.
-///
-/// # Errors
-/// If the node cannot be reached or refuses.
-pub async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
-    let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
-    server.connect().await?.text(Method::PUT, &format!("/forget?{query}")).await
-}
-
 /// Clients that may not write results (`client_results` is false) may not delete history either.
 pub(crate) fn routes(index: Index, events: Builds, client_results: bool) -> Router {
-    let method = if client_results { put(answer) } else { put(forbidden) };
-    Router::new().route("/forget", method).with_state(History { index, events })
+    let method = if client_results { put(handle) } else { put(forbidden) };
+    Router::new().route("/forget", method).with_state(RecordedData { index, events })
 }
 
-async fn answer(
-    State(history): State<History>,
+async fn handle(
+    State(data): State<RecordedData>,
     headers: HeaderMap,
     extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
@@ -56,8 +33,8 @@ async fn answer(
     }
     let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
     let outcome = match query[..] {
-        [("build", id)] if !id.is_empty() => history.forget_build(id).await,
-        [("user", name)] if !name.is_empty() => history.forget(Subject::user(name)).await,
+        [("build", id)] if !id.is_empty() => data.forget_build(id).await,
+        [("user", name)] if !name.is_empty() => data.forget(Subject::user(name)).await,
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
@@ -78,12 +55,12 @@ async fn forbidden() -> (StatusCode, &'static str) {
 
 /// All that is recorded. Its methods return whether the subject was known.
 #[derive(Clone)]
-struct History {
+struct RecordedData {
     index: Index,
     events: Builds,
 }
 
-impl History {
+impl RecordedData {
     /// A build has events and no rows if its node records none. All runs of the invocation are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
         let id = bbb_rows::RunId::parse(id).invocation;

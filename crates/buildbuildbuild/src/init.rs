@@ -7,36 +7,34 @@ use std::{
     fs::{self, OpenOptions},
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
-use self::{inherited::Inherited, service::Service};
-use crate::flags::{self, Flags, Given, Machine, Origin, Settings, Sources, variable_of};
+use self::{inherited::InheritedVariables, service::SystemdService};
+use crate::flags::{
+    self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
+};
 
 /// The flags that name a file for the node to read.
 const FILE_FLAGS: [&str; 4] = ["secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
-const OWN_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
-
-/// The arguments of the subcommand, besides the flags of a node.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub struct Args {
-    /// The folder for the files, none of which may exist
-    #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
-    dir: PathBuf,
-}
+const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
 /// Writes the files, and returns the instructions for using them.
 ///
 /// # Errors
 /// If the flags are invalid, or a file exists or cannot be written.
-pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Result<String> {
+pub fn run(
+    InitArgs { dir }: &InitArgs,
+    flags: &Flags,
+    machine: &Machine,
+) -> anyhow::Result<String> {
     let own_flags = flags;
-    let flags = flags::to_flags(completed(&flags.sources, machine)?, Vec::new())?;
+    let flags = flags::to_flags(with_init_defaults(&flags.sources, machine)?, Vec::new())?;
     let settings =
         Settings::resolve(&flags, machine).map_err(|refusal| {
             match Settings::resolve(own_flags, machine) {
@@ -45,16 +43,17 @@ pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Res
             }
         })?;
     let program = std::env::current_exe().context("cannot find the path of this program")?;
-    let inherited = Inherited::of(&flags, &settings, machine)?;
-    let service = Service::new(program, &flags, &settings, &inherited);
+    let inherited = InheritedVariables::of(&flags, &settings, machine)?;
+    let service = SystemdService::new(program, &flags, &settings, &inherited);
     let mut files = vec![
         ("this-machine.env", variables(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
         ("bazelrc", bazelrc(&settings)),
     ];
     if settings.cluster.is_some() {
-        let suits_all =
-            |given: &Given| !OWN_FLAGS.contains(&&*given.name) || is_generic(&given.value);
+        let suits_all = |setting: &RawSetting| {
+            !MACHINE_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
+        };
         files.push(("other-machines.env", variables(&flags, &inherited, suits_all)?));
     }
     if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
@@ -72,7 +71,7 @@ pub fn run(Args { dir }: &Args, flags: &Flags, machine: &Machine) -> anyhow::Res
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
-fn completed(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
+fn with_init_defaults(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
@@ -91,18 +90,22 @@ fn completed(sources: &Sources, machine: &Machine) -> anyhow::Result<Sources> {
         (is_cluster && !has(&["expire_after"]), "expire_after", "30d".to_owned()),
     ];
     let mut sources = sources.clone();
-    sources.given.retain(|given| !["config", "print_config"].contains(&&*given.name));
+    sources.flag_values.retain(|setting| !["config", "print_config"].contains(&&*setting.name));
     for (_, name, value) in additions.into_iter().filter(|(is_needed, ..)| *is_needed) {
-        sources.given.push(Given { name: name.to_owned(), value, origin: Origin::CommandLine });
+        sources.flag_values.push(RawSetting {
+            name: name.to_owned(),
+            value,
+            origin: Origin::CommandLine,
+        });
     }
     let is_path = |name: &str| name == "cache_dir" || FILE_FLAGS.contains(&name);
-    for given in sources.given.iter_mut().filter(|given| is_path(&given.name)) {
-        given.value = absolute(given)?;
+    for setting in sources.flag_values.iter_mut().filter(|setting| is_path(&setting.name)) {
+        setting.value = absolute(setting)?;
     }
     Ok(sources)
 }
 
-fn absolute(Given { name, value, .. }: &Given) -> anyhow::Result<String> {
+fn absolute(RawSetting { name, value, .. }: &RawSetting) -> anyhow::Result<String> {
     anyhow::ensure!(
         !value.starts_with("~/"),
         "{name}={value}: ~ is not expanded; write the whole path"
@@ -120,25 +123,25 @@ fn is_generic(value: &str) -> bool {
 /// A file that both `--config` and systemd's `EnvironmentFile=` read.
 fn variables(
     flags: &Flags,
-    inherited: &Inherited,
-    is_wanted: impl Fn(&Given) -> bool,
+    inherited: &InheritedVariables,
+    is_wanted: impl Fn(&RawSetting) -> bool,
 ) -> anyhow::Result<String> {
     let mut text =
         "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n".to_owned();
-    let all = &flags.sources.given;
-    for (index, given) in all.iter().enumerate().filter(|(_, given)| is_wanted(given)) {
-        let number = match all[..index].iter().filter(|earlier| earlier.name == given.name).count()
-        {
-            0 => String::new(),
-            earlier => format!("_{}", earlier + 1),
-        };
+    let all = &flags.sources.flag_values;
+    for (index, setting) in all.iter().enumerate().filter(|(_, setting)| is_wanted(setting)) {
+        let number =
+            match all[..index].iter().filter(|earlier| earlier.name == setting.name).count() {
+                0 => String::new(),
+                earlier => format!("_{}", earlier + 1),
+            };
         // An empty variable counts as unset.
-        let value = if given.name == "autojoin_udp" && given.value.is_empty() {
+        let value = if setting.name == "autojoin_udp" && setting.value.is_empty() {
             "false"
         } else {
-            &given.value
+            &setting.value
         };
-        text += &assignment(&format!("{}{number}", variable_of(&given.name)), value)?;
+        text += &assignment(&format!("{}{number}", variable_of(&setting.name)), value)?;
     }
     if !inherited.variables.is_empty() {
         text += "\n# From the environment in which init ran:\n";
@@ -162,7 +165,7 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
 
 fn bazelrc(settings: &Settings) -> String {
     let server = settings.grpc_url(settings.listen);
-    let role = if crate::summary::takes_actions(settings) { "executor" } else { "cache" };
+    let role = if settings.takes_actions() { "executor" } else { "cache" };
     let mut options = vec![
         format!("--remote_{role}={server}"),
         format!("--jobs={}", (2 * settings.worker_slots).max(50)),
@@ -176,7 +179,7 @@ fn bazelrc(settings: &Settings) -> String {
         options.push(format!("--remote_header={header}"));
         options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
     }
-    if crate::summary::has_client_ca(settings) {
+    if settings.has_client_ca() {
         options.push(CLIENT_CERTIFICATE.to_owned());
     }
     format!("build {}\n", options.join("\nbuild "))
@@ -195,11 +198,11 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
 /// Bazel and the subcommands have the same flags for a client's certificate.
 const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
 
-/// The shell command that asks this node for its status. It reads the secret from the file.
+/// The shell command that prints the status of this node. It reads the secret from the file.
 fn status_command(quoted_dir: &str, settings: &Settings) -> String {
     let mut status =
         format!("buildbuildbuild status --server={}", settings.grpc_url(settings.listen));
-    if crate::summary::has_client_ca(settings) {
+    if settings.has_client_ca() {
         status = format!("{status} {CLIENT_CERTIFICATE}");
     }
     match settings.access.header() {
@@ -218,8 +221,8 @@ fn quoted(path: &Path) -> String {
 fn instructions(
     dir: &Path,
     settings: &Settings,
-    service: &Service,
-    inherited: &Inherited,
+    service: &SystemdService,
+    inherited: &InheritedVariables,
 ) -> String {
     let dir = quoted(dir);
     let others = settings.cluster.as_ref().map(|cluster| {

@@ -1,20 +1,21 @@
-//! The implementation of the `buildbuildbuild` binary, as a library for in-process tests.
+//! The implementation of the `buildbuildbuild` binary. [`flags`] parses the command line and [`node`] assembles a node
+//! from the other crates. [`init`], [`doctor`] and [`mod@bench`] are subcommands; `bbb-client` has the others.
 
 mod assets;
 pub mod bench;
 mod build_events;
-pub mod distrust;
+mod distrust;
 pub mod doctor;
+mod exposure;
 pub mod flags;
-pub mod follow;
-pub mod forget;
+mod forget;
 mod groups;
 mod health;
 pub mod init;
 mod insight;
-pub mod inspect;
 mod listener;
 mod load;
+pub mod log_filter;
 pub mod log_writer;
 mod logs;
 mod membership;
@@ -29,7 +30,6 @@ mod service_manager;
 mod services;
 mod shutdown;
 mod speedup;
-pub mod status;
 pub mod summary;
 mod terminated;
 mod work;

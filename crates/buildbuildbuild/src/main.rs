@@ -9,16 +9,17 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bbb_client::print;
 use buildbuildbuild::{
-    bench, distrust, doctor,
-    flags::{self, Environment, Flags, Invocation, LogFormat, Machine, Refusal, Settings, Tool},
-    follow, forget, init,
-    inspect::{replay, report, why},
+    bench, doctor,
+    flags::{
+        self, CommandLine, Environment, Flags, LogFormat, Machine, Refusal, Settings, Subcommand,
+    },
+    init, log_filter,
     log_writer::LossyWriter,
-    node, process, status,
+    node, process,
 };
 use tokio::runtime;
-use tracing_subscriber::EnvFilter;
 
 /// The command line is wrong; nothing was started.
 const REFUSED: u8 = 2;
@@ -26,10 +27,6 @@ const REFUSED: u8 = 2;
 /// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default of 10 s a light
 /// load keeps all the threads of an earlier burst.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
-
-/// Libraries that log each frame or connection at the level debug.
-const NOISY_LIBRARIES: [&str; 7] =
-    ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// The largest message that most clients send.
 const REUSED_BLOCK_BYTES: usize = 4 << 20;
@@ -63,15 +60,15 @@ fn run() -> anyhow::Result<()> {
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
     match flags::parse_in(std::env::args_os(), &environment)? {
-        Invocation::Print(text) => print(&text),
-        Invocation::Tool(tool) => run_tool(tool, &Flags::default())?,
-        Invocation::Node(flags) => {
+        CommandLine::Print(text) => print(&text),
+        CommandLine::Subcommand(subcommand) => run_subcommand(subcommand, &Flags::default())?,
+        CommandLine::Node(flags) => {
             let missing = &flags.sources.variables;
             if missing.keys().any(|name| std::env::var_os(name).is_none()) {
                 return Err(restart_with(missing));
             }
-            match flags.tool.clone() {
-                Some(tool) => run_tool(tool, &flags)?,
+            match flags.subcommand.clone() {
+                Some(subcommand) => run_subcommand(subcommand, &flags)?,
                 None => run_node(&flags)?,
             }
         }
@@ -91,30 +88,20 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
     block_on(node::run(settings))
 }
 
-fn run_tool(tool: Tool, flags: &Flags) -> anyhow::Result<()> {
-    match tool {
-        Tool::Init(args) => print(&init::run(&args, flags, &machine()?)?),
-        Tool::Doctor(args) => {
+fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
+    match subcommand {
+        Subcommand::Init(args) => print(&init::run(&args, flags, &machine()?)?),
+        Subcommand::Doctor(args) => {
             let report = block_on(async { Ok(doctor::run(&args, flags, &machine()?).await) })?;
             print(&report.text);
             anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
         }
-        Tool::Status(args) => {
-            let report = block_on(status::run(args))?;
-            print(&report.text);
-            anyhow::ensure!(!report.fails_check, "the cluster is not ok; see its health above");
-        }
-        Tool::Sockaddr { template } => {
+        Subcommand::Sockaddr { template } => {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| Refusal::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Tool::Log(args) => block_on(follow::run(args, &mut io::stdout()))?,
-        Tool::Distrust(args) => print(&block_on(distrust::run(args))?),
-        Tool::Why(args) => print(&block_on(why::run(*args))?),
-        Tool::Report(args) => print(&block_on(report::run(args))?),
-        Tool::Replay(args) => block_on(replay::run(*args))?,
-        Tool::Forget(args) => print(&block_on(forget::run(args))?),
-        Tool::Bench(args) => block_on(bench::run(*args))?,
+        Subcommand::Client(command) => block_on(command.run())?,
+        Subcommand::Bench(args) => block_on(bench::run(*args))?,
     }
     Ok(())
 }
@@ -135,11 +122,6 @@ fn restart_with(variables: &Environment) -> anyhow::Error {
     anyhow::Error::new(error).context("cannot apply the variables of --config")
 }
 
-fn print(text: &str) {
-    // A reader that closes the pipe early is not an error.
-    let _closed = io::stdout().write_all(text.as_bytes());
-}
-
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut builder = runtime::Builder::new_multi_thread();
     builder.thread_keep_alive(IDLE_THREAD_LIFETIME);
@@ -152,7 +134,7 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 
 /// Logs go to stderr, separate from the output on stdout.
 fn start_log(settings: &Settings) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(quiet_libraries(&settings.log_filter)).context("--loglevel")?;
+    let filter = log_filter::build(&settings.log_filter).context("--loglevel")?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Mutex::new(LossyWriter::new(io::stderr())))
@@ -164,11 +146,4 @@ fn start_log(settings: &Settings) -> anyhow::Result<()> {
         LogFormat::Json => log.json().init(),
     }
     Ok(())
-}
-
-/// Keeps the level debug to the node's own lines. Later directives win, so `debug,h2=debug` still shows frames.
-fn quiet_libraries(filter: &str) -> String {
-    let is_debug = filter.split(',').any(|directive| directive == "debug");
-    let quiet = NOISY_LIBRARIES.iter().filter(|_| is_debug).map(|name| format!("{name}=info,"));
-    quiet.collect::<String>() + filter
 }

@@ -1,11 +1,11 @@
-//! The flags as they are written, and the text of `--help`.
+//! The flags of a node as they are written. The doc comments of the fields are the text of `--help`.
 //!
-//! Every value is kept as text: what it means is for [`Settings`](super::Settings) to say, with
-//! errors of our own wording. A field is none or empty where its flag was not given.
+//! Every value stays text here; [`Settings`](super::Settings) parses it and words the errors. A field is `None` or empty
+//! if its flag is absent.
 
-use clap::{Parser, Subcommand};
+use clap::Parser;
 
-use super::sources::Sources;
+use super::{sources::Sources, subcommand::Subcommand};
 
 /// A remote build cluster for Bazel and every other client of the Remote Execution API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
@@ -258,7 +258,7 @@ pub struct Flags {
 
     /// What to do instead of running a node.
     #[command(subcommand)]
-    pub tool: Option<Tool>,
+    pub subcommand: Option<Subcommand>,
 }
 
 impl Flags {
@@ -267,7 +267,7 @@ impl Flags {
     /// # Errors
     /// If its value is no boolean.
     pub fn prints_config(&self) -> Result<bool, super::refusal::Refusal> {
-        super::values::parse_flag("print_config", self.print_config.as_deref(), false)
+        super::values::parse_boolean("print_config", self.print_config.as_deref(), false)
     }
 }
 
@@ -278,35 +278,3 @@ const ACCESS: &str = "Access";
 const ACTIONS: &str = "Actions";
 const EVENTS: &str = "Build events";
 const LOG: &str = "Log and traces";
-
-/// Subcommands: for people, not for running a node.
-#[derive(Clone, Debug, PartialEq, Eq, Subcommand)]
-#[command(rename_all = "snake_case")]
-pub enum Tool {
-    /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
-    Init(crate::init::Args),
-    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node
-    Doctor(crate::doctor::Args),
-    /// Show a cluster's health, its work, what slows it down, its users and its hit rate
-    Status(crate::status::Args),
-    /// Print what a go-sockaddr template gives on this machine
-    Sockaddr {
-        /// The template, like '{{ GetPrivateIP }}'
-        #[arg(allow_hyphen_values = true)]
-        template: String,
-    },
-    /// Print a log while it grows, until its end
-    Log(crate::follow::Args),
-    /// Explain why actions were not served from the cache
-    Why(Box<crate::inspect::why::Args>),
-    /// Print a build's verdict, failures and next steps as Markdown, for a CI job's summary
-    Report(crate::inspect::report::Args),
-    /// Run an action on this machine, with its inputs and no sandbox
-    Replay(Box<crate::inspect::replay::Args>),
-    /// Load any server of the Remote Execution API and measure it
-    Bench(Box<crate::bench::Args>),
-    /// Make a running cluster treat action results written before a time as cache misses
-    Distrust(crate::distrust::Args),
-    /// Remove a build or a user's name from all recorded data
-    Forget(crate::forget::Args),
-}

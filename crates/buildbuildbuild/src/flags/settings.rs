@@ -1,7 +1,9 @@
-//! The settings of a node: plain, valid data.
+//! [`Settings`]: the validated configuration from which `node.rs`, `doctor` and `init` work.
 //!
-//! [`Settings::resolve`] parses every flag, and looks for flags that
-//! contradict each other.
+//! [`Settings::resolve`] parses every flag and refuses flags that contradict each other.
+
+mod hidden;
+mod network;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,12 +13,13 @@ use bbb_sandbox::Mode;
 
 use super::access::AccessFlags;
 use super::bucket::{self, BucketFlags};
+use super::cache_size;
 use super::cluster::{self, ClusterFlags};
-use super::defaults::{self, Machine};
 use super::events::EventFlags;
 use super::fetch::FetchFlags;
 use super::folders;
 use super::hosts::{PRIVATE_IP, host_of};
+use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
 use super::pages::PagesFlags;
@@ -26,7 +29,7 @@ use super::sources::Origin;
 use super::tls::{self, TlsFlags};
 use super::traces;
 use super::values::{
-    parse_choice, parse_count, parse_flag, parse_log_filter, parse_name, parse_port, parse_size,
+    parse_boolean, parse_choice, parse_count, parse_log_filter, parse_name, parse_port, parse_size,
     parse_timeout, platform,
 };
 
@@ -92,7 +95,7 @@ pub struct Settings {
     /// The files with keys or other secrets that the flags name.
     pub secret_files: Vec<PathBuf>,
     /// Those files and `--config`, which actions must not see.
-    pub(super) hidden_files: Vec<PathBuf>,
+    hidden_files: Vec<PathBuf>,
     /// The web pages.
     pub pages: PagesFlags,
     /// Which exec roots are kept.
@@ -112,7 +115,7 @@ pub struct Settings {
     notes: Vec<String>,
 }
 
-/// `--sandbox`
+/// How actions are isolated (`--sandbox`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SandboxChoice {
     /// The best available sandbox.
@@ -123,7 +126,7 @@ pub enum SandboxChoice {
     None,
 }
 
-/// `--no_cleanup_execroot`
+/// Which exec roots stay on the disk after their action (`--no_cleanup_execroot`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepExecRoot {
     /// Every exec root is removed.
@@ -134,7 +137,7 @@ pub enum KeepExecRoot {
     All,
 }
 
-/// `--log_format`
+/// How log lines are written (`--log_format`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// Human-readable lines.
@@ -154,24 +157,26 @@ impl Settings {
     /// # Errors
     /// If a value is invalid or flags contradict each other.
     pub fn resolve(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
-        Self::parse(flags, machine).map_err(|refusal| flags.sources.locate(refusal))
+        let settings = Self::parse(flags, machine).and_then(|settings| settings.checked(flags));
+        settings.map_err(|refusal| flags.sources.locate(refusal))
     }
 
+    /// Parses each flag. The first invalid one is the refusal.
     fn parse(flags: &Flags, machine: &Machine) -> Result<Self, Refusal> {
         let mut notes = flags.sources.notes.clone();
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
+        let explicit_host = flags.listen.as_ref().map(|_| host);
         let port = parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?;
         let fetch = FetchFlags::parse(flags)?;
-        let sandbox =
-            parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)?;
+        let sandbox = sandbox(flags)?;
         let sandbox_network =
-            parse_flag("sandbox_network", flags.sandbox_network.as_deref(), false)?;
+            parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)?;
         let hard_link_inputs =
-            parse_flag("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
+            parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)?;
         let cache_dir = cache_dir(flags, machine)?;
         let sandbox_folders = folders::parse(&flags.sandbox_folder, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
-        let mut settings = Self {
+        Ok(Self {
             listen: SocketAddr::new(host, port),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
             access: AccessFlags::parse(flags)?,
@@ -189,30 +194,20 @@ impl Settings {
             hard_link_inputs,
             max_action_timeout: max_action_timeout(flags)?,
             action_timeout: action_timeout(flags)?,
-            worker_wait: parse_timeout(
-                "worker_wait",
-                flags.worker_wait.as_deref(),
-                Duration::ZERO,
-                true,
-            )?,
+            worker_wait: worker_wait(flags)?,
             slot_wait: parse_timeout("slot_wait", flags.slot_wait.as_deref(), SLOT_WAIT, false)?,
             drain_timeout: drain_timeout(flags)?,
             insight_keep: insight_keep(flags)?,
-            sync_writes: parse_flag("sync_writes", flags.sync_writes.as_deref(), false)?,
-            client_results: parse_flag("client_results", flags.client_results.as_deref(), true)?,
+            sync_writes: parse_boolean("sync_writes", flags.sync_writes.as_deref(), false)?,
+            client_results: parse_boolean("client_results", flags.client_results.as_deref(), true)?,
             distrust_results_before: distrust_results_before(flags)?,
             fetch,
             events: EventFlags::parse(flags)?,
             bucket: bucket::resolve(flags, machine)?,
-            cluster: cluster::resolve(
-                flags,
-                machine,
-                flags.listen.as_ref().map(|_| host),
-                &mut notes,
-            )?,
+            cluster: cluster::resolve(flags, machine, explicit_host, &mut notes)?,
             tls: tls::resolve(flags)?,
             secret_files: secret_files(flags),
-            hidden_files: super::hidden::named_by(flags),
+            hidden_files: hidden::named_by(flags),
             pages: PagesFlags::parse(flags, host)?,
             keep_exec_root: keep_exec_root(flags)?,
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
@@ -221,12 +216,16 @@ impl Settings {
             cores: machine.cores,
             machine_memory_bytes: machine.memory_bytes,
             notes,
-        };
-        check_contradictions(flags, &settings)?;
-        super::network::check(&settings)?;
-        settings.notes.extend(oversize::cache_size(settings.cache_size_bytes, &settings.cache_dir));
-        settings.notes.extend(oversize::memory(settings.memory_bytes, machine.memory_bytes));
-        Ok(settings)
+        })
+    }
+
+    /// Refuses flags that contradict each other, and adds notes about limits that exceed the machine.
+    fn checked(mut self, flags: &Flags) -> Result<Self, Refusal> {
+        check_contradictions(flags, &self)?;
+        network::check(&self)?;
+        self.notes.extend(oversize::cache_size(self.cache_size_bytes, &self.cache_dir));
+        self.notes.extend(oversize::memory(self.memory_bytes, self.machine_memory_bytes));
+        Ok(self)
     }
 
     /// The address to show clients for a `bound` one, which may be a wildcard.
@@ -249,6 +248,16 @@ impl Settings {
     fn url(&self, scheme: &str, bound: SocketAddr) -> String {
         let secure = if self.tls.is_some() { "s" } else { "" };
         format!("{scheme}{secure}://{}", self.client_address(bound))
+    }
+
+    /// Whether the node accepts actions, to run locally or on other nodes.
+    pub(crate) const fn takes_actions(&self) -> bool {
+        self.worker_slots > 0 || self.cluster.is_some()
+    }
+
+    /// Whether clients need a certificate (`--tls_client_ca`).
+    pub(crate) fn has_client_ca(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())
     }
 
     /// The settings of a sandbox whose actions work in `folder`.
@@ -286,16 +295,16 @@ const SANDBOXES: [(&str, SandboxChoice); 3] = [
     ("namespaces", SandboxChoice::Namespaces),
     ("none", SandboxChoice::None),
 ];
-const KEEPS: [(&str, KeepExecRoot); 2] =
+const KEEP_CHOICES: [(&str, KeepExecRoot); 2] =
     [("fail", KeepExecRoot::Failed), ("all", KeepExecRoot::All)];
 const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
 
 fn listen_host(
-    given: Option<&str>,
+    template: Option<&str>,
     machine: &Machine,
     notes: &mut Vec<String>,
 ) -> Result<IpAddr, Refusal> {
-    let template = given.unwrap_or(PRIVATE_IP);
+    let template = template.unwrap_or(PRIVATE_IP);
     Ok(host_of("listen", template, machine)?.unwrap_or_else(|| {
         notes.push(format!(
             "--listen={template} gives no address on this machine: listening on loopback, which \
@@ -321,9 +330,9 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), Refusa
 }
 
 fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
-    let given = flags.cache_dir.as_ref().map(PathBuf::from);
-    let refused = |value: &str, right: &str| Refusal::value("cache_dir", value, right);
-    let path = given.or_else(|| machine.cache_dir.clone()).ok_or_else(|| {
+    let explicit = flags.cache_dir.as_ref().map(PathBuf::from);
+    let refused = |value: &str, advice: &str| Refusal::value("cache_dir", value, advice);
+    let path = explicit.or_else(|| machine.cache_dir.clone()).ok_or_else(|| {
         refused(
             "",
             "this user has no home folder, so give a folder, like /var/cache/buildbuildbuild",
@@ -337,18 +346,18 @@ fn cache_dir(flags: &Flags, machine: &Machine) -> Result<PathBuf, Refusal> {
 }
 
 fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, Refusal> {
-    let unasked = |error: std::io::Error| {
+    let unknown_space = |error: std::io::Error| {
         let dir = cache_dir.display();
         Refusal::Other(format!(
             "cannot determine the free space of --cache_dir={dir}: {error}; give --cache_size"
         ))
     };
     let Some(text) = flags.cache_size.as_deref() else {
-        return defaults::cache_size_bytes(cache_dir).map_err(unasked);
+        return cache_size::default_bytes(cache_dir).map_err(unknown_space);
     };
     // The default is half of what was free at first start. What is free now shrinks as the cache fills.
     let half = if text.contains('%') {
-        defaults::cache_size_bytes(cache_dir).map_err(unasked)?
+        cache_size::default_bytes(cache_dir).map_err(unknown_space)?
     } else {
         0
     };
@@ -379,24 +388,24 @@ fn worker_slots(flags: &Flags) -> Result<usize, Refusal> {
 }
 
 fn download_concurrency(flags: &Flags) -> Result<usize, Refusal> {
-    let given = flags.download_concurrency.as_deref();
-    parse_count("download_concurrency", given, 10, 1..=MAX_CONCURRENCY)
+    let text = flags.download_concurrency.as_deref();
+    parse_count("download_concurrency", text, 10, 1..=MAX_CONCURRENCY)
 }
 
 fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, Refusal> {
-    let given = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
-    let Some(text) = given else { return Ok(None) };
+    let text = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
+    let Some(text) = text else { return Ok(None) };
     let time = crate::distrust::parse_past(text, SystemTime::now());
-    time.map(Some).map_err(|right| Refusal::value("distrust_results_before", text, right))
+    time.map(Some).map_err(|advice| Refusal::value("distrust_results_before", text, advice))
 }
 
 /// Without `--max_action_timeout`, the maximum is an explicit `--action_timeout`, or else a day.
 fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
-    let given = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
-    let default = given.unwrap_or(24 * HOUR);
+    let explicit = flags.action_timeout.as_ref().map(|_| action_timeout(flags)).transpose()?;
+    let default = explicit.unwrap_or(24 * HOUR);
     let max =
         parse_timeout("max_action_timeout", flags.max_action_timeout.as_deref(), default, false)?;
-    if given.is_some_and(|timeout| timeout > max) {
+    if explicit.is_some_and(|timeout| timeout > max) {
         let what = "--action_timeout is longer than --max_action_timeout: change one of them";
         return Err(Refusal::Contradiction(what.to_owned()));
     }
@@ -405,6 +414,14 @@ fn max_action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
 
 fn action_timeout(flags: &Flags) -> Result<Duration, Refusal> {
     parse_timeout("action_timeout", flags.action_timeout.as_deref(), HOUR, false)
+}
+
+fn worker_wait(flags: &Flags) -> Result<Duration, Refusal> {
+    parse_timeout("worker_wait", flags.worker_wait.as_deref(), Duration::ZERO, true)
+}
+
+fn sandbox(flags: &Flags) -> Result<SandboxChoice, Refusal> {
+    parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
 }
 
 fn insight_keep(flags: &Flags) -> Result<Duration, Refusal> {
@@ -416,8 +433,8 @@ fn drain_timeout(flags: &Flags) -> Result<Duration, Refusal> {
 }
 
 fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, Refusal> {
-    let given = flags.no_cleanup_execroot.as_deref();
-    parse_choice("no_cleanup_execroot", given, &KEEPS, KeepExecRoot::Never)
+    let text = flags.no_cleanup_execroot.as_deref();
+    parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoot::Never)
 }
 
 fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
@@ -426,7 +443,7 @@ fn log_format(flags: &Flags) -> Result<LogFormat, Refusal> {
 
 fn secret_files(flags: &Flags) -> Vec<PathBuf> {
     let secrets = ["secret_key", "required_header"].map(|flag| flags.sources.find(flag));
-    let config = secrets.into_iter().flatten().find_map(|given| match &given.origin {
+    let config = secrets.into_iter().flatten().find_map(|setting| match &setting.origin {
         Origin::File { path, .. } => Some(path),
         _ => None,
     });

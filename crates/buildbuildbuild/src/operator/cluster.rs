@@ -23,7 +23,7 @@ const MAX_SHOWN: usize = 1000;
 
 /// The timeout for the scheduler's snapshot, so that the page also loads while the scheduler is
 /// down.
-const SCHEDULER_WITHIN: Duration = Duration::from_millis(250);
+const SCHEDULER_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], format!("{:#}\n", node.as_json().await))
@@ -33,7 +33,7 @@ impl NodeState {
     async fn as_json(&self) -> Value {
         let stored = self.disk.stats();
         let findings = self.health.findings();
-        let (state, problem) = self.health.ask();
+        let (state, problem) = self.health.state_and_cause();
         let actions = &self.telemetry.metrics;
         let mut page = json!({
             "node": { "name": self.offer.name, "health": state.name(), "problem": problem },
@@ -89,7 +89,7 @@ impl NodeState {
             "scheduler": scheduler,
             "own": { "busy_slots": busy_slots, "accepted": accepted },
         });
-        match self.scheduled(SCHEDULER_WITHIN).await {
+        match self.scheduler_snapshot(SCHEDULER_TIMEOUT).await {
             Ok(snapshot) => add_scheduled(&mut work, &snapshot),
             Err(error) => work["error"] = error.into(),
         }
