@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::connect;
 use crate::error::{Error, Result};
 use crate::memo::Version;
-use crate::parts::{BuildSummary, build_status, builds_table};
+use crate::parts::{BuildListEntry, build_status, builds_table};
 use crate::routes::Routes;
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
@@ -45,7 +45,7 @@ const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")]
 
 #[derive(Serialize)]
 struct History {
-    builds: Vec<BuildSummary>,
+    builds: Vec<BuildListEntry>,
     /// The parameter `cursor` of the next page.
     next: Option<String>,
 }

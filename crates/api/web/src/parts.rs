@@ -66,7 +66,7 @@ impl Rows<ActionRow> {
 
 /// One line of a list of builds.
 #[derive(Serialize)]
-pub(crate) struct BuildSummary {
+pub(crate) struct BuildListEntry {
     pub(crate) id: String,
     url: Url,
     pub(crate) status: BuildStatus,
@@ -87,7 +87,7 @@ pub(crate) struct BuildSummary {
     has_events: bool,
 }
 
-impl From<bbb_row_index::Build> for BuildSummary {
+impl From<bbb_row_index::Build> for BuildListEntry {
     fn from(build: bbb_row_index::Build) -> Self {
         let row = build.row;
         let is_running = row.status == BuildStatus::Running;
@@ -116,7 +116,7 @@ impl From<bbb_row_index::Build> for BuildSummary {
     }
 }
 
-impl BuildSummary {
+impl BuildListEntry {
     /// Such as `1 test failed, 2 tests failed to build`.
     fn failed_tests(&self) -> String {
         let unbuilt = self.tests_failed_to_build;
@@ -136,7 +136,7 @@ impl BuildSummary {
     }
 }
 
-pub(crate) fn builds_table(builds: &[BuildSummary]) -> Table {
+pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
     let columns = [
         Column::main("Build"),
         Column::text("User").wide_only(),

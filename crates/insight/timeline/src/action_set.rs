@@ -1,4 +1,8 @@
 //! The actions of one build, in a form small enough to keep hundreds of thousands in memory.
+//!
+//! An [`Action`] is made from one row, the cluster's record of one request: a cache lookup, an execution, or the
+//! upload of a result that the client computed itself. A *run* is a request for which the command ran; a *failed
+//! lookup* is a cache miss.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -121,13 +125,13 @@ impl Action {
 /// The gRPC status code of a cancelled execution.
 const CANCELLED: u64 = 1;
 
-/// Converts rows, and stores each repeated name once.
-pub struct Converter {
+/// Converts rows into [`Action`]s, which share one copy of each repeated name.
+pub struct ActionConverter {
     names: HashSet<Arc<str>>,
     rows_left: u64,
 }
 
-impl Converter {
+impl ActionConverter {
     /// A converter that stops after `max_rows`.
     pub fn new(max_rows: u64) -> Self {
         Self { names: HashSet::new(), rows_left: max_rows }
@@ -191,7 +195,7 @@ impl Converter {
 /// The actions of a build, ordered by their end.
 #[derive(Debug, Default)]
 pub struct ActionSet {
-    /// The actions.
+    /// One entry for each request, except the failed lookups that a run followed.
     pub all: Vec<Action>,
     /// The number of rows that the set was made from. It only grows while a build runs.
     pub rows: u64,
@@ -210,7 +214,8 @@ impl ActionSet {
         Self { all, rows }
     }
 
-    /// The actions, without the lookups that led to one of `unfinished`, and then those.
+    /// The recorded actions, followed by `unfinished`. A failed lookup is left out if its action is among the
+    /// latter.
     pub fn and_unfinished<'a>(
         &'a self,
         unfinished: &'a [Action],
@@ -237,6 +242,11 @@ impl ActionSet {
             run.miss_reason = known.unwrap_or(run.miss_reason);
         }
         Self { all, rows: self.rows }
+    }
+
+    /// The actions that ran, on a worker or on the client, for a known time.
+    pub(crate) fn timed_runs(&self) -> impl Iterator<Item = &Action> {
+        self.all.iter().filter(|action| action.outcome.ran() && action.busy_us() > 0)
     }
 
     /// The actions whose rows have the time `ts`.

@@ -1,123 +1,42 @@
-//! Finds the actions on a build's critical path.
+//! The critical path of a build: the chain of steps, each waiting for the one before, that determined its duration.
+//!
+//! Bazel's profile has that chain. For a build without a profile, it is estimated from the order of the requests.
 
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
+use bbb_build_events::Profile;
 
-use bbb_build_events::Span;
+use crate::action_set::{Action, ActionSet};
+use crate::clocks::Clocks;
+use crate::step::Step;
 
-use super::action_name::file_name;
-use super::action_set::{Action, ActionSet};
-
-/// How far a request may lie outside of its step, since the two are timed by different clocks.
-const CLOCK_TOLERANCE_US: i64 = 500_000;
-/// The most actions that are examined for one step, from its end backwards.
-const MAX_CANDIDATES: usize = 2000;
 /// The most steps of an estimated path.
 const MAX_ESTIMATED_STEPS: usize = 10_000;
 
-/// What the description of a step has in common with an action, the weakest evidence first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mention {
-    /// `Compiling Rust rlib cart (3 files)` for `//shop:cart`.
-    TargetName,
-    /// `Building j/liba.jar` for `liba-native-header.jar`.
-    OutputPrefix,
-    /// `Compiling a/b.cc` for `b.pic.d`.
-    OutputStem,
-    /// `Testing //a:b`, or the path of the source or output.
-    Exact,
+/// The chain of steps that determined the duration of a build.
+pub struct CriticalPath {
+    /// The steps, from first to last.
+    pub steps: Vec<Step>,
+    /// Whether the chain is inferred from the order of requests, because no profile has it.
+    pub is_estimated: bool,
 }
 
-/// The action that a span of Bazel's profile waited for.
-///
-/// A profile names no digests. This takes the request that the span describes best, and among those
-/// the one whose time is closest. `start_us` is the span's start on the cluster's clock.
-pub(super) fn action_of<'a>(
-    span: &Span,
-    start_us: i64,
-    actions: &'a ActionSet,
-) -> Option<&'a Action> {
-    let end_us = start_us.saturating_add_unsigned(span.duration_us);
-    let ended_by = |us: i64| actions.all.partition_point(|action| action.end_us() <= us);
-    let earliest = start_us.saturating_sub(CLOCK_TOLERANCE_US);
-    let inside = actions.all[..ended_by(end_us.saturating_add(CLOCK_TOLERANCE_US))].iter().rev();
-    let inside = inside.take(MAX_CANDIDATES).filter(|action| action.start_us >= earliest);
-    // A long request is recognised by its length, also if the clocks differ by more.
-    let fills = |action: &Action| action.total_us >= span.duration_us / 2;
-    let slack_us = span.duration_us / 4;
-    let near = ended_by(end_us.saturating_sub_unsigned(slack_us))
-        ..ended_by(end_us.saturating_add_unsigned(slack_us));
-    let long = actions.all[near].iter().filter(|action| fills(action)).take(MAX_CANDIDATES);
-    let words: Vec<_> =
-        span.name.split_whitespace().map(|word| word.trim_matches([',', '\'', '"'])).collect();
-    let distance = |action: &Action| {
-        action.start_us.abs_diff(start_us).saturating_add(action.end_us().abs_diff(end_us))
-    };
-    inside
-        .chain(long)
-        .filter(|action| action.total_us <= span.duration_us && !contradicts(span, action))
-        .filter_map(|action| Some((mention(span, &words, action)?, action)))
-        // A request that fills half of the span is not a short neighbour with a more similar name.
-        .max_by_key(|(mention, action)| (fills(action), *mention, Reverse(distance(action))))
-        .map(|(_, action)| action)
-}
-
-fn contradicts(span: &Span, action: &Action) -> bool {
-    let differ =
-        |ours: &str, theirs: &str| !ours.is_empty() && !theirs.is_empty() && ours != theirs;
-    let is_other_shard =
-        |shard: &str| !span.name.replace(',', "").contains(&shard.replace('_', " "));
-    differ(label(&span.target), label(&action.target)) || action.shard().is_some_and(is_other_shard)
-}
-
-fn mention(span: &Span, words: &[&str], action: &Action) -> Option<Mention> {
-    let of_target =
-        (!span.target.is_empty() && !action.target.is_empty()).then_some(Mention::TargetName);
-    // The first word is a verb or a mnemonic.
-    words.iter().skip(1).filter_map(|word| mention_by_word(word, action)).chain(of_target).max()
-}
-
-fn mention_by_word(word: &str, action: &Action) -> Option<Mention> {
-    if word.contains("//") {
-        return (label(word) == label(&action.target)).then_some(Mention::Exact);
+impl CriticalPath {
+    pub(crate) fn find(actions: &ActionSet, profile: &Profile, clocks: Clocks) -> Self {
+        let is_estimated = profile.critical_path.is_empty();
+        let steps = if is_estimated {
+            estimate(actions).into_iter().map(|action| Step::of_request(action, clocks)).collect()
+        } else {
+            let spans = profile.critical_path.iter();
+            spans.map(|span| Step::of_span_with_action(span, actions, clocks)).collect()
+        };
+        Self { steps, is_estimated }
     }
-    if !word.contains(['/', '.']) && action.target.rsplit(':').next() == Some(word) {
-        return Some(Mention::TargetName).filter(|_| !word.is_empty());
-    }
-    if is_same_file(word, &action.source) || is_same_file(word, &action.output) {
-        return Some(Mention::Exact);
-    }
-    // Two packages can each have a `util.cc`.
-    if extension(word).is_some() && extension(word) == extension(&action.source) {
-        return None;
-    }
-    let stem = file_name(word).split('.').next().filter(|stem| !stem.is_empty())?;
-    match file_name(&action.output).strip_prefix(stem)?.chars().next() {
-        None | Some('.') => Some(Mention::OutputStem),
-        Some('-') if extension(word) == extension(&action.output) => Some(Mention::OutputPrefix),
-        _ => None,
-    }
-}
-
-/// Descriptions leave out the root of a generated or external file.
-fn is_same_file(described: &str, path: &str) -> bool {
-    let root = path.strip_suffix(described.trim_start_matches("../"));
-    !path.is_empty() && root.is_some_and(|root| root.is_empty() || root.ends_with('/'))
-}
-
-fn extension(path: &str) -> Option<&str> {
-    Some(file_name(path).rsplit_once('.')?.1)
-}
-
-/// Rules print the main repository as `//`, `@//` or `@@//`.
-fn label(text: &str) -> &str {
-    text.trim_start_matches('@')
 }
 
 /// Guesses the path without a profile: each action waited for the one that ended last before it.
-pub(super) fn estimate(actions: &ActionSet) -> Vec<&Action> {
+fn estimate(actions: &ActionSet) -> Vec<&Action> {
     // Lookups take next to no time, so all of them would seem to wait for each other.
     let last_run = |end: usize| actions.all[..end].iter().rposition(|action| action.outcome.ran());
     let predecessor = |&index: &usize| {

@@ -1,4 +1,5 @@
-//! What every page says about a build, whichever source it comes from.
+//! The basic facts of a build, which head each of its pages. They come from its stored build events, or else from
+//! its row in the row index.
 
 use bbb_build_events::{Build, Origin, Outcome};
 use bbb_html::format;
@@ -10,7 +11,7 @@ use serde::Serialize;
 /// [`InvocationRow`](bbb_rows::InvocationRow) mean.
 #[derive(Clone, Debug, Default, Serialize)]
 #[expect(missing_docs, reason = "the columns are documented")]
-pub struct Summary {
+pub struct BuildSummary {
     pub id: String,
     pub status: BuildStatus,
     pub exit_code: Option<i64>,
@@ -26,7 +27,7 @@ pub struct Summary {
     pub actions: ActionTotals,
 }
 
-impl Summary {
+impl BuildSummary {
     /// The summary of a build whose events are stored.
     pub fn of_events(events: &Build, actions: ActionTotals) -> Self {
         Self {

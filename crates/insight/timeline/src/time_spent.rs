@@ -1,27 +1,33 @@
-//! Decides where the time of a finished build went.
+//! Finds the main cause of a finished build's duration. The pages put it into a sentence.
 //!
-//! A cause is named only if it accounts for at least half of the elapsed time. Sums over parallel actions prove nothing
-//! about elapsed time, so every figure here is the length of a set of intervals.
+//! A cause is named only if it accounts for more than half of the elapsed time. Sums over parallel actions prove
+//! nothing about elapsed time, so every figure here is the length of a set of intervals. A *span* is an interval in
+//! Bazel's profile, and a *request* is an action as the cluster recorded it.
 
 mod intervals;
 #[cfg(test)]
-mod search;
-#[cfg(test)]
 mod simulation;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::ops::Range;
 
 use bbb_build_events::{Profile, Span};
-use bbb_rows::{Outcome, QueueCause};
+use bbb_rows::{BuildStatus, Outcome, QueueCause};
 
 use self::intervals::Intervals;
 use crate::action_set::{Action, ActionSet};
-use crate::timeline::{ACTION_CATEGORY, Origins, Step};
+use crate::clocks::Clocks;
+use crate::critical_path::CriticalPath;
+use crate::step::Step;
+use crate::summary::BuildSummary;
 
-/// A long step is a cause only if nothing else was in progress for this part of the build: a tenth.
-const ALONE_DIVISOR: u64 = 10;
+/// A long step is a cause only if nothing else was in progress for a tenth of the build.
+const MIN_ALONE_DIVISOR: u64 = 10;
 
+/// The category of the spans in which Bazel runs an action, or waits for the cluster to run it.
+const ACTION_CATEGORY: &str = "action processing";
 const REPOSITORY_CATEGORY: &str = "Fetching repository";
 const STARTUP_PHASES: [&str; 2] = ["Launch Blaze", "Initialize command"];
 const LOADING_PHASES: [&str; 2] = ["Evaluate target patterns", "Load and analyze dependencies"];
@@ -31,9 +37,9 @@ const MERGED_PHASE: &str = "Load, analyze dependencies and build artifacts";
 /// Where the time of a build went.
 #[derive(Debug)]
 pub struct TimeSpent {
-    /// What took it.
-    pub cause: Cause,
-    /// How much of the elapsed time that was.
+    /// What took the largest part of the elapsed time.
+    pub cause: TimeCause,
+    /// The elapsed microseconds that `cause` accounts for.
     pub part_us: u64,
     /// Whether the client's own actions are known, from a profile. If not, only the cluster's are.
     pub has_profile: bool,
@@ -41,28 +47,28 @@ pub struct TimeSpent {
 
 /// What took the time of a build.
 #[derive(Debug)]
-pub enum Cause {
+pub enum TimeCause {
     /// Starting Bazel and its command.
     Startup,
-    /// Fetching external repositories. This one took longest.
+    /// Fetching external repositories. Has the name of the one that took longest.
     Repositories(String),
     /// Loading and analysis.
     Analysis,
-    /// The three above together.
+    /// Startup, fetching repositories and analysis together.
     Preparation,
-    /// One step, and what took a third or more of it apart from its command.
+    /// One step. Also has its main delay with the microseconds of that, if it took a third of the step or more.
     Step(Step, Option<(Delay, u64)>),
-    /// This many long steps at the same time, and the longest.
+    /// Several long steps at the same time. Has their number and the longest.
     Parallel(usize, Step),
-    /// A critical path of this many steps, and the longest.
+    /// The critical path. Has the number of its steps and the longest.
     Chain(usize, Step),
     /// The same delay of many actions.
     Delay(Delay),
-    /// Only one action was in progress at a time, for whatever reason. This was the longest.
+    /// Only one action was in progress at a time, for whatever reason. Has the longest step.
     Serial(Step),
     /// No known action was in progress.
     Idle,
-    /// Nothing in particular. This was the longest step.
+    /// No cause stands out. Has the longest step.
     Spread(Step),
 }
 
@@ -79,17 +85,45 @@ pub enum Delay {
     Client,
 }
 
+impl TimeSpent {
+    /// `None` while the build or one of its actions runs, and if nothing is known about how the time passed.
+    pub(crate) fn find(
+        build: &BuildSummary,
+        actions: &ActionSet,
+        profile: &Profile,
+        analysis_ms: u64,
+        critical_path: &CriticalPath,
+        clocks: Clocks,
+    ) -> Option<Self> {
+        let may_still_run =
+            matches!(build.status, BuildStatus::Running | BuildStatus::Disconnected);
+        if may_still_run || actions.all.iter().any(|action| action.progress.is_some()) {
+            return None;
+        }
+        let is_profile_complete = profile.error.is_none() && !profile.phases.is_empty();
+        let finished = FinishedBuild {
+            duration_us: build.duration_ms.saturating_mul(1000),
+            analysis_us: analysis_ms.saturating_mul(1000),
+            actions,
+            profile: is_profile_complete.then_some(profile),
+            critical_path: if critical_path.is_estimated { &[] } else { &critical_path.steps },
+            clocks,
+        };
+        finished.time_spent()
+    }
+}
+
 /// What is known about a finished build.
-pub(crate) struct Evidence<'a> {
-    pub(crate) duration_us: u64,
+struct FinishedBuild<'a> {
+    duration_us: u64,
     /// The length of the analysis by Bazel's metrics; 0 if not known.
-    pub(crate) analysis_us: u64,
-    pub(crate) actions: &'a ActionSet,
+    analysis_us: u64,
+    actions: &'a ActionSet,
     /// Only a profile that was read to its end.
-    pub(crate) profile: Option<&'a Profile>,
+    profile: Option<&'a Profile>,
     /// Bazel's own critical path, never an estimate.
-    pub(crate) critical_path: &'a [Step],
-    pub(crate) origins: Origins,
+    critical_path: &'a [Step],
+    clocks: Clocks,
 }
 
 /// An action as Bazel's profile has it, or else as the cluster has.
@@ -99,11 +133,12 @@ enum Task<'a> {
     Request(&'a Action),
 }
 
-type Finding = (Cause, u64);
+/// A cause, and the elapsed microseconds that it accounts for.
+type CauseAndTime = (TimeCause, u64);
 
-impl<'a> Evidence<'a> {
+impl<'a> FinishedBuild<'a> {
     /// `None` if nothing is known about how the time passed.
-    pub(crate) fn time_spent(&self) -> Option<TimeSpent> {
+    fn time_spent(&self) -> Option<TimeSpent> {
         if self.duration_us == 0 {
             return None;
         }
@@ -111,71 +146,76 @@ impl<'a> Evidence<'a> {
         let requests = self.actions.all.iter().map(Task::Request);
         let busy = Intervals::union(tasks.iter().copied().chain(requests).map(|it| self.range(it)));
         let idle_us = self.duration_us - busy.length_us();
-        let (cause, part_us) = if self.is_most(idle_us) {
+        let (cause, part_us) = if self.is_over_half(idle_us) {
             let knows_actions = self.profile.is_some() || !tasks.is_empty();
-            self.preparation(&busy, idle_us).or(knows_actions.then_some((Cause::Idle, idle_us)))?
+            self.cause_before_actions(&busy, idle_us)
+                .or(knows_actions.then_some((TimeCause::Idle, idle_us)))?
         } else {
-            self.among_actions(&tasks)?
+            self.cause_among_actions(&tasks)?
         };
         Some(TimeSpent { cause, part_us, has_profile: self.profile.is_some() })
     }
 
     /// What Bazel did while no action was in progress.
-    fn preparation(&self, busy: &Intervals, idle_us: u64) -> Option<Finding> {
+    fn cause_before_actions(&self, busy: &Intervals, idle_us: u64) -> Option<CauseAndTime> {
         let Some(profile) = self.profile else {
-            return self.if_most(Cause::Analysis, self.analysis_us.min(idle_us));
+            return self.if_over_half(TimeCause::Analysis, self.analysis_us.min(idle_us));
         };
         let range = |span: &Span| self.range(Task::Span(span));
         let phases = |names: [&'static str; 2]| {
             profile.phases.iter().filter(move |phase| names.contains(&&*phase.name)).map(range)
         };
         let merged = profile.phases.iter().filter(|phase| phase.name == MERGED_PHASE);
-        let merged = merged.map(|phase| self.clip(range(phase).start, self.analysis_us));
+        let merged = merged.map(|phase| self.clip_to_build(range(phase).start, self.analysis_us));
         let analysis: Vec<_> = phases(LOADING_PHASES).chain(merged).collect();
         let fetches = || profile.spans.iter().filter(|span| *span.category == *REPOSITORY_CATEGORY);
         let longest_fetch = fetches().max_by_key(|span| span.duration_us);
         let all = phases(STARTUP_PHASES).chain(analysis.clone()).chain(fetches().map(range));
         // Repositories are fetched during the other phases, so they come first.
-        let repositories = longest_fetch.map(|span| Cause::Repositories(span.name.clone()));
+        let repositories = longest_fetch.map(|span| TimeCause::Repositories(span.name.clone()));
         repositories
-            .and_then(|cause| self.if_most(cause, busy.uncovered_us(fetches().map(range))))
-            .or_else(|| self.if_most(Cause::Analysis, busy.uncovered_us(analysis)))
-            .or_else(|| self.if_most(Cause::Startup, busy.uncovered_us(phases(STARTUP_PHASES))))
-            .or_else(|| self.if_most(Cause::Preparation, busy.uncovered_us(all)))
+            .and_then(|cause| self.if_over_half(cause, busy.uncovered_us(fetches().map(range))))
+            .or_else(|| self.if_over_half(TimeCause::Analysis, busy.uncovered_us(analysis)))
+            .or_else(|| {
+                self.if_over_half(TimeCause::Startup, busy.uncovered_us(phases(STARTUP_PHASES)))
+            })
+            .or_else(|| self.if_over_half(TimeCause::Preparation, busy.uncovered_us(all)))
     }
 
-    fn among_actions(&self, tasks: &[Task<'a>]) -> Option<Finding> {
+    /// The cause for a build that had actions in progress for at least half of its time.
+    fn cause_among_actions(&self, tasks: &[Task<'a>]) -> Option<CauseAndTime> {
         let (index, &task) = tasks.iter().enumerate().max_by_key(|(_, it)| self.length_us(**it))?;
         let longest = self.step(task);
         let longest_us = self.length_us(task);
-        let own_delay = self.delay_of(&longest);
+        let own_delay = self.main_delay_of(&longest);
         let common_delay = self.common_delay();
         // The last of many actions in a queue is not the cause of that queue.
         let is_one_of_many = common_delay.is_some()
             && matches!(own_delay, Some((Delay::Queue(QueueCause::OwnActions), _)));
         let others = tasks[..index].iter().chain(&tasks[index + 1..]);
-        if self.is_most(longest_us) && !is_one_of_many && self.is_awaited(&[task], others) {
-            return Some((Cause::Step(longest, own_delay), longest_us));
+        if self.is_over_half(longest_us) && !is_one_of_many && self.ran_alone(&[task], others) {
+            return Some((TimeCause::Step(longest, own_delay), longest_us));
         }
         // One of several long actions is always on the critical path, and so would pass for a chain.
         let parallel = self.parallel(tasks, &longest).filter(|_| common_delay.is_none());
         let found = parallel.or_else(|| self.chain()).or(common_delay);
         let found = found.or_else(|| self.serial(tasks, &longest));
-        Some(found.unwrap_or((Cause::Spread(longest), longest_us)))
+        Some(found.unwrap_or((TimeCause::Spread(longest), longest_us)))
     }
 
     /// Whether the build had nothing but `tasks` in progress for a noticeable time.
-    fn is_awaited<'t>(
+    fn ran_alone<'t>(
         &self,
         tasks: &[Task<'_>],
         others: impl Iterator<Item = &'t Task<'t>>,
     ) -> bool {
         let others = Intervals::union(others.map(|task| self.range(*task)));
         let alone_us = others.uncovered_us(tasks.iter().map(|task| self.range(*task)));
-        alone_us >= self.duration_us / ALONE_DIVISOR
+        alone_us >= self.duration_us / MIN_ALONE_DIVISOR
     }
 
-    fn delay_of(&self, step: &Step) -> Option<(Delay, u64)> {
+    /// The longest delay of a step and its microseconds, if it took at least a third of the step.
+    fn main_delay_of(&self, step: &Step) -> Option<(Delay, u64)> {
         let action = step.action.as_ref()?;
         if !matches!(action.outcome, Outcome::Executed | Outcome::Hit) {
             return None;
@@ -194,33 +234,34 @@ impl<'a> Evidence<'a> {
     }
 
     /// A critical path that spans two thirds of the build, and whose delays do not explain that.
-    fn chain(&self) -> Option<Finding> {
+    fn chain(&self) -> Option<CauseAndTime> {
         let steps = self.critical_path;
-        let ranges = steps.iter().map(|step| self.clip(step.start_us, step.duration_us));
+        let ranges = steps.iter().map(|step| self.clip_to_build(step.start_us, step.duration_us));
         let path_us = Intervals::union(ranges).length_us();
         let actions = steps.iter().filter_map(|step| step.action.as_ref());
         let delays_us = sum(actions.flat_map(|it| [it.queue_us, it.fetch_us, it.upload_us]));
         let is_cause = steps.len() > 1
             && path_us >= self.duration_us / 3 * 2
-            && self.is_most(path_us.saturating_sub(delays_us));
+            && self.is_over_half(path_us.saturating_sub(delays_us));
         let longest = steps.iter().max_by_key(|step| step.duration_us).filter(|_| is_cause)?;
-        Some((Cause::Chain(steps.len(), longest.clone()), path_us))
+        Some((TimeCause::Chain(steps.len(), longest.clone()), path_us))
     }
 
     /// A delay that took a third of all requests' time, and that some request was in for most of the build.
-    fn common_delay(&self) -> Option<Finding> {
+    fn common_delay(&self) -> Option<CauseAndTime> {
         let executed = || self.actions.all.iter().filter(|it| it.outcome == Outcome::Executed);
         let delays = [Delay::Queue(self.main_queue_cause()), Delay::Fetch, Delay::Upload];
-        let sums = delays.map(|delay| (delay, sum(executed().map(|it| within(it, delay).1))));
+        let sums =
+            delays.map(|delay| (delay, sum(executed().map(|it| delay_interval(it, delay).1))));
         let (delay, delay_us) = sums.into_iter().max_by_key(|(_, us)| *us)?;
         if delay_us < sum(self.actions.all.iter().map(|action| action.total_us)) / 3 {
             return None;
         }
         let ranges = executed().map(|action| {
-            let (start_us, length_us) = within(action, delay);
-            self.clip(start_us.saturating_sub(self.origins.cluster_us), length_us)
+            let (start_us, length_us) = delay_interval(action, delay);
+            self.clip_to_build(self.clocks.cluster_to_build_us(start_us), length_us)
         });
-        self.if_most(Cause::Delay(delay), Intervals::union(ranges).length_us())
+        self.if_over_half(TimeCause::Delay(delay), Intervals::union(ranges).length_us())
     }
 
     /// The cause of more than half of all time in the queue.
@@ -234,22 +275,25 @@ impl<'a> Evidence<'a> {
         sums.into_iter().find(|(_, us)| *us > total_us / 2).map(|it| it.0).unwrap_or_default()
     }
 
-    fn parallel(&self, tasks: &[Task<'_>], longest: &Step) -> Option<Finding> {
+    /// Several tasks that each lasted for most of the build.
+    fn parallel(&self, tasks: &[Task<'_>], longest: &Step) -> Option<CauseAndTime> {
         let (long, short): (Vec<_>, Vec<_>) =
-            tasks.iter().copied().partition(|task| self.is_most(self.length_us(*task)));
+            tasks.iter().copied().partition(|task| self.is_over_half(self.length_us(*task)));
         let part_us = Intervals::union(long.iter().map(|task| self.range(*task))).length_us();
-        (long.len() > 1 && self.is_awaited(&long, short.iter()))
-            .then(|| (Cause::Parallel(long.len(), longest.clone()), part_us))
+        (long.len() > 1 && self.ran_alone(&long, short.iter()))
+            .then(|| (TimeCause::Parallel(long.len(), longest.clone()), part_us))
     }
 
-    fn serial(&self, tasks: &[Task<'_>], longest: &Step) -> Option<Finding> {
+    /// Whether exactly one task was in progress for most of the build.
+    fn serial(&self, tasks: &[Task<'_>], longest: &Step) -> Option<CauseAndTime> {
         let ranges = || tasks.iter().map(|task| self.range(*task));
-        self.if_most(
-            Cause::Serial(longest.clone()),
+        self.if_over_half(
+            TimeCause::Serial(longest.clone()),
             Intervals::overlaps(ranges()).uncovered_us(ranges()),
         )
     }
 
+    /// The actions of the profile, which include the local ones, or else the cluster's requests.
     fn tasks(&self) -> Vec<Task<'a>> {
         let spans = self.profile.iter().flat_map(|profile| &profile.spans);
         let spans: Vec<_> =
@@ -259,17 +303,20 @@ impl<'a> Evidence<'a> {
 
     fn step(&self, task: Task<'_>) -> Step {
         match task {
-            Task::Span(span) => self.origins.linked_step(span, self.actions),
-            Task::Request(action) => self.origins.request_step(action),
+            Task::Span(span) => Step::of_span_with_action(span, self.actions, self.clocks),
+            Task::Request(action) => Step::of_request(action, self.clocks),
         }
     }
 
+    /// The interval of a task, in microseconds since the start of the build.
     fn range(&self, task: Task<'_>) -> Range<i64> {
-        let (start_us, origin_us, length_us) = match task {
-            Task::Span(span) => (span.start_us, self.origins.profile_us, span.duration_us),
-            Task::Request(action) => (action.start_us, self.origins.cluster_us, action.total_us),
-        };
-        self.clip(start_us.saturating_sub(origin_us), length_us)
+        match task {
+            Task::Span(span) => {
+                self.clip_to_build(self.clocks.profile_to_build_us(span.start_us), span.duration_us)
+            }
+            Task::Request(action) => self
+                .clip_to_build(self.clocks.cluster_to_build_us(action.start_us), action.total_us),
+        }
     }
 
     fn length_us(&self, task: Task<'_>) -> u64 {
@@ -278,22 +325,22 @@ impl<'a> Evidence<'a> {
     }
 
     /// The part of an interval that lies within the build.
-    fn clip(&self, start_us: i64, length_us: u64) -> Range<i64> {
+    fn clip_to_build(&self, start_us: i64, length_us: u64) -> Range<i64> {
         let end_us = i64::try_from(self.duration_us).unwrap_or(i64::MAX);
         start_us.clamp(0, end_us)..start_us.saturating_add_unsigned(length_us).clamp(0, end_us)
     }
 
-    fn is_most(&self, part_us: u64) -> bool {
+    fn is_over_half(&self, part_us: u64) -> bool {
         part_us > self.duration_us / 2
     }
 
-    fn if_most(&self, cause: Cause, part_us: u64) -> Option<Finding> {
-        self.is_most(part_us).then_some((cause, part_us))
+    fn if_over_half(&self, cause: TimeCause, part_us: u64) -> Option<CauseAndTime> {
+        self.is_over_half(part_us).then_some((cause, part_us))
     }
 }
 
 /// The start and the length of a delay of an executed action.
-fn within(action: &Action, delay: Delay) -> (i64, u64) {
+fn delay_interval(action: &Action, delay: Delay) -> (i64, u64) {
     match delay {
         Delay::Queue(_) => (action.start_us, action.queue_us),
         Delay::Fetch => (action.start_us.saturating_add_unsigned(action.queue_us), action.fetch_us),

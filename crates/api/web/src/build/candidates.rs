@@ -3,7 +3,7 @@
 use bbb_html::{Column, Nav, Page, Table, empty, format, section};
 use bbb_row_index::BuildFilter;
 use bbb_rows::Timestamp;
-use bbb_timeline::Summary;
+use bbb_timeline::BuildSummary;
 use maud::html;
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ const OFFERED: usize = 20;
 struct View<'a> {
     build: &'a Invocation,
     /// Earlier builds of the repository; those of the same command and targets first.
-    candidates: Vec<Summary>,
+    candidates: Vec<BuildSummary>,
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
@@ -34,7 +34,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         ..BuildFilter::default()
     };
     let earlier = visit.site.index.builds(&filter, None, EXAMINED).await?.builds;
-    let mut candidates: Vec<_> = earlier.into_iter().map(Summary::of_index).collect();
+    let mut candidates: Vec<_> = earlier.into_iter().map(BuildSummary::of_index).collect();
     candidates.retain(|other| other.id != this.id);
     candidates.sort_by_key(|other| {
         (other.tool != this.tool, other.pattern != this.pattern, other.command != this.command)

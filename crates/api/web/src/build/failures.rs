@@ -376,7 +376,7 @@ fn test_result(test: &Test, attempt: Option<&TestAttempt>) -> String {
 mod tests {
     use bbb_html::ansi;
     use bbb_rows::{ActionRow, Outcome};
-    use bbb_timeline::Converter;
+    use bbb_timeline::ActionConverter;
 
     use super::*;
 
@@ -418,7 +418,7 @@ mod tests {
         ];
         let rows =
             [row("a", Some(7), 0, ""), row("a_b", Some(0), 0, ""), row("c", None, 9, "no worker")];
-        let mut converter = Converter::new(3);
+        let mut converter = ActionConverter::new(3);
         let runs = ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into());
         let log = ansi::parse(b"ERROR: /BUILD:1:1: Compiling local.c failed: (Exit 3): gcc failed: error executing Compile command (from target //:lib) gcc");
         let errors = Errors::of(&log);

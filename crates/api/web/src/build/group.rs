@@ -2,7 +2,7 @@
 
 use bbb_html::{Column, Figures, Nav, Page, Table, format, paging};
 use bbb_row_index::BuildFilter;
-use bbb_timeline::Summary;
+use bbb_timeline::BuildSummary;
 use maud::html;
 use serde::Serialize;
 
@@ -19,7 +19,7 @@ struct View<'a> {
     start_ms: i64,
     duration_ms: u64,
     /// In order of their start.
-    builds: Vec<Summary>,
+    builds: Vec<BuildSummary>,
     /// The `cursor` of the earlier builds.
     next: Option<String>,
 }
@@ -28,27 +28,28 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let group = visit.param("group").trim();
     let filter = BuildFilter { group: Some(group.to_owned()), ..BuildFilter::default() };
     let found = visit.site.index.builds(&filter, visit.url.get("cursor"), PAGE_BUILDS).await?;
-    let builds: Vec<_> = found.builds.into_iter().rev().map(Summary::of_index).collect();
+    let builds: Vec<_> = found.builds.into_iter().rev().map(BuildSummary::of_index).collect();
     let Some(start_ms) = builds.first().map(|build| build.start_ms).filter(|_| !group.is_empty())
     else {
         let hint = "Builds form a group when they have the same --build_metadata=BUILD_URL=….";
         return Err(Error::not_found("No builds in this group", hint));
     };
     let duration_ms =
-        builds.iter().map(Summary::end_ms).fold(start_ms, i64::max).abs_diff(start_ms);
+        builds.iter().map(BuildSummary::end_ms).fold(start_ms, i64::max).abs_diff(start_ms);
     let view = View { group, start_ms, duration_ms, builds, next: found.next };
     visit.answer(&view, |view| draw(&visit, view))
 }
 
 fn draw(visit: &Visit, view: &View<'_>) -> Page {
-    let sum =
-        |value: fn(&Summary) -> u64| view.builds.iter().map(value).fold(0, u64::saturating_add);
+    let sum = |value: fn(&BuildSummary) -> u64| {
+        view.builds.iter().map(value).fold(0, u64::saturating_add)
+    };
     let worst = view
         .builds
         .iter()
         .map(|build| labels::build(build.status))
         .min_by_key(|label| label.urgency());
-    let actions = sum(Summary::action_count);
+    let actions = sum(BuildSummary::action_count);
     let figures = Figures::new()
         .figure("Builds", view.builds.len(), "")
         .figure("First start to last end", format::millis(view.duration_ms), "")

@@ -9,7 +9,7 @@ use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_row_index::Attempts;
 use bbb_rows::{BuildStatus, RunId, Timestamp};
-use bbb_timeline::{ActionSet, Converter, Summary};
+use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
 use serde::Serialize;
 
 use super::attempts::{self, Attempt};
@@ -27,7 +27,7 @@ const QUIET_MS: u64 = 120_000;
 #[derive(Clone, Serialize)]
 pub(super) struct Invocation {
     #[serde(flatten)]
-    pub(super) summary: Summary,
+    pub(super) summary: BuildSummary,
     /// Empty unless the `source` is `Events`.
     #[serde(skip)]
     pub(super) events: Arc<Build>,
@@ -109,7 +109,7 @@ impl Invocation {
         let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
             return Ok(());
         };
-        let rows = Summary { actions: all, ..Summary::default() }.action_rows();
+        let rows = BuildSummary { actions: all, ..BuildSummary::default() }.action_rows();
         let version = self.version(rows + attempts.builds.len() as u64);
         let count = async { Ok(site.index.action_totals(&self.indexed_id).await?) };
         self.summary.actions = *site.build_memos.totals.get(self.id(), version, count).await?;
@@ -118,7 +118,7 @@ impl Invocation {
 
     pub(super) fn of_events(events: Arc<Build>, indexed: Option<bbb_row_index::Build>) -> Self {
         let indexed = indexed.unwrap_or_default();
-        let mut summary = Summary::of_events(&events, indexed.totals);
+        let mut summary = BuildSummary::of_events(&events, indexed.totals);
         if indexed.row.status == BuildStatus::Retried {
             summary.status = BuildStatus::Retried;
         }
@@ -154,7 +154,7 @@ impl Invocation {
 
     fn of_index(indexed: bbb_row_index::Build) -> Self {
         let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
-        let summary = Summary::of_index(indexed);
+        let summary = BuildSummary::of_index(indexed);
         let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
         Self {
             commit_link: CommitLink::new(&summary.origin.repo, &summary.origin.commit, |_| None),
@@ -227,7 +227,7 @@ impl Invocation {
             return Ok(Arc::default());
         }
         let read = async {
-            let mut converter = Converter::new(site.build_memos.max_rows);
+            let mut converter = ActionConverter::new(site.build_memos.max_rows);
             let actions =
                 site.index.map_actions_of(&self.indexed_id, move |row| converter.convert(row));
             let actions = actions.await.map_err(Error::unavailable)?;

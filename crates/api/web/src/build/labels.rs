@@ -3,7 +3,7 @@
 use bbb_build_events::{TargetStatus, TestStatus};
 use bbb_html::{Tone, Url, format, status, status_icon};
 use bbb_rows::{BuildStatus, Outcome};
-use bbb_timeline::{Action, Progress, Summary};
+use bbb_timeline::{Action, BuildSummary, Progress};
 use maud::{Markup, Render, html};
 
 use crate::parts::{build_status, miss_label};
@@ -121,7 +121,7 @@ pub(super) fn why_cell(visit: &Visit, build: &str, action: &Action) -> Markup {
 }
 
 /// A build's state and title as a link to `url`, above its origin.
-pub(super) fn build_cell(summary: &Summary, url: &Url) -> Markup {
+pub(super) fn build_cell(summary: &BuildSummary, url: &Url) -> Markup {
     let origin = &summary.origin;
     html! {
         (build(summary.status).icon())

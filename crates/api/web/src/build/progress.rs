@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use bbb_build_events::{Log, TestStatus};
 use bbb_html::{Column, Table, Tone, ansi, format};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
-use bbb_timeline::{Action, Converter, Progress};
+use bbb_timeline::{Action, ActionConverter, Progress};
 use bbb_tracker::{LiveAction, LiveActions, LiveStage};
 use regex::Regex;
 
@@ -48,7 +48,7 @@ async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
 /// The actions in the form of finished ones that end now.
 pub(super) fn as_actions(unfinished: &[LiveAction]) -> Vec<Action> {
     let now = Timestamp::now();
-    let mut converter = Converter::new(unfinished.len() as u64);
+    let mut converter = ActionConverter::new(unfinished.len() as u64);
     let convert = |live: &LiveAction| {
         let age_us = now.micros_since(live.queued);
         let progress = match live.stage {

@@ -3,7 +3,7 @@
 use bbb_html::{Tone, format};
 use bbb_row_index::BuildFilter;
 use bbb_rows::{BuildStatus, InvocationRow, Timestamp};
-use bbb_timeline::Summary;
+use bbb_timeline::BuildSummary;
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
@@ -42,7 +42,7 @@ pub(super) async fn conclusion(visit: &Visit, build: &Invocation) -> Option<Conc
 
 /// `passed` has the latest build first.
 fn describe<'a>(
-    build: &Summary,
+    build: &BuildSummary,
     passed: impl Iterator<Item = &'a InvocationRow>,
 ) -> Option<(Tone, Sentence)> {
     // A developer's build mostly reuses earlier work, and a CI job's may not.
@@ -92,12 +92,13 @@ mod tests {
             ("//a", "", 12),
         ];
         let says = |duration_ms| {
-            let build = Summary { pattern: "//a".into(), duration_ms, ..Summary::default() };
+            let build =
+                BuildSummary { pattern: "//a".into(), duration_ms, ..BuildSummary::default() };
             describe(&build, rows.map(row).iter()).unwrap().1.to_string()
         };
         let usual = "The last 3 similar builds that passed took 10.0 s to 30.0 s, typically 12.0 s";
         assert_eq!(says(30_000), format!("{usual}."));
         assert_eq!(says(31_000), format!("{usual}; this one has already run longer."));
-        assert!(describe(&Summary::default(), rows.map(row).iter()).is_none());
+        assert!(describe(&BuildSummary::default(), rows.map(row).iter()).is_none());
     }
 }

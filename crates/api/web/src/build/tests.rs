@@ -3,7 +3,7 @@
 use bbb_build_events::{Build, Test, TestAttempt};
 use bbb_digest::{Digest, Function};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
-use bbb_timeline::{ActionSet, Converter};
+use bbb_timeline::{ActionConverter, ActionSet};
 
 use super::differences::{self, Pair};
 use crate::stored::digest_text;
@@ -36,13 +36,13 @@ fn miss(row: ActionRow) -> ActionRow {
 }
 
 fn set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
-    let mut converter = Converter::new(N as u64);
+    let mut converter = ActionConverter::new(N as u64);
     ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into())
 }
 
 #[test]
 fn converts_no_rows_beyond_the_limit() {
-    let mut converter = Converter::new(1);
+    let mut converter = ActionConverter::new(1);
     assert!(converter.convert(hit('a')).is_some());
     assert!(converter.convert(hit('b')).is_none());
 }

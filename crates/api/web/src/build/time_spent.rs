@@ -2,7 +2,7 @@
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
-use bbb_timeline::{Action, Cause, Delay, Step, TimeSpent, Timeline};
+use bbb_timeline::{Action, Delay, Step, TimeCause, TimeSpent, Timeline};
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
@@ -47,7 +47,7 @@ pub(super) fn of_timeline(
         return None;
     }
     let (kind, text) = describe(spent, build.summary.duration_ms.saturating_mul(1000));
-    let is_delayed = matches!(spent.cause, Cause::Delay(_) | Cause::Step(_, Some(_)));
+    let is_delayed = matches!(spent.cause, TimeCause::Delay(_) | TimeCause::Step(_, Some(_)));
     let tone =
         if is_delayed && spent.part_us >= NOTABLE_DELAY_US { Tone::Warn } else { Tone::Info };
     Some(Conclusion { kind, tone, text, url: Some(evidence(visit, build, &spent.cause)) })
@@ -72,19 +72,21 @@ fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
     build.summary.action_rows() > max_rows || remote > Some(totals.executed + totals.merged)
 }
 
-fn evidence(visit: &Visit, build: &Invocation, cause: &Cause) -> Url {
+fn evidence(visit: &Visit, build: &Invocation, cause: &TimeCause) -> Url {
     let sorted = |order| build.url("actions").with("sort", order);
     match cause {
-        Cause::Step(Step { action: Some(action), .. }, _) if action.outcome != Outcome::Miss => {
+        TimeCause::Step(Step { action: Some(action), .. }, _)
+            if action.outcome != Outcome::Miss =>
+        {
             if visit.is_guest() {
                 build.url("actions").with("q", action.short_hash())
             } else {
                 labels::action_url(build.id(), action)
             }
         }
-        Cause::Delay(Delay::Queue(_)) => sorted("queue"),
-        Cause::Delay(Delay::Fetch) => sorted("fetch"),
-        Cause::Delay(Delay::Upload) => sorted("upload"),
+        TimeCause::Delay(Delay::Queue(_)) => sorted("queue"),
+        TimeCause::Delay(Delay::Fetch) => sorted("fetch"),
+        TimeCause::Delay(Delay::Upload) => sorted("upload"),
         _ => build.url("timing"),
     }
 }
@@ -100,47 +102,49 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
     };
     let place = if spent.has_profile { "" } else { " in the cluster" };
     match &spent.cause {
-        Cause::Startup => ("time_startup", went_to("starting Bazel, before it loaded any target.")),
-        Cause::Repositories(longest) => {
+        TimeCause::Startup => {
+            ("time_startup", went_to("starting Bazel, before it loaded any target."))
+        }
+        TimeCause::Repositories(longest) => {
             let start = went_to("fetching external repositories; the slowest was ");
             ("time_repositories", start.name(longest).words("."))
         }
-        Cause::Analysis => ("time_analysis", went_to("loading and analysis.")),
-        Cause::Preparation => {
+        TimeCause::Analysis => ("time_analysis", went_to("loading and analysis.")),
+        TimeCause::Preparation => {
             ("time_preparation", went_to("starting Bazel, loading and analysis."))
         }
-        Cause::Step(step, delay) => {
+        TimeCause::Step(step, delay) => {
             ("time_step", name_step(went_to(""), step).words(explain_step(step, *delay)).words("."))
         }
-        Cause::Parallel(count, longest) => (
+        TimeCause::Parallel(count, longest) => (
             "time_parallel",
             with_longest(went_to(&format!("{count} long actions side by side")), longest),
         ),
-        Cause::Chain(count, longest) => {
+        TimeCause::Chain(count, longest) => {
             let chain = format!(
                 "a chain of {} actions that each need the one before",
                 format::count(*count as u64)
             );
             ("time_chain", with_longest(went_to(&chain), longest))
         }
-        Cause::Delay(delay) => {
+        TimeCause::Delay(delay) => {
             let (kind, what) = explain_delay(*delay);
             (kind, during(&what))
         }
-        Cause::Serial(longest) => (
+        TimeCause::Serial(longest) => (
             "time_serial",
             with_longest(
                 during(&format!("only one action at a time was in progress{place}")),
                 longest,
             ),
         ),
-        Cause::Idle if spent.has_profile => {
+        TimeCause::Idle if spent.has_profile => {
             ("time_idle", during("Bazel's profile shows no action in progress."))
         }
-        Cause::Idle => {
+        TimeCause::Idle => {
             ("time_idle", during("no action of this build was in progress in the cluster."))
         }
-        Cause::Spread(longest) => {
+        TimeCause::Spread(longest) => {
             let start = Sentence::new(format!("No single action{place} dominates; the longest, "));
             let end = if spent.part_us > duration_us / 2 {
                 format!(", took {share}, beside other actions.")
@@ -227,7 +231,7 @@ pub(super) fn name_action(sentence: Sentence, action: &Action) -> Sentence {
 #[cfg(test)]
 mod tests {
     use bbb_rows::ActionRow;
-    use bbb_timeline::Converter;
+    use bbb_timeline::ActionConverter;
 
     use super::*;
 
@@ -242,11 +246,11 @@ mod tests {
             action: format!("{}/1", "a".repeat(64)),
             ..ActionRow::default()
         };
-        let action = Converter::new(1).convert(row);
+        let action = ActionConverter::new(1).convert(row);
         Step { name: "Linking".into(), start_us: 0, duration_us: MINUTE_US, action }
     }
 
-    fn sentence(cause: Cause, minutes: u64, has_profile: bool) -> String {
+    fn sentence(cause: TimeCause, minutes: u64, has_profile: bool) -> String {
         let spent = TimeSpent { cause, part_us: minutes * MINUTE_US, has_profile };
         describe(&spent, 11 * MINUTE_US).1.to_string()
     }
@@ -255,7 +259,7 @@ mod tests {
     fn names_the_step_and_what_it_waited_for() {
         let delay = Some((Delay::Queue(QueueCause::OtherActions), 8 * MINUTE_US));
         assert_eq!(
-            sentence(Cause::Step(step("bin/link.exe", ""), delay), 9, true),
+            sentence(TimeCause::Step(step("bin/link.exe", ""), delay), 9, true),
             "9 of 11 minutes went to //app:link, which waited 8 min 00 s for a worker because other builds filled most slots."
         );
     }
@@ -263,7 +267,7 @@ mod tests {
     #[test]
     fn speaks_only_of_the_cluster_without_a_profile() {
         assert_eq!(
-            sentence(Cause::Spread(step("bin/main.pic.d", "app/main.c")), 1, false),
+            sentence(TimeCause::Spread(step("bin/main.pic.d", "app/main.c")), 1, false),
             "No single action in the cluster dominates; the longest, main.c of //app:link, took 1 min 00 s of 11 min 00 s."
         );
     }

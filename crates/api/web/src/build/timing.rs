@@ -11,7 +11,7 @@ use bbb_html::{
     section_with,
 };
 use bbb_rows::Timestamp;
-use bbb_timeline::{Step, Timeline, Usage, WorkerUsage};
+use bbb_timeline::{RunTotals, Step, Timeline, WorkerTotals};
 use bbb_tracker::LiveAction;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
@@ -42,8 +42,8 @@ struct View<'a> {
     critical_path: Paged<&'a Step>,
     critical_path_estimated: bool,
     phases: Paged<&'a Step>,
-    workers: Paged<&'a WorkerUsage>,
-    mnemonics: Paged<&'a Usage>,
+    workers: Paged<&'a WorkerTotals>,
+    mnemonics: Paged<&'a RunTotals>,
     notes: &'a [String],
     conclusions: Vec<Conclusion>,
 }
@@ -58,8 +58,8 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     };
     let window = |name| Window::named(&visit, name, PAGE_ROWS);
     let view = View {
-        critical_path: window("critical_path")?.cut(&timeline.critical_path),
-        critical_path_estimated: timeline.critical_path_estimated,
+        critical_path: window("critical_path")?.cut(&timeline.critical_path.steps),
+        critical_path_estimated: timeline.critical_path.is_estimated,
         phases: window("phases")?.cut(&timeline.phases),
         workers: window("workers")?.cut(&timeline.workers),
         mnemonics: window("mnemonics")?.cut(&timeline.mnemonics),
@@ -67,9 +67,9 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         conclusions,
     };
     frame::answer(&visit, &build, Tab::Timing, &view, |page| {
-        let page = if timeline.bars > 0 { page.asset(SCRIPT) } else { page };
+        let page = if timeline.bar_count > 0 { page.asset(SCRIPT) } else { page };
         page.findings(conclusion::draw(&visit, &view.conclusions)).body(html! { section {
-            @if timeline.bars > 0 {
+            @if timeline.bar_count > 0 {
                 (chart(&build, &timeline))
             } @else if build.summary.action_count() > 0 {
                 (empty("No action has run", "The timeline shows actions that run. Cache hits take no slot."))
@@ -88,7 +88,7 @@ pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
         return visit.redirect(&build.url("timing"));
     }
     let unfinished = progress::read(&visit.site, &build).await;
-    let gzip = load(&visit.site, &build, &unfinished.actions).await?.columns.clone();
+    let gzip = load(&visit.site, &build, &unfinished.actions).await?.chart_gzip.clone();
     let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
         return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());
@@ -170,10 +170,11 @@ fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
     // The script loads the data again when this address changes.
     let end_us = timeline
         .critical_path
+        .steps
         .last()
         .map(|step| step.start_us.saturating_add_unsigned(step.duration_us));
     let columns =
-        build.url("timeline").with("bars", timeline.bars).with("end", end_us.unwrap_or(0));
+        build.url("timeline").with("bars", timeline.bar_count).with("end", end_us.unwrap_or(0));
     html! {
         div #timeline .needs-script data-columns=(columns)
             data-actions=(build.url("actions")) data-canvas=(CANVAS_SCRIPT.url()) {
@@ -198,11 +199,11 @@ fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
                 }
                 div.readout role="status" { "Loading the timeline…" }
             }
-            ul.legend { @for colour in &timeline.legend { li class={ "kind-" (colour.kind) } {
-                @if colour.is_mnemonic && timeline.mnemonics.iter().any(|usage| usage.name == colour.name) {
-                    (quiet_link(&build.url("actions").with("mnemonic", &colour.name), &colour.name))
+            ul.legend { @for entry in &timeline.legend { li class={ "kind-" (entry.colour) } {
+                @if entry.is_mnemonic && timeline.mnemonics.iter().any(|totals| totals.name == entry.name) {
+                    (quiet_link(&build.url("actions").with("mnemonic", &entry.name), &entry.name))
                 } @else {
-                    (colour.name)
+                    (entry.name)
                 }
             } } }
         }
@@ -259,11 +260,11 @@ fn share(part_us: u64, whole_us: u64) -> Markup {
 }
 
 /// The number and the run time of the actions at `url`.
-fn usage_cells(build: &Invocation, usage: &Usage, url: &Url) -> [Markup; 2] {
-    let time = quiet_link(&url.with("sort", "run"), format::micros(usage.exec_us));
+fn totals_cells(build: &Invocation, totals: &RunTotals, url: &Url) -> [Markup; 2] {
+    let time = quiet_link(&url.with("sort", "run"), format::micros(totals.exec_us));
     [
-        quiet_link(url, format::count(usage.actions)),
-        html! { (time) (meter(usage.exec_us, build.summary.actions.exec_us)) },
+        quiet_link(url, format::count(totals.actions)),
+        html! { (time) (meter(totals.exec_us, build.summary.actions.exec_us)) },
     ]
 }
 
@@ -303,27 +304,27 @@ fn phase_table(build: &Invocation, phases: &[&Step]) -> Table {
     table
 }
 
-fn mnemonic_table(build: &Invocation, mnemonics: &[&Usage]) -> Table {
+fn mnemonic_table(build: &Invocation, mnemonics: &[&RunTotals]) -> Table {
     let columns = [Column::main("Kind"), Column::number("Actions"), Column::number("Run time")];
     let mut table = Table::new("Kinds of action", columns);
-    for usage in mnemonics {
-        let url = build.url("actions").with("mnemonic", &usage.name).with("outcome", "miss");
-        let [count, time] = usage_cells(build, usage, &url);
-        table.row(&[&html! { a href=(url) { (usage.name) } }, &count, &time]);
+    for totals in mnemonics {
+        let url = build.url("actions").with("mnemonic", &totals.name).with("outcome", "miss");
+        let [count, time] = totals_cells(build, totals, &url);
+        table.row(&[&html! { a href=(url) { (totals.name) } }, &count, &time]);
     }
     table
 }
 
-fn worker_table(build: &Invocation, workers: &[&WorkerUsage]) -> Table {
+fn worker_table(build: &Invocation, workers: &[&WorkerTotals]) -> Table {
     let slots = Column::number("Slots used").wide_only();
     let mut table = Table::new(
         "Workers",
         [Column::main("Worker"), slots, Column::number("Actions"), Column::number("Run time")],
     );
-    for WorkerUsage { usage, slots } in workers {
-        let url = build.url("actions").with("worker", &usage.name).with("outcome", "executed");
-        let [count, time] = usage_cells(build, usage, &url);
-        table.row(&[&html! { a href=(url) { (usage.name) } }, slots, &count, &time]);
+    for WorkerTotals { totals, slots } in workers {
+        let url = build.url("actions").with("worker", &totals.name).with("outcome", "executed");
+        let [count, time] = totals_cells(build, totals, &url);
+        table.row(&[&html! { a href=(url) { (totals.name) } }, slots, &count, &time]);
     }
     table
 }

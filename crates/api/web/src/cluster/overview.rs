@@ -14,7 +14,7 @@ use super::refusals::Refusals;
 use super::state::{MAX_WAIT, State};
 use super::{answers, attention, nodes};
 use crate::conclusion::{self, Conclusion};
-use crate::parts::{BuildSummary, builds_table, quiet_link};
+use crate::parts::{BuildListEntry, builds_table, quiet_link};
 use crate::site::{Notice, Site};
 use crate::visit::{Answer, Visit};
 use crate::{connect, live, urls};
@@ -42,7 +42,7 @@ struct Overview {
 #[derive(Serialize)]
 struct History {
     last_hour: Totals,
-    latest: Vec<BuildSummary>,
+    latest: Vec<BuildListEntry>,
 }
 
 #[derive(Default, Serialize)]

@@ -9,10 +9,10 @@ impl Intervals {
     /// The time that any of `ranges` covers.
     pub(super) fn union(ranges: impl IntoIterator<Item = Range<i64>>) -> Self {
         let mut ranges = sorted(ranges);
-        ranges.dedup_by(|next, kept| {
-            let joins = next.start <= kept.end;
+        ranges.dedup_by(|next, previous| {
+            let joins = next.start <= previous.end;
             if joins {
-                kept.end = kept.end.max(next.end);
+                previous.end = previous.end.max(next.end);
             }
             joins
         });

@@ -1,4 +1,5 @@
-//! Runs a made-up build on a made-up cluster, and writes the rows and the profile that it would leave.
+//! For the tests of `time_spent`: simulates a build on a cluster with a fixed number of slots, and produces the
+//! action rows and the Bazel profile that such a build would leave. All times are microseconds.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,15 +7,15 @@ use std::collections::BinaryHeap;
 use bbb_build_events::Profile;
 use bbb_rows::{ActionRow, QueueCause};
 
-use super::{MERGED_PHASE, REPOSITORY_CATEGORY};
-use crate::rig::{ran, set, span};
-use crate::timeline::ACTION_CATEGORY;
-use crate::{Summary, Timeline};
+use super::{ACTION_CATEGORY, MERGED_PHASE, REPOSITORY_CATEGORY};
+use crate::fixtures::{action_set, ran, span};
 
-/// Times are microseconds.
+use crate::{BuildSummary, Timeline};
+
+/// One action.
 #[derive(Clone, Default)]
 pub(super) struct Job {
-    /// Earlier jobs.
+    /// The indices of the earlier jobs that it depends on.
     pub(super) needs: Vec<usize>,
     /// A local job takes no slot and leaves no row.
     pub(super) is_local: bool,
@@ -25,8 +26,9 @@ pub(super) struct Job {
     pub(super) upload: i64,
 }
 
+/// The lengths of Bazel's phases, the actions that follow them, and the limits on parallelism.
 #[derive(Clone, Default)]
-pub(super) struct Plan {
+pub(super) struct SimulatedBuild {
     pub(super) startup: i64,
     pub(super) repositories: i64,
     pub(super) analysis: i64,
@@ -38,52 +40,56 @@ pub(super) struct Plan {
 
 /// When Bazel began a job, when it got a slot, and when Bazel had its result.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Times {
+pub(super) struct JobTimes {
     pub(super) start: i64,
     slot: i64,
     pub(super) end: i64,
 }
 
 /// The client's time before and after each request.
-const CLIENT: i64 = 10_000;
+const CLIENT_OVERHEAD_US: i64 = 10_000;
 
-impl Plan {
-    pub(super) fn prepared(&self) -> i64 {
+impl SimulatedBuild {
+    pub(super) fn preparation_end(&self) -> i64 {
         self.startup + self.repositories + self.analysis
     }
 
     pub(super) fn duration(&self) -> i64 {
-        self.run().iter().map(|times| times.end).fold(self.prepared(), i64::max)
+        self.run().iter().map(|times| times.end).fold(self.preparation_end(), i64::max)
     }
 
-    pub(super) fn run(&self) -> Vec<Times> {
+    /// Schedules each job as soon as its dependencies, a thread and a slot allow.
+    pub(super) fn run(&self) -> Vec<JobTimes> {
         let free = |count: usize| BinaryHeap::from(vec![Reverse(0); count.min(self.jobs.len())]);
         let mut threads = free(self.threads);
         let mut slots = free(self.slots);
-        let mut users = vec![Vec::new(); self.jobs.len()];
+        let mut dependents = vec![Vec::new(); self.jobs.len()];
         let mut ready = BinaryHeap::new();
         for (index, job) in self.jobs.iter().enumerate() {
-            job.needs.iter().for_each(|need| users[*need].push(index));
-            ready.extend(job.needs.is_empty().then_some(Reverse((self.prepared(), index))));
+            job.needs.iter().for_each(|need| dependents[*need].push(index));
+            ready.extend(job.needs.is_empty().then_some(Reverse((self.preparation_end(), index))));
         }
-        let mut lacking: Vec<_> = self.jobs.iter().map(|job| job.needs.len()).collect();
-        let mut all = vec![Times::default(); self.jobs.len()];
+        let mut unfinished_needs: Vec<_> = self.jobs.iter().map(|job| job.needs.len()).collect();
+        let mut all = vec![JobTimes::default(); self.jobs.len()];
         while let Some(Reverse((since, index))) = ready.pop() {
             let job = &self.jobs[index];
             let start = since.max(threads.pop().unwrap().0);
-            let mut slot = start + CLIENT + job.wait;
+            let mut slot = start + CLIENT_OVERHEAD_US + job.wait;
             if !job.is_local {
                 slot = slot.max(slots.pop().unwrap().0);
                 slots.push(Reverse(slot + job.fetch + job.run));
             }
-            let end = slot + job.fetch + job.run + job.upload + CLIENT;
+            let end = slot + job.fetch + job.run + job.upload + CLIENT_OVERHEAD_US;
             threads.push(Reverse(end));
-            all[index] = Times { start, slot, end };
-            for &user in &users[index] {
-                lacking[user] -= 1;
-                if lacking[user] == 0 {
-                    let needs = self.jobs[user].needs.iter();
-                    ready.push(Reverse((needs.map(|need| all[*need].end).max().unwrap(), user)));
+            all[index] = JobTimes { start, slot, end };
+            for &dependent in &dependents[index] {
+                unfinished_needs[dependent] -= 1;
+                if unfinished_needs[dependent] == 0 {
+                    let needs = self.jobs[dependent].needs.iter();
+                    ready.push(Reverse((
+                        needs.map(|need| all[*need].end).max().unwrap(),
+                        dependent,
+                    )));
                 }
             }
         }
@@ -94,8 +100,8 @@ impl Plan {
     pub(super) fn timeline(&self, has_profile: bool, skew: i64) -> Timeline {
         let all = self.run();
         let remote = self.jobs.iter().zip(&all).enumerate().filter(|(_, (job, _))| !job.is_local);
-        let actions = set(remote.map(|(index, (job, times))| {
-            let queue = times.slot - times.start - CLIENT;
+        let actions = action_set(remote.map(|(index, (job, times))| {
+            let queue = times.slot - times.start - CLIENT_OVERHEAD_US;
             let is_own = job.wait < queue / 2;
             ActionRow {
                 queue_us: queue as u64,
@@ -103,15 +109,20 @@ impl Plan {
                 fetch_us: job.fetch as u64,
                 exec_us: job.run as u64,
                 upload_us: job.upload as u64,
-                ..ran(&format!("j{index}"), skew + times.start + CLIENT, skew + times.end - CLIENT)
+                ..ran(
+                    &format!("j{index}"),
+                    skew + times.start + CLIENT_OVERHEAD_US,
+                    skew + times.end - CLIENT_OVERHEAD_US,
+                )
             }
         }));
-        let build = Summary { duration_ms: self.duration() as u64 / 1000, ..Summary::default() };
+        let build =
+            BuildSummary { duration_ms: self.duration() as u64 / 1000, ..BuildSummary::default() };
         let profile = if has_profile { self.profile(&all) } else { Profile::default() };
         Timeline::new(&build, &actions, &profile, self.analysis as u64 / 1000).unwrap()
     }
 
-    fn profile(&self, all: &[Times]) -> Profile {
+    fn profile(&self, all: &[JobTimes]) -> Profile {
         let of_job = |index: usize| {
             span(ACTION_CATEGORY, &format!("Making //:j{index}"), all[index].start, all[index].end)
         };

@@ -1,18 +1,20 @@
-//! Searches for false conclusions in simulated builds.
+//! Tests the causes that `time_spent` names against simulated builds, each of which has one *planted* (injected)
+//! cause.
 //!
-//! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build, simulated again without the
-//! named cause, is not noticeably shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
+//! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build, simulated again without
+//! the named cause, is not noticeably shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::simulation::{Job, Plan};
-use super::{Cause, Delay, TimeSpent};
+use super::simulation::{Job, SimulatedBuild};
+use super::{Delay, TimeCause, TimeSpent};
 use crate::Step;
-use crate::rig::SECOND;
+use crate::fixtures::SECOND;
 
+/// What is added to an ordinary build to make it slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Planted {
+enum PlantedCause {
     Nothing,
     LongAction,
     LongLocalAction,
@@ -33,8 +35,8 @@ enum Planted {
     TwoCauses,
 }
 
-const ALL: [Planted; 16] = {
-    use Planted::*;
+const ALL_PLANTED: [PlantedCause; 16] = {
+    use PlantedCause::*;
     [
         Nothing,
         LongAction,
@@ -56,7 +58,7 @@ const ALL: [Planted; 16] = {
 };
 
 /// A wide build whose actions differ in length by a factor of up to 20, on enough slots.
-fn ordinary(random: &mut StdRng) -> Plan {
+fn ordinary_build(random: &mut StdRng) -> SimulatedBuild {
     let threads = random.random_range(3..=8);
     let count = threads * random.random_range(12..30);
     let unit = random.random_range(SECOND / 5..5 * SECOND);
@@ -72,11 +74,11 @@ fn ordinary(random: &mut StdRng) -> Plan {
     };
     let jobs = (0..count).map(job).collect();
     let [startup, repositories, analysis] = [(); 3].map(|()| random.random_range(0..2 * unit));
-    Plan { startup, repositories, analysis, jobs, threads, slots: threads }
+    SimulatedBuild { startup, repositories, analysis, jobs, threads, slots: threads }
 }
 
 /// Adds the cause, at 1.3 to 6 times the length of the rest. Returns the job that a single cause is in.
-fn plant(plan: &mut Plan, planted: Planted, random: &mut StdRng) -> usize {
+fn plant(plan: &mut SimulatedBuild, planted: PlantedCause, random: &mut StdRng) -> usize {
     let base = plan.duration();
     let extra = (base as f64 * random.random_range(1.3..6.0)) as i64;
     let count = plan.jobs.len();
@@ -84,41 +86,41 @@ fn plant(plan: &mut Plan, planted: Planted, random: &mut StdRng) -> usize {
     let chosen = random.random_range(0..count);
     let mut varied = |time: i64| random.random_range(time / 2..=time * 3 / 2);
     match planted {
-        Planted::Nothing => {}
-        Planted::LongAction => plan.jobs[chosen].run += extra,
-        Planted::LongLocalAction => {
+        PlantedCause::Nothing => {}
+        PlantedCause::LongAction => plan.jobs[chosen].run += extra,
+        PlantedCause::LongLocalAction => {
             plan.jobs[chosen].run += extra;
             plan.jobs[chosen].is_local = true;
         }
-        Planted::OneWaits => plan.jobs[chosen].wait += extra,
-        Planted::OneFetches => plan.jobs[chosen].fetch += extra,
-        Planted::Shards => {
+        PlantedCause::OneWaits => plan.jobs[chosen].wait += extra,
+        PlantedCause::OneFetches => plan.jobs[chosen].fetch += extra,
+        PlantedCause::Shards => {
             let shard = |_| Job { run: extra + varied(extra / 40), ..Job::default() };
             plan.jobs.extend((0..plan.threads).map(shard));
             plan.jobs[count..].iter_mut().for_each(|job| job.needs = vec![count - 1]);
         }
-        Planted::FewSlots => {
+        PlantedCause::FewSlots => {
             plan.slots = (plan.threads / 3).max(1);
             plan.threads *= 1 + chosen % 20;
         }
-        Planted::OtherBuilds => plan.jobs.iter_mut().for_each(|job| job.wait += varied(each)),
-        Planted::Fetching => plan.jobs.iter_mut().for_each(|job| job.fetch += varied(each)),
-        Planted::Uploading => plan.jobs.iter_mut().for_each(|job| job.upload += varied(each)),
-        Planted::Chain => {
+        PlantedCause::OtherBuilds => plan.jobs.iter_mut().for_each(|job| job.wait += varied(each)),
+        PlantedCause::Fetching => plan.jobs.iter_mut().for_each(|job| job.fetch += varied(each)),
+        PlantedCause::Uploading => plan.jobs.iter_mut().for_each(|job| job.upload += varied(each)),
+        PlantedCause::Chain => {
             let links = 5 + chosen % 30;
             for link in 0..links {
                 let needs = vec![if link == 0 { chosen } else { count + link - 1 }];
                 plan.jobs.push(Job { needs, run: varied(extra / links as i64), ..Job::default() });
             }
         }
-        Planted::Analysis => plan.analysis += extra,
-        Planted::Repositories => plan.repositories += extra,
-        Planted::Startup => plan.startup += extra,
-        Planted::Decoy => {
+        PlantedCause::Analysis => plan.analysis += extra,
+        PlantedCause::Repositories => plan.repositories += extra,
+        PlantedCause::Startup => plan.startup += extra,
+        PlantedCause::Decoy => {
             plan.jobs[0].run = base * 6 / 10;
             plan.jobs.iter_mut().for_each(|job| job.needs.retain(|need| *need != 0));
         }
-        Planted::TwoCauses => {
+        PlantedCause::TwoCauses => {
             plan.analysis += varied(extra);
             plan.jobs[chosen].run += varied(extra);
         }
@@ -131,28 +133,29 @@ fn job_of(step: &Step) -> usize {
     digits.parse().unwrap()
 }
 
-fn is_hit(planted: Planted, chosen: usize, found: &TimeSpent) -> bool {
+fn is_hit(planted: PlantedCause, chosen: usize, found: &TimeSpent) -> bool {
     match (planted, &found.cause) {
-        (Planted::Nothing | Planted::Decoy, Cause::Spread(_))
-        | (Planted::Shards, Cause::Parallel(..))
-        | (Planted::FewSlots | Planted::OtherBuilds, Cause::Delay(Delay::Queue(_)))
-        | (Planted::Fetching, Cause::Delay(Delay::Fetch))
-        | (Planted::Uploading, Cause::Delay(Delay::Upload))
-        | (Planted::Chain, Cause::Chain(..) | Cause::Serial(_))
-        | (Planted::Analysis | Planted::TwoCauses, Cause::Analysis)
-        | (Planted::Repositories, Cause::Repositories(_))
-        | (Planted::Startup, Cause::Startup) => true,
+        (PlantedCause::Nothing | PlantedCause::Decoy, TimeCause::Spread(_))
+        | (PlantedCause::Shards, TimeCause::Parallel(..))
+        | (PlantedCause::FewSlots | PlantedCause::OtherBuilds, TimeCause::Delay(Delay::Queue(_)))
+        | (PlantedCause::Fetching, TimeCause::Delay(Delay::Fetch))
+        | (PlantedCause::Uploading, TimeCause::Delay(Delay::Upload))
+        | (PlantedCause::Chain, TimeCause::Chain(..) | TimeCause::Serial(_))
+        | (PlantedCause::Analysis | PlantedCause::TwoCauses, TimeCause::Analysis)
+        | (PlantedCause::Repositories, TimeCause::Repositories(_))
+        | (PlantedCause::Startup, TimeCause::Startup) => true,
         (
-            Planted::LongAction | Planted::LongLocalAction | Planted::TwoCauses,
-            Cause::Step(step, None),
+            PlantedCause::LongAction | PlantedCause::LongLocalAction | PlantedCause::TwoCauses,
+            TimeCause::Step(step, None),
         )
-        | (Planted::OneWaits, Cause::Step(step, Some((Delay::Queue(_), _))))
-        | (Planted::OneFetches, Cause::Step(step, Some((Delay::Fetch, _))))
-        | (Planted::TwoCauses, Cause::Spread(step)) => job_of(step) == chosen,
+        | (PlantedCause::OneWaits, TimeCause::Step(step, Some((Delay::Queue(_), _))))
+        | (PlantedCause::OneFetches, TimeCause::Step(step, Some((Delay::Fetch, _))))
+        | (PlantedCause::TwoCauses, TimeCause::Spread(step)) => job_of(step) == chosen,
         // Without a profile, the most that can be known is that the time passed outside of the cluster.
-        (Planted::LongLocalAction | Planted::Repositories | Planted::Startup, Cause::Idle) => {
-            !found.has_profile
-        }
+        (
+            PlantedCause::LongLocalAction | PlantedCause::Repositories | PlantedCause::Startup,
+            TimeCause::Idle,
+        ) => !found.has_profile,
         _ => false,
     }
 }
@@ -167,39 +170,41 @@ fn without_delay(job: &mut Job, delay: Delay) {
 }
 
 /// The plan without what the conclusion blames.
-fn cured(mut plan: Plan, cause: &Cause) -> Plan {
+fn without_cause(mut plan: SimulatedBuild, cause: &TimeCause) -> SimulatedBuild {
     let half = plan.duration() / 2;
     match cause {
-        Cause::Startup => plan.startup = 0,
-        Cause::Repositories(_) => plan.repositories = 0,
-        Cause::Analysis => plan.analysis = 0,
-        Cause::Preparation => [plan.startup, plan.repositories, plan.analysis] = [0; 3],
-        Cause::Idle => {
+        TimeCause::Startup => plan.startup = 0,
+        TimeCause::Repositories(_) => plan.repositories = 0,
+        TimeCause::Analysis => plan.analysis = 0,
+        TimeCause::Preparation => [plan.startup, plan.repositories, plan.analysis] = [0; 3],
+        TimeCause::Idle => {
             [plan.startup, plan.repositories, plan.analysis] = [0; 3];
             plan.jobs.iter_mut().filter(|job| job.is_local).for_each(|job| job.run = 0);
         }
-        Cause::Step(step, Some((delay, _))) => without_delay(&mut plan.jobs[job_of(step)], *delay),
-        Cause::Step(step, None) => plan.jobs[job_of(step)].run = 0,
-        Cause::Parallel(..) => {
+        TimeCause::Step(step, Some((delay, _))) => {
+            without_delay(&mut plan.jobs[job_of(step)], *delay)
+        }
+        TimeCause::Step(step, None) => plan.jobs[job_of(step)].run = 0,
+        TimeCause::Parallel(..) => {
             plan.jobs.iter_mut().filter(|job| job.run > half).for_each(|job| job.run = 0);
         }
-        Cause::Chain(..) | Cause::Serial(_) => {
+        TimeCause::Chain(..) | TimeCause::Serial(_) => {
             plan.jobs.iter_mut().for_each(|job| job.needs.clear());
         }
-        Cause::Delay(delay) => {
+        TimeCause::Delay(delay) => {
             plan.jobs.iter_mut().for_each(|job| without_delay(job, *delay));
             if matches!(delay, Delay::Queue(_)) {
                 plan.slots = usize::MAX;
             }
         }
-        Cause::Spread(_) => {}
+        TimeCause::Spread(_) => {}
     }
     plan
 }
 
-fn is_false(plan: &Plan, found: &TimeSpent) -> bool {
+fn is_false(plan: &SimulatedBuild, found: &TimeSpent) -> bool {
     let duration = plan.duration();
-    if let Cause::Spread(_) = found.cause {
+    if let TimeCause::Spread(_) = found.cause {
         // "No single step dominates" is false if the build takes half the time without its longest step.
         let times = plan.run();
         let visible = (0..times.len()).filter(|it| found.has_profile || !plan.jobs[*it].is_local);
@@ -208,7 +213,7 @@ fn is_false(plan: &Plan, found: &TimeSpent) -> bool {
         shorter.jobs[longest] = Job { needs: plan.jobs[longest].needs.clone(), ..Job::default() };
         return shorter.duration() < duration / 2;
     }
-    cured(plan.clone(), &found.cause).duration() > duration / 10 * 9
+    without_cause(plan.clone(), &found.cause).duration() > duration / 10 * 9
 }
 
 #[test]
@@ -216,26 +221,26 @@ fn names_the_planted_cause_and_no_other() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
     let rounds = bbb_skip::short_or_long(10, 200);
     let mut random = StdRng::seed_from_u64(seed);
-    let [mut builds, mut hits, mut falsehoods] = [0_u32; 3];
-    for planted in ALL.repeat(rounds) {
-        let mut plan = ordinary(&mut random);
+    let [mut builds, mut hits, mut false_conclusions] = [0_u32; 3];
+    for planted in ALL_PLANTED.repeat(rounds) {
+        let mut plan = ordinary_build(&mut random);
         let chosen = plant(&mut plan, planted, &mut random);
         let skew = if random.random_bool(0.2) { random.random_range(-60..60) * SECOND } else { 0 };
         for has_profile in [true, false] {
             let found = plan.timeline(has_profile, skew).time_spent.unwrap();
             let hit = is_hit(planted, chosen, &found);
-            let falsehood = is_false(&plan, &found);
-            if !hit || falsehood {
+            let is_wrong = is_false(&plan, &found);
+            if !hit || is_wrong {
                 let cause = format!("{:?}", found.cause);
                 println!(
-                    "{planted:?}, profile: {has_profile}, skew: {skew}, false: {falsehood}: {cause:.60}"
+                    "{planted:?}, profile: {has_profile}, skew: {skew}, false: {is_wrong}: {cause:.60}"
                 );
             }
             builds += 1;
             hits += u32::from(hit);
-            falsehoods += u32::from(falsehood);
+            false_conclusions += u32::from(is_wrong);
         }
     }
-    println!("seed {seed}: {builds} builds, {hits} hits, {falsehoods} false");
-    assert!(hits * 10 >= builds * 9 && falsehoods * 100 <= builds);
+    println!("seed {seed}: {builds} builds, {hits} hits, {false_conclusions} false");
+    assert!(hits * 10 >= builds * 9 && false_conclusions * 100 <= builds);
 }

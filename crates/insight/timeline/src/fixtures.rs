@@ -1,10 +1,10 @@
-//! Made-up rows and spans for tests.
+//! Constructs action rows and profile spans for the tests of this crate.
 
 use bbb_build_events::Span;
 use bbb_digest::{Digest, Function};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
 
-use crate::{ActionSet, Converter};
+use crate::{ActionConverter, ActionSet};
 
 pub(crate) const SECOND: i64 = 1_000_000;
 
@@ -24,8 +24,8 @@ pub(crate) fn ran(name: &str, start_us: i64, end_us: i64) -> ActionRow {
     }
 }
 
-pub(crate) fn set(rows: impl IntoIterator<Item = ActionRow>) -> ActionSet {
-    let mut converter = Converter::new(u64::MAX);
+pub(crate) fn action_set(rows: impl IntoIterator<Item = ActionRow>) -> ActionSet {
+    let mut converter = ActionConverter::new(u64::MAX);
     ActionSet::new(rows.into_iter().map(|row| converter.convert(row).unwrap()).collect())
 }
 
