@@ -5,7 +5,7 @@
 pub struct Asset {
     /// The file name, which ends in `.css`, `.js` or `.svg`.
     pub name: &'static str,
-    /// The content.
+    /// The file's content, embedded at compile time.
     pub text: &'static str,
     version: u32,
 }

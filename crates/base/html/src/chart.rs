@@ -29,7 +29,7 @@ const BAR_WIDTH: f64 = 0.7;
 pub enum Mark {
     /// Bars on top of the bars of earlier series.
     Bars(usize),
-    /// A line.
+    /// A line through the values, which breaks at a gap.
     Line(usize),
     /// The area up from the preceding series that is no line, under this name in the legend.
     Band(&'static str),
@@ -169,7 +169,7 @@ impl<'a> Chart<'a> {
                 }
                 svg viewBox="0 0 100 100" preserveAspectRatio="none" {
                     @for (index, series) in self.series.iter().enumerate() {
-                        @if let Some((class, _)) = series.look() { path class=(class) d=(self.path(index, &scale)) {} }
+                        @if let Some((class, _)) = series.classes_and_legend() { path class=(class) d=(self.path(index, &scale)) {} }
                     }
                 }
                 @for x in self.marked.iter().map(|&column| percent(self.x(column, 0.0))) {
@@ -216,7 +216,7 @@ impl<'a> Chart<'a> {
 
 impl Series<'_> {
     /// The CSS classes, and the name in the legend.
-    fn look(&self) -> Option<(String, &str)> {
+    fn classes_and_legend(&self) -> Option<(String, &str)> {
         match self.mark {
             Mark::Bars(colour) => Some((format!("series-{colour}"), self.name)),
             Mark::Line(colour) => Some((format!("stroke series-{colour}"), self.name)),
@@ -233,7 +233,7 @@ impl Render for Chart<'_> {
             figure.chart aria-label=(self.title) {
                 @if self.series.len() > 1 {
                     ul.legend {
-                        @for (class, name) in self.series.iter().filter_map(Series::look) { li class=(class) { (name) } }
+                        @for (class, name) in self.series.iter().filter_map(Series::classes_and_legend) { li class=(class) { (name) } }
                     }
                 }
                 (self.plot())

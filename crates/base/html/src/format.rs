@@ -1,4 +1,4 @@
-//! Numbers, durations, sizes and times as people read them.
+//! Formats numbers, durations, sizes and times for people. The pages and the command line's reports both use it.
 
 use std::time::Duration;
 

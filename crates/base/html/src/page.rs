@@ -29,7 +29,7 @@ pub enum Nav {
     Cost,
     /// Queue times and slots.
     Capacity,
-    /// The tables.
+    /// The SQL query box and the recorded tables.
     Data,
 }
 
@@ -88,11 +88,11 @@ pub enum Reader {
 /// What the document shows apart from the page itself.
 #[derive(Debug)]
 pub struct Frame<'a> {
-    /// The page's address.
+    /// The page's address, for the link to its JSON and the return from forms.
     pub url: &'a Url,
-    /// The colours.
+    /// The reader's choice of light or dark colours.
     pub theme: Theme,
-    /// Who reads.
+    /// Decides whether the navigation and the sign-out button appear.
     pub reader: Reader,
     /// Banners that concern every page.
     pub banners: Markup,
@@ -146,7 +146,7 @@ impl Page {
         Self { tabs: tabs.render(), ..self }
     }
 
-    /// Appends to the page's answer, which stands above all [`body`](Self::body) content, filters included.
+    /// Appends to the page's conclusions, which stand above all [`body`](Self::body) content, filters included.
     pub fn findings(mut self, findings: impl Render) -> Self {
         findings.render_to(&mut self.findings.0);
         self

@@ -1,4 +1,4 @@
-//! Finished lines of styled text.
+//! The result of parsing terminal output: finished lines of styled text, which pages search, cut and render as HTML.
 
 use maud::Render;
 

@@ -1,4 +1,5 @@
-//! The part of a terminal that build tools use: a cursor over the most recent lines.
+//! Parses terminal output into a [`Screen`]. It emulates the part of a terminal that build tools use: a cursor over
+//! the most recent lines.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! A table of shaded cells, such as tests by day.
+//! A heat map for the analytics pages: a table of shaded cells, such as tests by day.
 
 use maud::{Markup, Render, html};
 
@@ -12,13 +12,13 @@ const MAX_HEADINGS: usize = 6;
 pub enum Shade {
     /// Nothing happened.
     Empty,
-    /// Nothing new happened.
+    /// Nothing of note happened, such as only cached results.
     Faint,
-    /// All is well.
+    /// Everything succeeded, or stayed within its limit.
     Good,
-    /// Partly bad.
+    /// Some runs failed, or a limit was exceeded moderately.
     Mixed,
-    /// Bad.
+    /// All runs failed, or a limit was far exceeded.
     Bad,
 }
 
@@ -37,7 +37,7 @@ impl Shade {
 /// One cell of a [`Grid`].
 #[derive(Clone, Debug)]
 pub struct Cell {
-    /// Its look.
+    /// The colour and shape with which the cell is filled.
     pub shade: Shade,
     /// Its numbers in words; empty if nothing happened.
     pub text: String,

@@ -1,4 +1,4 @@
-//! Units, and axes with round steps.
+//! The units of a chart's values, and its vertical axis with round steps.
 
 use crate::format;
 
@@ -9,9 +9,9 @@ const HOUR_US: f64 = 3.6e9;
 /// What the values of a chart measure.
 #[derive(Clone, Copy, Debug)]
 pub enum Unit<'a> {
-    /// Whole things.
+    /// A number of things, shown without decimals.
     Count,
-    /// Hundredths.
+    /// A percentage, from 0 to 100.
     Percent,
     /// A duration in microseconds.
     Micros,
@@ -39,6 +39,7 @@ impl Unit<'_> {
     }
 }
 
+/// The vertical axis of a chart.
 pub(super) struct Scale<'a> {
     unit: Unit<'a>,
     /// The value of 1 on the axis, and its symbol.
