@@ -1,13 +1,14 @@
-//! The pages of one action: overview, inputs, why it was not cached, and its runs.
+//! The routes of one action's pages, below `/a/FUNCTION/HASH/SIZE`: overview, inputs, why it was not cached, and its
+//! runs. `viewed` loads what all four share. The tab of inputs is short, and is here too.
 
 mod output;
 mod overview;
 mod runs;
-mod subject;
+mod viewed;
 mod why;
 mod why_text;
 
-use self::subject::Subject;
+use self::viewed::ViewedAction;
 use crate::files::Listing;
 use crate::routes::Routes;
 use crate::visit::{Answer, Visit};
@@ -21,16 +22,16 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn inputs(visit: Visit) -> Answer {
-    let subject = Subject::read(&visit).await?;
+    let viewed = ViewedAction::read(&visit).await?;
     let mut listing = None;
-    if let Some(action) = &subject.action {
-        let stored = &subject.stored;
+    if let Some(action) = &viewed.action {
+        let stored = &viewed.stored;
         if stored.stores.cas.find_missing(&[action.input_root]).await?.is_empty() {
             listing = Some(Listing::read(&visit, stored, action.input_root).await?);
         }
     }
     visit.answer(&listing, |listing| {
-        subject.page("inputs").body(match listing {
+        viewed.page("inputs").body(match listing {
             Some(listing) => listing.draw(&visit.url),
             None => bbb_html::empty(
                 "The inputs are not in the cache",

@@ -1,28 +1,35 @@
-//! The pages that show trends across many builds. `bbb-trends` computes what they show.
+//! The routes of the pages about many builds: trends, tests, cache, cost, capacity, and the SQL query box.
+//!
+//! Each page reads its period from the URL (`parameters`), gets a report from `bbb-trends`, and sends it as JSON or
+//! draws it (`response`). `layout`, `cells` and `links` have what the pages share.
 
-mod answer;
+mod build_times;
 mod cache;
 mod cache_causes;
 mod capacity;
-mod change;
+mod cells;
 mod cost;
 mod csv;
 mod data;
 mod flaky;
 mod layout;
-mod queries;
+mod links;
+mod parameters;
 mod query_result;
+mod response;
+mod s3_server;
+mod slowdown;
+mod sql_snippets;
 mod summary;
 mod test_history;
-mod trends;
 
 use crate::routes::Routes;
 
-pub use queries::S3Server;
+pub use s3_server::S3Server;
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(bbb_html::chart::CSS);
-    routes.get("/trends", trends::page);
+    routes.get("/trends", build_times::page);
     routes.get("/summary", summary::page);
     routes.get("/tests", |visit| test_history::page(visit, test_history::GRID));
     routes.get("/tests/slow", |visit| test_history::page(visit, test_history::SLOWEST));

@@ -1,15 +1,16 @@
-//! The pages of one build, the comparison of two, and the builds of one CI job.
+//! The routes of one build's pages, of the comparison of two builds, and of the builds of one CI job.
 //!
-//! A build has two sources, and either may be absent: the client's build events, and the rows that
-//! the cluster recorded for its requests. `invocation` joins them; each tab has a module.
+//! A build has two sources, and either may be absent: the client's build events, and the rows that the cluster
+//! recorded for its requests. `invocation` joins them, `frame` draws the heading, and each tab has a module. A route
+//! that is `shared` also opens by a share link.
 
 mod action_list;
 mod attachment;
 mod attempts;
+mod bazel_errors;
 mod cache;
 mod candidates;
 mod compare;
-mod console;
 mod counts;
 mod details;
 mod differences;
@@ -21,11 +22,11 @@ mod invocation;
 mod labels;
 mod list;
 mod log;
+mod markdown_report;
 mod next_steps;
 mod overview;
 mod progress;
 mod repeat;
-mod report;
 mod similar;
 mod targets;
 mod test_detail;
@@ -34,6 +35,7 @@ mod test_list;
 #[cfg(test)]
 mod tests;
 mod time_spent;
+mod timeline_loader;
 mod timing;
 mod why_ran;
 
@@ -47,8 +49,8 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(timing::CANVAS_SCRIPT);
     routes.shared("/i/{id}", of_build(overview::page));
     routes.shared("/invocation/{id}", of_build(overview::page));
-    routes.shared("/i/{id}.md", report::page);
-    routes.shared("/invocation/{id}.md", report::page);
+    routes.shared("/i/{id}.md", markdown_report::page);
+    routes.shared("/invocation/{id}.md", markdown_report::page);
     routes.shared("/i/{id}/log", of_build(log::console));
     routes.shared("/i/{id}/log/raw", of_build(log::download));
     routes.shared("/i/{id}/targets", of_build(targets::page));
@@ -57,7 +59,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.shared("/i/{id}/actions", of_build(action_list::page));
     routes.shared("/i/{id}/actions/{hash}", of_build(action_list::open));
     routes.shared("/i/{id}/timing", of_build(timing::page));
-    routes.shared("/i/{id}/timeline", of_build(timing::columns));
+    routes.shared("/i/{id}/timeline", of_build(timing::chart_data));
     routes.shared("/i/{id}/cache", of_build(cache::page));
     routes.shared("/i/{id}/files", of_build(files::page));
     routes.shared("/i/{id}/files/{hash}", of_build(log::file));

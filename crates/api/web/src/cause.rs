@@ -1,49 +1,50 @@
-//! Says why an action failed, in the words of the cluster or of Bazel.
+//! Composes the sentence that says why an action failed, from the cluster's record of it or from Bazel's event. The
+//! pages of actions and of builds both use it.
 //!
-//! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error.
-//! The command's is only in the cluster's row and in Bazel's console output.
+//! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error. The command's exit
+//! code is only in the cluster's record and in Bazel's console output.
 
 use bbb_html::format;
 
-use crate::parts::first_of;
+use crate::parts::first_non_empty;
 
 /// The gRPC status of an action that timed out.
 const DEADLINE_EXCEEDED: u64 = 4;
-const MAX_WORDS_CHARS: usize = 600;
+const MAX_DETAILS_CHARS: usize = 600;
 
 /// What is known about the end of an action.
 #[derive(Default)]
-pub(crate) struct Ending<'a> {
+pub(crate) struct ActionFailure<'a> {
     pub(crate) mnemonic: &'a str,
     /// The gRPC status of its execution in this cluster.
     pub(crate) status: u64,
     /// The exit code of its command.
     pub(crate) exit_code: Option<i64>,
     /// The reason, possibly on several lines.
-    pub(crate) words: &'a str,
+    pub(crate) details: &'a str,
 }
 
-impl Ending<'_> {
-    /// One line without a full stop, because it ends in others' words.
+impl ActionFailure<'_> {
+    /// One line without a full stop, because it may end in a quoted message.
     pub(crate) fn sentence(&self) -> String {
-        let subject = first_of([self.mnemonic, "The action"]);
+        let subject = first_non_empty([self.mnemonic, "The action"]);
         let start = match (self.status, self.exit_code) {
             (DEADLINE_EXCEEDED, _) => format!("{subject} timed out"),
             (0, Some(code)) if code != 0 => format!("{subject} failed with exit code {code}"),
-            (status, _) if status != 0 && self.words.trim().is_empty() => {
+            (status, _) if status != 0 && self.details.trim().is_empty() => {
                 format!("{subject} failed with gRPC status {status}")
             }
             _ => format!("{subject} failed"),
         };
-        with_words(start, self.words)
+        with_details(start, self.details)
     }
 }
 
-/// Appends the lines of `words` that say something new.
-pub(crate) fn with_words(start: String, words: &str) -> String {
-    let words = format::clip(words, MAX_WORDS_CHARS);
+/// Appends the lines of `details` that say something new.
+pub(crate) fn with_details(start: String, details: &str) -> String {
+    let details = format::clip(details, MAX_DETAILS_CHARS);
     let mut lines: Vec<&str> = Vec::new();
-    for line in words.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    for line in details.lines().map(str::trim).filter(|line| !line.is_empty()) {
         if !lines.iter().any(|earlier| earlier.contains(line)) {
             lines.push(line);
         }
@@ -52,13 +53,13 @@ pub(crate) fn with_words(start: String, words: &str) -> String {
 }
 
 /// Bazel's description of a failure, or nothing if it only says that the command failed.
-pub(crate) fn bazel_words(failure: &str) -> &str {
-    let words = failure.split_once("spawn failed:").map_or(failure, |parts| parts.1).trim();
+pub(crate) fn bazel_details(failure: &str) -> &str {
+    let details = failure.split_once("spawn failed:").map_or(failure, |parts| parts.1).trim();
     let says_nothing = ["returned a non-zero exit code", "error executing ", "spawn failed"];
-    if says_nothing.iter().any(|phrase| words.contains(phrase)) {
+    if says_nothing.iter().any(|phrase| details.contains(phrase)) {
         return "";
     }
-    words.trim_start_matches("Remote Execution Failure:").trim()
+    details.trim_start_matches("Remote Execution Failure:").trim()
 }
 
 #[cfg(test)]
@@ -67,8 +68,8 @@ mod tests {
 
     #[test]
     fn names_an_exit_code_only_if_the_command_failed_by_itself() {
-        let sentence = |status, exit_code, words| {
-            Ending { mnemonic: "Link", status, exit_code, words }.sentence()
+        let sentence = |status, exit_code, details| {
+            ActionFailure { mnemonic: "Link", status, exit_code, details }.sentence()
         };
         assert_eq!(sentence(0, Some(2), ""), "Link failed with exit code 2");
         assert_eq!(sentence(0, Some(0), "no output"), "Link failed: no output");
@@ -81,7 +82,7 @@ mod tests {
     fn keeps_the_reason_in_bazels_description_once() {
         let remote = "remote spawn failed: Remote Execution Failure:\nFailed Precondition: no worker\n\nno worker";
         assert_eq!(
-            with_words("A".into(), bazel_words(remote)),
+            with_details("A".into(), bazel_details(remote)),
             "A: Failed Precondition: no worker"
         );
         for failure in [
@@ -90,7 +91,7 @@ mod tests {
             "worker spawn failed for Javac",
             "remote spawn failed: ",
         ] {
-            assert_eq!(bazel_words(failure), "");
+            assert_eq!(bazel_details(failure), "");
         }
     }
 }

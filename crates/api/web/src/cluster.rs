@@ -1,8 +1,8 @@
-//! The cluster now: overview, queue and nodes.
+//! The routes of the pages about the cluster's present state: the front page, the queue and the nodes.
 
-mod answers;
-mod attention;
+mod conclusions;
 mod nodes;
+mod notices;
 mod overview;
 mod queue;
 mod refusals;

@@ -1,4 +1,5 @@
-//! The answers at the top of a page, each in one sentence.
+//! A *conclusion* is a one-sentence finding at the top of a page, such as "9 of 11 minutes went to linking". Most
+//! pages have some, and their JSON lists them under `conclusions`. This file has the type, and draws it.
 
 use std::fmt::{self, Display};
 
@@ -23,10 +24,10 @@ pub(crate) struct Conclusion {
 
 /// Our words and users' text, kept apart so that each format can quote the latter.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sentence(Vec<Part>);
+pub(crate) struct Sentence(Vec<SentencePart>);
 
 #[derive(Clone, Debug)]
-enum Part {
+enum SentencePart {
     Words(String),
     Name(String),
 }
@@ -38,20 +39,20 @@ impl Sentence {
 
     /// Appends words of ours, with the spaces that they need.
     pub(crate) fn words(mut self, words: impl Display) -> Self {
-        self.0.push(Part::Words(words.to_string()));
+        self.0.push(SentencePart::Words(words.to_string()));
         self
     }
 
     /// Appends a label, path, branch or other text that came from a user.
     pub(crate) fn name(mut self, name: impl Display) -> Self {
-        self.0.push(Part::Name(name.to_string()));
+        self.0.push(SentencePart::Name(name.to_string()));
         self
     }
 
     pub(crate) fn markdown(&self) -> String {
-        let part = |part: &Part| match part {
-            Part::Words(words) => crate::markdown::words(words),
-            Part::Name(name) => crate::markdown::code(name),
+        let part = |part: &SentencePart| match part {
+            SentencePart::Words(words) => crate::markdown::words(words),
+            SentencePart::Name(name) => crate::markdown::code(name),
         };
         self.0.iter().map(part).collect()
     }
@@ -59,9 +60,9 @@ impl Sentence {
 
 impl Display for Sentence {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .try_for_each(|(Part::Words(text) | Part::Name(text))| formatter.write_str(text))
+        self.0.iter().try_for_each(|(SentencePart::Words(text) | SentencePart::Name(text))| {
+            formatter.write_str(text)
+        })
     }
 }
 
@@ -74,8 +75,8 @@ impl Serialize for Sentence {
 impl Render for Sentence {
     fn render(&self) -> Markup {
         html! { @for part in &self.0 { @match part {
-            Part::Words(words) => (words),
-            Part::Name(name) => code { (name) },
+            SentencePart::Words(words) => (words),
+            SentencePart::Name(name) => code { (name) },
         } } }
     }
 }
@@ -87,7 +88,7 @@ pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
             (status_icon(conclusion.tone, icon_label(conclusion.tone)))
             p {
                 (conclusion.text)
-                @if let Some(url) = conclusion.url.as_ref().filter(|url| leads_on(visit, url)) {
+                @if let Some(url) = conclusion.url.as_ref().filter(|url| is_openable_other_page(visit, url)) {
                     " " a href=(url) aria-label={ "Details: " (conclusion.text.to_string()) } { "Details" }
                 }
             }
@@ -96,7 +97,7 @@ pub(crate) fn draw(visit: &Visit, conclusions: &[Conclusion]) -> Markup {
 }
 
 /// Whether `url` is another page, which the reader may open.
-fn leads_on(visit: &Visit, url: &Url) -> bool {
+fn is_openable_other_page(visit: &Visit, url: &Url) -> bool {
     let page = url.path().strip_prefix(urls::build(visit.param("id")).path());
     let is_shared = page.is_some_and(|page| page.starts_with('/') && !page.starts_with("/vs"));
     *url != visit.url && (is_shared || !visit.is_guest())

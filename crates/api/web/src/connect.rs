@@ -1,4 +1,5 @@
-//! Flags and commands that connect a tool to this cluster.
+//! Composes the `.bazelrc` lines and shell commands that connect a tool to this cluster, for readers to copy from
+//! the pages.
 
 use bbb_digest::Digest;
 

@@ -1,11 +1,12 @@
-//! Why a page cannot be shown, and what the reader can do about it.
+//! The error that a page's handler returns: an HTTP status, why the page cannot be shown, and what the reader can do
+//! about it.
 
 use http::StatusCode;
 use serde::Serialize;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A refusal. The router draws it as a page or as JSON.
+/// A page that cannot be shown. The router sends the error as a page, as JSON or as text.
 #[derive(Debug, Serialize)]
 pub(crate) struct Error {
     #[serde(skip)]

@@ -1,6 +1,8 @@
-//! The lines of some output that a page shows: its end, its first error, or both ends of a trace.
+//! Selects the lines of a command's output that a page shows: its end, its first error, or both ends of a stack
+//! trace.
 //!
-//! Blobs are stored as they were uploaded, so their text becomes a [`Screen`] only through `Secrets`.
+//! The input is a [`Screen`], the lines that a terminal would show. Blobs are stored unredacted, so callers make the
+//! screen with `Secrets::screen`, which masks secrets.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Directories and files in the CAS.
+//! The routes of the pages that browse directories and files in the CAS by their digests.
 
 mod blob;
 mod tree;

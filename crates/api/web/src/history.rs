@@ -1,4 +1,4 @@
-//! The list of builds, with its filters.
+//! `/i`: the list of builds, with its filters. The search uses the same filters.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ const LINKED_FIELDS: [(&str, &str); 9] = [
 const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")];
 
 #[derive(Serialize)]
-struct History {
+struct BuildListView {
     builds: Vec<BuildListEntry>,
     /// The parameter `cursor` of the next page.
     next: Option<String>,
@@ -88,7 +88,9 @@ async fn page(visit: Visit) -> Answer {
     let found = index.builds(&filter, visit.url.get("cursor"), PAGE_ROWS).await?;
     let values = if visit.wants_json { Arc::default() } else { filter_values(&visit).await? };
     let builds = found.builds.into_iter().map(Into::into).collect();
-    visit.answer(&History { builds, next: found.next }, |history| draw(&visit, history, &values))
+    visit.answer(&BuildListView { builds, next: found.next }, |history| {
+        draw(&visit, history, &values)
+    })
 }
 
 async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
@@ -97,7 +99,7 @@ async fn filter_values(visit: &Visit) -> Result<Arc<FilterValues>> {
     visit.site.build_memos.filter_values.get("", version, read).await
 }
 
-fn draw(visit: &Visit, history: &History, values: &FilterValues) -> Page {
+fn draw(visit: &Visit, history: &BuildListView, values: &FilterValues) -> Page {
     let url = &visit.url;
     let is_unfiltered = !url.to_string().contains('?');
     let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);

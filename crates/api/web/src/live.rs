@@ -1,4 +1,5 @@
-//! Actions that are queued or running.
+//! Reads the *live* actions, those that are queued or running, from the scheduler, and draws them. The pages of the
+//! cluster, of builds and of actions use it.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use bbb_timeline::action_name;
 use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_live};
 use maud::{Markup, html};
 
-use crate::parts::{build_link, first_of};
+use crate::parts::{build_link, first_non_empty};
 use crate::site::Site;
-use crate::stored::{Stored, digest_text};
+use crate::stored::{AddressedBlob, digest_text};
 use crate::urls;
 
 /// How many unfinished actions are searched for one. Running actions come first.
@@ -33,7 +34,7 @@ pub(crate) async fn search(
     tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
 }
 
-pub(crate) async fn find(site: &Site, stored: &Stored) -> Option<LiveAction> {
+pub(crate) async fn find(site: &Site, stored: &AddressedBlob) -> Option<LiveAction> {
     let digest = digest_text(&stored.digest);
     let mut actions = list(site, MAX_SEARCHED).await.into_iter();
     actions.find(|action| action.action == digest && action.instance == stored.instance)
@@ -63,7 +64,7 @@ pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Markup) -> M
     let (tone, label) = stage(action);
     let file = action_name(&action.source, &action.output);
     html! {
-        (status_icon(tone, label)) (link(first_of([&action.target, &file, format::short(&action.action)])))
+        (status_icon(tone, label)) (link(first_non_empty([&action.target, &file, format::short(&action.action)])))
         " " span.muted { (action.mnemonic) @if !action.target.is_empty() { " " (file) } }
     }
 }
@@ -81,7 +82,7 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
         let title = title(action, |name| html! { a href=[url(action)] { (name) } });
         let state = html! {
             @if action.worker.is_empty() {
-                span.muted { (first_of([&action.waiting, label])) }
+                span.muted { (first_non_empty([&action.waiting, label])) }
             } @else {
                 (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
                 @if action.attempt > 1 { ", attempt " (action.attempt) }

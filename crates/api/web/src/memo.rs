@@ -1,4 +1,5 @@
-//! Keeps what is expensive to derive from a build, so that paging and refreshing are cheap.
+//! In-memory caches (*memos*) of what is expensive to derive from a build, so that paging and refreshing are cheap.
+//! [`blocking`] runs such derivations off the async threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ const CACHE_BYTES_PER_ROW: u64 = 32;
 /// Enough for 100,000 misses, each of which has a row for its lookup and one for its run.
 const MIN_ROW_LIMIT: u64 = 200_000;
 const MAX_ROW_LIMIT: u64 = 2_000_000;
-/// The most values of one kind that are kept.
+/// The most values of one kind that are cached.
 const MAX_ENTRIES: usize = 64;
 /// The most values of one kind that are computed at a time.
 const MAX_COMPUTING: usize = 2;
@@ -60,6 +61,7 @@ impl BuildMemos {
 /// The state of the data that a value is derived from.
 #[derive(Clone, Copy)]
 pub(crate) struct Version {
+    /// Changes whenever the data does.
     pub(crate) number: u64,
     /// Whether the data still grows, so that a slightly outdated value will do.
     pub(crate) growing: bool,
@@ -87,7 +89,7 @@ impl<V> Memo<V> {
         Self { entries: Mutex::default(), computing, limit_bytes, weigh }
     }
 
-    /// The kept value, or else the result of `compute`. Errors are not kept.
+    /// The cached value, or else the result of `compute`. Errors are not cached.
     pub(crate) async fn get(
         &self,
         key: &str,

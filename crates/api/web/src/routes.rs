@@ -1,4 +1,5 @@
-//! The table of routes, which says for each page who may open it.
+//! The table of routes: for each URL pattern its handler, and who may open it. Each group of pages adds its own
+//! routes, and `router` looks requests up here.
 
 use std::cmp::Reverse;
 
@@ -16,6 +17,7 @@ pub(crate) enum Audience {
     Members,
     /// Also whoever has a share link for the build `{id}`.
     Guests,
+    /// Also whoever has not signed in.
     Anyone,
 }
 

@@ -1,4 +1,5 @@
-//! The one search box. A single match opens at once.
+//! `/search`: finds builds, targets, actions, blobs and nodes for the text in the search box. A single match opens
+//! at once.
 
 pub(crate) mod query;
 
@@ -10,7 +11,7 @@ use bbb_row_index::{BuildFilter, LabelMatches};
 use maud::html;
 use serde::Serialize;
 
-use self::query::{Query, is_hex};
+use self::query::{SearchQuery, is_hex};
 use crate::error::{Error, Result};
 use crate::routes::Routes;
 use crate::site::Site;
@@ -39,19 +40,19 @@ const BUILD_FILTERS: [(&str, &str); 9] = [
 ];
 
 #[derive(Serialize)]
-struct Results<'a> {
+struct SearchResults<'a> {
     query: &'a str,
-    matches: Vec<Match>,
+    matches: Vec<SearchMatch>,
 }
 
 #[derive(Serialize)]
-struct Match {
+struct SearchMatch {
     kind: &'static str,
     title: String,
     url: Url,
 }
 
-impl Match {
+impl SearchMatch {
     fn new(kind: &'static str, title: impl Into<String>, url: Url) -> Self {
         Self { kind, title: title.into(), url }
     }
@@ -67,20 +68,22 @@ async fn page(visit: Visit) -> Answer {
         return Err(Error::bad_request(format!("A search may have {MAX_QUERY_BYTES} bytes.")));
     }
     let site = &visit.site;
-    let matches = match Query::parse(query) {
-        Query::Page(url) => vec![Match::new("page", url.to_string(), url)],
-        Query::Digest(digest, instance) => stored(&visit, digest, instance).await?,
-        Query::Operation(id) => in_progress(site, &id).await.into_iter().collect(),
-        Query::Text(text) if text.trim().is_empty() => Vec::new(),
-        Query::Text(text) => named(site, &text).await?,
+    let matches = match SearchQuery::parse(query) {
+        SearchQuery::Page(url) => vec![SearchMatch::new("page", url.to_string(), url)],
+        SearchQuery::Digest(digest, instance) => {
+            blobs_with_digest(&visit, digest, instance).await?
+        }
+        SearchQuery::Operation(id) => in_progress(site, &id).await.into_iter().collect(),
+        SearchQuery::Text(text) if text.trim().is_empty() => Vec::new(),
+        SearchQuery::Text(text) => exact_or_partial_matches(site, &text).await?,
     };
     match matches.as_slice() {
         [only] if !visit.wants_json => visit.redirect(&only.url),
-        _ => visit.answer(&Results { query, matches }, draw),
+        _ => visit.answer(&SearchResults { query, matches }, draw),
     }
 }
 
-async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
+async fn exact_or_partial_matches(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
     let mut matches = builds(site, text).await?;
     if is_hex(text) && Function::inferred_from_hex_len(text.len()).is_some() {
         let hash = text.to_ascii_lowercase();
@@ -89,7 +92,7 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
     }
     for node in site.cluster.nodes() {
         if node.name.eq_ignore_ascii_case(text) || node.address == text {
-            matches.push(Match::new("node", &node.name, urls::node(&node.name)));
+            matches.push(SearchMatch::new("node", &node.name, urls::node(&node.name)));
         }
     }
     for label in
@@ -98,32 +101,32 @@ async fn named(site: &Site, text: &str) -> Result<Vec<Match>> {
         if !site.index.target_history(&label, None, 1).await?.is_empty()
             || !site.index.target_actions(&label, None, 1).await?.is_empty()
         {
-            matches.push(Match::new("target", &label, urls::target(&label)));
+            matches.push(SearchMatch::new("target", &label, urls::target(&label)));
         }
     }
     if matches.is_empty() {
-        matches = resembling(site, text).await?;
+        matches = partial_matches(site, text).await?;
     }
     Ok(matches)
 }
 
 /// The targets with this name; or else those with a label, and the builds with a description, that contains it.
-async fn resembling(site: &Site, text: &str) -> Result<Vec<Match>> {
+async fn partial_matches(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
     let LabelMatches { named, partial } = site.index.labels_matching(text).await?;
-    let target = |label: &String| Match::new("target", label, urls::target(label));
+    let target = |label: &String| SearchMatch::new("target", label, urls::target(label));
     if !named.is_empty() {
         return Ok(named.iter().map(target).collect());
     }
     let mut matches: Vec<_> = partial.iter().map(target).collect();
     let containing = urls::history().with("q", text);
     if !site.index.builds(&history::filter(&containing)?, None, 1).await?.builds.is_empty() {
-        matches.push(Match::new("builds", "Builds that mention this", containing));
+        matches.push(SearchMatch::new("builds", "Builds that mention this", containing));
     }
     Ok(matches)
 }
 
-async fn builds(site: &Site, text: &str) -> Result<Vec<Match>> {
-    let one = |id: &str| Match::new("build", id, urls::build(id));
+async fn builds(site: &Site, text: &str) -> Result<Vec<SearchMatch>> {
+    let one = |id: &str| SearchMatch::new("build", id, urls::build(id));
     if site.index.build(text).await?.is_some() {
         return Ok(vec![one(text)]);
     }
@@ -137,28 +140,32 @@ async fn builds(site: &Site, text: &str) -> Result<Vec<Match>> {
         match site.index.builds(&filter, None, 2).await?.builds.as_slice() {
             [] => {}
             [only] if name == "id" => matches.push(one(&only.row.invocation)),
-            _ => matches.push(Match::new("builds", title, url)),
+            _ => matches.push(SearchMatch::new("builds", title, url)),
         }
     }
     Ok(matches)
 }
 
-async fn recorded_action(site: &Site, hash: &str) -> Result<Option<Match>> {
+async fn recorded_action(site: &Site, hash: &str) -> Result<Option<SearchMatch>> {
     let Some(row) = site.index.runs(hash, None, 1).await?.pop() else { return Ok(None) };
     let url =
         bbb_action_diff::action_digest(&row).map(|digest| urls::action(&row.instance, &digest));
-    Ok(url.map(|url| Match::new("action", row.action, url)))
+    Ok(url.map(|url| SearchMatch::new("action", row.action, url)))
 }
 
 /// The unfinished action with this hash or operation id.
-async fn in_progress(site: &Site, id: &str) -> Option<Match> {
+async fn in_progress(site: &Site, id: &str) -> Option<SearchMatch> {
     let actions = live::list(site, live::MAX_SEARCHED).await;
     let found =
         actions.iter().find(|it| it.operation.ends_with(id) || it.action.starts_with(id))?;
-    Some(Match::new("action", &found.action, live::url(found)?))
+    Some(SearchMatch::new("action", &found.action, live::url(found)?))
 }
 
-async fn stored(visit: &Visit, digest: Digest, instance: Option<String>) -> Result<Vec<Match>> {
+async fn blobs_with_digest(
+    visit: &Visit,
+    digest: Digest,
+    instance: Option<String>,
+) -> Result<Vec<SearchMatch>> {
     let instances: BTreeSet<_> = if let Some(instance) = instance {
         [instance].into()
     } else if let Some(action) = recorded_action(&visit.site, digest.hex().as_str()).await? {
@@ -183,18 +190,18 @@ async fn stored(visit: &Visit, digest: Digest, instance: Option<String>) -> Resu
 }
 
 /// Blobs have no type, so this tries to read one as each message.
-async fn classify(cas: &dyn bbb_store::Cas, instance: &str, digest: Digest) -> Match {
+async fn classify(cas: &dyn bbb_store::Cas, instance: &str, digest: Digest) -> SearchMatch {
     let title = format!("{digest} in the instance {instance:?}");
     if bbb_action_diff::read_action(cas, digest).await.is_ok() {
-        Match::new("action", title, urls::action(instance, &digest))
+        SearchMatch::new("action", title, urls::action(instance, &digest))
     } else if bbb_action_diff::list_directory(cas, digest).await.is_ok_and(|all| !all.is_empty()) {
-        Match::new("directory", title, urls::tree(instance, &digest))
+        SearchMatch::new("directory", title, urls::tree(instance, &digest))
     } else {
-        Match::new("file", title, urls::blob(instance, &digest, ""))
+        SearchMatch::new("file", title, urls::blob(instance, &digest, ""))
     }
 }
 
-fn draw(results: &Results<'_>) -> Page {
+fn draw(results: &SearchResults<'_>) -> Page {
     let mut table = Table::new("Matches", [Column::main("Match"), Column::text("Kind")]);
     for found in &results.matches {
         table.row(&[&html! { a href=(found.url) { (found.title) } }, &found.kind]);

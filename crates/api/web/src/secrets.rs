@@ -1,4 +1,5 @@
-//! Applies the rules that redact build events to text from blobs, which are stored unchanged.
+//! Masks secrets in the text of blobs, such as logs, before a page shows it. Blobs are stored unchanged, so the
+//! rules that redact build events are applied here when they are read.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;

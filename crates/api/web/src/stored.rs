@@ -1,4 +1,5 @@
-//! The blob that an address names.
+//! Parses the digest and the instance name in the URL of an action, a directory or a file, and reads blobs of that
+//! instance.
 
 use bbb_digest::{Digest, Function};
 use bbb_store::{Stores, Wanted};
@@ -8,13 +9,13 @@ use crate::error::{Error, Result};
 use crate::visit::Visit;
 
 /// The `{function}/{hash}/{size}` of a route, and the parameter `instance`.
-pub(crate) struct Stored {
+pub(crate) struct AddressedBlob {
     pub(crate) instance: String,
     pub(crate) digest: Digest,
     pub(crate) stores: Stores,
 }
 
-impl Stored {
+impl AddressedBlob {
     pub(crate) fn of(visit: &Visit) -> Result<Self> {
         let refuse =
             |cause| Error::bad_request(format!("The address has no valid digest: {cause}."));

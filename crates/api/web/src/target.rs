@@ -1,4 +1,4 @@
-//! The history of one target: its builds, test runs and actions.
+//! `/t?label=`: the history of one target across builds, with a tab each for its test runs, builds and actions.
 
 mod case;
 mod runs;
@@ -12,10 +12,10 @@ use bbb_rows::{ActionRow, TargetRow, TargetStatus, TestRow, TestStatus, Timestam
 use maud::html;
 use serde::Serialize;
 
-use self::runs::{Outcome, Run};
+use self::runs::{Run, RunOutcome};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::{AllColumns, Rows, actions_table, build_link, run_url, when};
+use crate::parts::{AllColumns, RowPage, actions_table, build_link, run_url, time_ago};
 use crate::routes::Routes;
 use crate::urls;
 use crate::visit::{Answer, Visit};
@@ -25,9 +25,9 @@ const PAGE_ROWS: usize = 100;
 #[derive(Serialize)]
 struct TargetHistory {
     label: String,
-    tests: Rows<TestRow>,
-    builds: Rows<TargetRow>,
-    actions: Rows<ActionRow>,
+    tests: RowPage<TestRow>,
+    builds: RowPage<TargetRow>,
+    actions: RowPage<ActionRow>,
     /// The builds among `tests` that ran the test, or for another target the runs among `actions`.
     runs: Vec<Run>,
     conclusions: Vec<Conclusion>,
@@ -66,8 +66,8 @@ async fn page(visit: Visit) -> Answer {
     if tests.is_empty() && builds.is_empty() && actions.is_empty() && full_label(label) != label {
         return visit.redirect(&urls::target(&full_label(label)));
     }
-    let tests = Rows::new(tests, PAGE_ROWS, |row| row.ts);
-    let actions = Rows::of_actions(actions, PAGE_ROWS);
+    let tests = RowPage::new(tests, PAGE_ROWS, |row| row.ts);
+    let actions = RowPage::of_actions(actions, PAGE_ROWS);
     let (runs, noun) = if tests.rows.is_empty() {
         (actions.rows.iter().filter_map(|row| action_run(&row.0)).collect(), "run")
     } else {
@@ -76,7 +76,7 @@ async fn page(visit: Visit) -> Answer {
     let history = TargetHistory {
         label: label.to_owned(),
         tests,
-        builds: Rows::new(builds, PAGE_ROWS, |row| row.ts),
+        builds: RowPage::new(builds, PAGE_ROWS, |row| row.ts),
         actions,
         conclusions: runs::conclusion(runs.iter(), noun).into_iter().collect(),
         runs,
@@ -86,8 +86,8 @@ async fn page(visit: Visit) -> Answer {
 
 fn action_run(row: &ActionRow) -> Option<Run> {
     let outcome = match crate::parts::action_status(row).0 {
-        Tone::Bad => Outcome::Failed,
-        _ if row.exit_code == Some(0) && !row.failed() => Outcome::Passed,
+        Tone::Bad => RunOutcome::Failed,
+        _ if row.exit_code == Some(0) && !row.failed() => RunOutcome::Passed,
         _ => return None,
     };
     let ran = matches!(row.outcome, bbb_rows::Outcome::Executed | bbb_rows::Outcome::Uploaded);
@@ -104,11 +104,11 @@ fn test_runs(rows: &[AllColumns<TestRow>]) -> Vec<Run> {
         let failed =
             |row: &&TestRow| matches!(row.status, TestStatus::Failed | TestStatus::Timeout);
         let outcome = if !bbb_trends::failed_test::passed(&rows)? {
-            Outcome::Failed
+            RunOutcome::Failed
         } else if rows.iter().any(failed) {
-            Outcome::Flaky
+            RunOutcome::Flaky
         } else {
-            Outcome::Passed
+            RunOutcome::Passed
         };
         let row = rows.iter().find(|row| !row.cached)?;
         let duration_us = rows.iter().map(|row| row.duration_us).fold(0, u64::saturating_add);
@@ -183,7 +183,7 @@ fn builds_table(rows: &[AllColumns<TargetRow>]) -> Table {
             &html! { code { (format::short(&row.config)) } },
             &format::count(row.output_files),
             &format::bytes(row.output_bytes),
-            &when(row.ts),
+            &time_ago(row.ts),
         ]);
     }
     table
@@ -217,7 +217,7 @@ fn tests_table(rows: &[AllColumns<TestRow>]) -> Table {
             &html! { (row.branch) " " code.muted { (format::short(&row.commit_sha)) } },
             &html! { @if let Some(log) = log { a href=(urls::blob(&row.instance, &log, "test.log")) { "test.log" } } },
             &format::micros(row.duration_us),
-            &when(row.ts),
+            &time_ago(row.ts),
         ]);
     }
     table

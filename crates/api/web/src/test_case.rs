@@ -1,4 +1,5 @@
-//! How a case of `test.xml` appears wherever it is shown.
+//! How a case of a test's `test.xml` appears wherever it is shown: its status, its redacted text, and the link to
+//! its history.
 
 use bbb_build_events::{CaseStatus, TestCase};
 use bbb_html::{Tone, Url, ansi};
@@ -16,7 +17,7 @@ pub(crate) fn label(status: CaseStatus) -> (Tone, &'static str) {
 }
 
 /// The case without secrets and escape sequences.
-pub(crate) fn shown(case: &TestCase, secrets: &Secrets) -> TestCase {
+pub(crate) fn redacted(case: &TestCase, secrets: &Secrets) -> TestCase {
     // XML 1.0 has no escape character, so pytest spells it out.
     let plain = |text: &str| {
         let screen = secrets.screen(text.replace("#x1B[", "\x1b[").as_bytes());
@@ -31,7 +32,7 @@ pub(crate) fn shown(case: &TestCase, secrets: &Secrets) -> TestCase {
     }
 }
 
-/// The message and `lines` lines from each end of the details of a [`shown`] case.
+/// The message and `lines` lines from each end of the details of a [`redacted`] case.
 pub(crate) fn trace(case: &TestCase, lines: usize) -> Excerpt {
     let of = |text: &str| Excerpt::of_trace(&ansi::parse(text.as_bytes()), lines);
     let details = of(&case.details);
@@ -60,7 +61,7 @@ mod tests {
                 details: details.into(),
                 ..TestCase::default()
             };
-            trace(&shown(&case, &Secrets::default()), 1).text
+            trace(&redacted(&case, &Secrets::default()), 1).text
         };
         assert_eq!(text("\x1b[31mTOKEN=abc", "#x1B[1mat a"), "TOKEN=<redacted>\nat a\n");
         assert_eq!(text("no way", "at a\nE  no way"), "at a\nE  no way\n");

@@ -1,4 +1,5 @@
-//! Reads builds together with what they did in the cluster.
+//! Scans the builds of some days in the row index, each with its usage of the cluster. The reports on build times
+//! and costs are sums over this scan.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -9,8 +10,8 @@ use bbb_rows::BuildStatus;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
+use crate::arithmetic::scaled;
 use crate::period::DAY_US;
-use crate::top::scaled;
 
 /// The longest time that one build counts for. Clients report it.
 pub(crate) const MAX_WALL_US: i64 = 7 * DAY_US;
@@ -21,15 +22,15 @@ pub(crate) const MAX_WALL_US: i64 = 7 * DAY_US;
 pub enum Dimension {
     /// The command, such as `test`.
     Command,
-    /// The branch.
+    /// The branch of the sources, as the client reported it.
     Branch,
-    /// The repository.
+    /// The repository's URL, as the client reported it.
     Repo,
-    /// The user.
+    /// The name of the user who ran the build.
     User,
     /// `ci` or `local`.
     Role,
-    /// The target patterns.
+    /// The target patterns of the command, such as `//...`.
     Pattern,
 }
 
@@ -39,7 +40,7 @@ pub struct Selection(pub Vec<(Dimension, String)>);
 
 impl Selection {
     /// Whether the build is selected, and ran to its end so that its time means something.
-    pub(crate) fn admits(&self, build: &Build<'_>) -> bool {
+    pub(crate) fn includes(&self, build: &ScannedBuild<'_>) -> bool {
         matches!(build.status, BuildStatus::Passed | BuildStatus::Failed | BuildStatus::Unknown)
             && self.0.iter().all(|(by, wanted)| build.get(*by).eq_ignore_ascii_case(wanted))
     }
@@ -83,7 +84,8 @@ impl Waits {
     }
 }
 
-pub(crate) struct Build<'a> {
+/// One build during a [`scan`]. It borrows its text from the current SQLite row.
+pub(crate) struct ScannedBuild<'a> {
     /// The day on which it ended.
     pub(crate) day: i64,
     pub(crate) command: &'a str,
@@ -98,10 +100,11 @@ pub(crate) struct Build<'a> {
     pub(crate) commit: &'a str,
     pub(crate) tool_version: &'a str,
     pub(crate) flags: &'a str,
+    /// The sums over its actions and transfers.
     pub(crate) cluster: BuildUsage,
 }
 
-impl Build<'_> {
+impl ScannedBuild<'_> {
     pub(crate) fn get(&self, dimension: Dimension) -> &str {
         match dimension {
             Dimension::Command => self.command,
@@ -114,7 +117,8 @@ impl Build<'_> {
         }
     }
 
-    /// Equal for builds whose times can be compared. A build that fails may end early.
+    /// A hash that is equal for builds whose times can be compared. Failed builds are apart, because they may end
+    /// early.
     pub(crate) fn kind(&self) -> u64 {
         let failed = self.status == BuildStatus::Failed;
         let kind = (self.repo, self.command, self.pattern, self.get(Dimension::Role), failed);
@@ -127,9 +131,9 @@ impl Build<'_> {
         let analysis_us = self.analysis_us.min(self.wall_us);
         let rest = self.wall_us - analysis_us;
         let all_phases = usage.work_us().saturating_add(usage.queue_us);
-        let under_way = rest.min(self.cluster.span_us()).min(all_phases);
+        let in_progress_us = rest.min(self.cluster.span_us()).min(all_phases);
         let phases = [usage.queue_us, usage.fetch_us, usage.exec_us, usage.upload_us]
-            .map(|phase| scaled(under_way, phase, all_phases));
+            .map(|phase| scaled(in_progress_us, phase, all_phases));
         let other_us = rest.saturating_sub(phases.iter().sum());
         let [queue_us, fetch_us, run_us, upload_us] = phases;
         Waits { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
@@ -138,7 +142,7 @@ impl Build<'_> {
 
 /// What a scan is for, which decides what it reads.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum ScanPurpose {
     /// Only the usage on the scanned days, so that it adds up to their total.
     Cost,
     /// Also what a build did before the first midnight.
@@ -151,16 +155,17 @@ pub(crate) enum Purpose {
 pub(crate) fn scan(
     db: &Connection,
     days: Range<i64>,
-    purpose: Purpose,
-    mut visit: impl FnMut(&Build<'_>),
+    purpose: ScanPurpose,
+    mut visit: impl FnMut(&ScannedBuild<'_>),
 ) -> Result<()> {
-    let more = if purpose == Purpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
+    let cause_columns =
+        if purpose == ScanPurpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
     let mut select = db.prepare_cached(&format!(
-        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {more}
+        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {cause_columns}
          FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
     ))?;
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
-    if purpose != Purpose::Cost {
+    if purpose != ScanPurpose::Cost {
         BUILDS.on_day(db, days.start - 1, |id, usage| {
             day_before.insert(id.to_owned(), usage);
         })?;
@@ -173,7 +178,7 @@ pub(crate) fn scan(
             let text = |at: usize| -> Result<&str> {
                 Ok(row.get_ref(at)?.as_str_or_null()?.unwrap_or(""))
             };
-            let input = |at| if purpose == Purpose::Causes { text(at) } else { Ok("") };
+            let input = |at| if purpose == ScanPurpose::Causes { text(at) } else { Ok("") };
             let time =
                 |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
             let id = text(0)?;
@@ -181,7 +186,7 @@ pub(crate) fn scan(
             if let Some(earlier) = day_before.get(id) {
                 cluster.merge(earlier);
             }
-            visit(&Build {
+            visit(&ScannedBuild {
                 day,
                 command: text(1)?,
                 branch: text(2)?,

@@ -1,4 +1,8 @@
-//! How well the action cache works, and why it misses.
+//! The report behind `/cache`: how well the action cache works, and why it misses.
+//!
+//! A miss has a *reason*, such as a changed input, and may have *root causes*, the files or variables to which it
+//! was traced. A *rollup* is a daily sum that the row index maintains. A *step* of a series is a day, or a week in a
+//! long period.
 
 use std::cmp::Reverse;
 
@@ -8,7 +12,7 @@ use rusqlite::{Connection, Result};
 use serde::Serialize;
 
 use crate::period::{Day, Period};
-use crate::top::{MAX_ROWS, Top, contains};
+use crate::ranking::{MAX_ROWS, TopN, contains_ignoring_case};
 
 /// The misses that a larger or longer-lived cache would have avoided.
 pub(crate) const EVICTED: &[MissReason] = &[MissReason::Evicted, MissReason::Incomplete];
@@ -23,7 +27,7 @@ pub struct Report {
     /// All actions.
     pub total: Lookups,
     /// By day or week.
-    pub series: Vec<Point>,
+    pub series: Vec<StepLookups>,
     /// The root causes that made the most actions run.
     pub causes: Vec<RootCause>,
     /// The same among the variables, options and properties, by the actions that had no other cause.
@@ -43,7 +47,7 @@ pub struct Report {
 /// Lookups in the action cache.
 #[derive(Debug, Serialize)]
 pub struct Lookups {
-    /// The mnemonic or the target.
+    /// The mnemonic or the target's label; empty in the report's total.
     pub name: String,
     /// Lookups that found a result.
     pub hits: u64,
@@ -60,24 +64,24 @@ pub struct Lookups {
 /// Actions that ran for one reason.
 #[derive(Debug, Serialize)]
 pub struct Misses {
-    /// The reason.
+    /// Why the cache had no result for them.
     pub reason: MissReason,
-    /// How many.
+    /// The number of actions that ran.
     pub actions: u64,
-    /// Their run time.
+    /// The sum of their run times.
     pub run_us: u64,
 }
 
 /// The actions that ran because one file, variable or other subject changed.
 #[derive(Clone, Debug, Serialize)]
 pub struct RootCause {
-    /// What `name` is.
+    /// Whether `name` is a file, a variable, an option or another subject.
     pub kind: CauseKind,
     /// The path, label or name.
     pub name: String,
     /// The actions that had this cause.
     pub actions: u64,
-    /// Their run time.
+    /// The sum of those actions' run times.
     pub run_us: u64,
     /// Those of them that had no other cause, and so would have been hits.
     pub lost_hits: u64,
@@ -87,8 +91,8 @@ pub struct RootCause {
 
 /// The lookups of a day or week.
 #[derive(Debug, Serialize)]
-pub struct Point {
-    /// The first day.
+pub struct StepLookups {
+    /// The day, or the first day of the week.
     pub day: Day,
     /// Lookups that found a result.
     pub hits: u64,
@@ -101,7 +105,7 @@ pub struct Point {
 pub struct Nondeterministic {
     /// The label, or an output path.
     pub target: String,
-    /// How often.
+    /// How often two runs of one of its actions gave different outputs.
     pub count: u64,
     /// The latest case.
     pub latest: Conflict,
@@ -112,13 +116,13 @@ pub struct Nondeterministic {
 pub struct Evictions {
     /// `disk` or `bucket`.
     pub tier: String,
-    /// Blobs and results.
+    /// The number of blobs and action results that were removed.
     pub entries: u64,
-    /// Their size.
+    /// The total size of those entries.
     pub bytes: u64,
     /// The blobs among them that are known never to have been read.
     pub unread_blobs: u64,
-    /// Their size.
+    /// The total size of the unread blobs.
     pub unread_bytes: u64,
     /// Size and hash of the largest of them.
     pub largest_unread: Vec<(u64, String)>,
@@ -130,10 +134,10 @@ pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<R
     let mut series = Vec::new();
     for days in period.steps() {
         let usage = rollup::MNEMONICS.total(db, days.clone())?;
-        series.push(Point { day: Day(days.start), hits: usage.hits, misses: usage.misses() });
+        series.push(StepLookups { day: Day(days.start), hits: usage.hits, misses: usage.misses() });
         total.merge(&usage);
     }
-    let mut nondeterministic = Top::new(MAX_ROWS);
+    let mut nondeterministic = TopN::new(MAX_ROWS);
     rollup::CONFLICTS.by_name(db, period.range(), |target, conflicts| {
         let count = conflicts.count;
         nondeterministic.offer(count, &target, || Nondeterministic {
@@ -153,7 +157,7 @@ pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<R
         mnemonics: ranking(db, &rollup::MNEMONICS, period, |_| true)?,
         targets: match filter {
             Some(filter) => ranking(db, &rollup::TARGETS, period, |name| {
-                !name.is_empty() && contains(name, filter)
+                !name.is_empty() && contains_ignoring_case(name, filter)
             })?,
             None => Vec::new(),
         },
@@ -169,8 +173,8 @@ pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<R
 
 /// [`Report::causes`] and [`Report::settings`].
 fn root_causes(db: &Connection, period: Period) -> Result<(Vec<RootCause>, Vec<RootCause>)> {
-    let mut all = Top::new(MAX_CAUSES);
-    let mut settings = Top::new(MAX_CAUSES);
+    let mut all = TopN::new(MAX_CAUSES);
+    let mut settings = TopN::new(MAX_CAUSES);
     rollup::CAUSES.by_name(db, period.range(), |line, CauseUsage { ran, alone, .. }| {
         let Some(Cause { kind, name, .. }) = Cause::parse(&line) else { return };
         let cause = RootCause {
@@ -197,7 +201,7 @@ fn ranking(
     period: Period,
     listed: impl Fn(&str) -> bool,
 ) -> Result<Vec<Lookups>> {
-    let mut top = Top::new(MAX_ROWS);
+    let mut top = TopN::new(MAX_ROWS);
     series.by_name(db, period.range(), |name, usage| {
         if listed(&name) {
             top.offer((usage.exec_us, usage.misses(), usage.hits), &name, || {

@@ -1,6 +1,7 @@
-//! How long actions waited for a slot, and how many slots would have been enough.
+//! The report behind `/capacity`: how long actions waited for a slot, and how many slots would have been enough.
 //!
-//! The slots come from a replay of whole actions. A busy pool is judged by its busiest days.
+//! A *pool* is a named group of workers, and a *slot* runs one action at a time. The slots needed come from
+//! *replaying* the recorded executions on a simulated pool. Of a busy pool, only the busiest days are replayed.
 
 mod replay;
 
@@ -14,9 +15,10 @@ use bbb_row_index::rollup::{
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
+use crate::arithmetic::scaled;
 use crate::error::InvalidInput;
 use crate::period::{Day, Period};
-use crate::top::{MAX_ROWS, Top, scaled};
+use crate::ranking::{MAX_ROWS, TopN};
 use replay::Replay;
 
 /// The longest period. The demand of a pool takes 135 KiB a day.
@@ -80,7 +82,7 @@ pub struct Load {
     pub actions: u64,
     /// Their median time in the queue.
     pub queue_p50_us: u64,
-    /// The 95th percentile.
+    /// The 95th percentile of their time in the queue.
     pub queue_p95_us: u64,
     /// The slot time that they used.
     pub used_us: u64,
@@ -100,7 +102,7 @@ pub struct Load {
 pub struct Pool {
     /// Empty for the default pool.
     pub name: String,
-    /// Its load during the period.
+    /// Queue times and slots over the whole period.
     #[serde(flatten)]
     pub load: Load,
 }
@@ -108,11 +110,11 @@ pub struct Pool {
 /// One hour of one pool.
 #[derive(Debug, Serialize)]
 pub struct Hour {
-    /// The day.
+    /// The day in UTC on which the hour lies.
     pub day: Day,
     /// 0 to 23, in UTC.
     pub hour: u64,
-    /// Its load.
+    /// Queue times and slots of the actions that arrived in this hour.
     #[serde(flatten)]
     pub load: Load,
 }
@@ -127,7 +129,7 @@ pub fn report(db: &Connection, period: Period, wait: Wait, pool: Option<&str>) -
         Some(name) => named(name),
         None => demands.first(),
     };
-    let nothing = Demand::default();
+    let nothing = PoolDemand::default();
     let demand = chosen.unwrap_or(&nothing);
     let busy = demand.load.hours.iter().filter(|(_, hour)| hour.queue_ms.count() > 0);
     let hour = |(&number, _)| Hour {
@@ -175,9 +177,9 @@ pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> 
     Ok(hours.values().map(|[supply_us, peak]| supply_us.saturating_sub(peak * HOUR_US)).sum())
 }
 
-/// What was asked of one pool.
+/// The executions that one pool received.
 #[derive(Default)]
-struct Demand {
+struct PoolDemand {
     name: String,
     load: PoolLoad,
     /// For each day of rows: the number of executions, and the hours in which they arrived.
@@ -187,21 +189,21 @@ struct Demand {
 }
 
 /// The pools that had actions, the busiest first. They share [`MAX_REPLAYED`] in proportion.
-fn demands(db: &Connection, period: Period) -> Result<Vec<Demand>> {
-    let mut top = Top::new(MAX_ROWS);
-    POOLS.fold(db, period.range(), Demand::add_day, |name, demand| {
+fn demands(db: &Connection, period: Period) -> Result<Vec<PoolDemand>> {
+    let mut top = TopN::new(MAX_ROWS);
+    POOLS.fold(db, period.range(), PoolDemand::add_day, |name, demand| {
         let score = (demand.load.hours.values().map(used_ms).sum::<u64>(), demand.actions());
-        top.offer(score, &name, || Demand { name: name.clone(), ..demand });
+        top.offer(score, &name, || PoolDemand { name: name.clone(), ..demand });
     })?;
     let mut demands = top.into_vec();
-    let all = demands.iter().map(Demand::actions).sum();
+    let all = demands.iter().map(PoolDemand::actions).sum();
     for demand in &mut demands {
         demand.read_busiest_days(db, scaled(MAX_REPLAYED, demand.actions(), all))?;
     }
     Ok(demands)
 }
 
-impl Demand {
+impl PoolDemand {
     fn add_day(&mut self, day: i64, load: PoolLoad) {
         let counts = || load.hours.iter().map(|(number, hour)| (*number, hour.queue_ms.count()));
         let hours = counts().filter(|it| it.1 > 0).map(|it| it.0).collect();

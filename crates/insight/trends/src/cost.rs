@@ -1,6 +1,7 @@
-//! What builds used, and who used it.
+//! The report behind `/cost`: which resources builds used, by target, mnemonic, repository or user.
 //!
-//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided in proportion.
+//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided in proportion. A
+//! *rollup* is a daily sum that the row index maintains. A *step* of a series is a day, or a week in a long period.
 
 use std::ops::Range;
 
@@ -8,22 +9,23 @@ use bbb_row_index::rollup::{self, Merge, Usage};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Dimension, Purpose};
+use crate::arithmetic::scaled;
+use crate::builds::{self, Dimension, ScanPurpose};
 use crate::period::{Day, Period};
 use crate::price::{Prices, Resources};
-use crate::top::{Groups, MAX_ROWS, Top, scaled};
+use crate::ranking::{BoundedGroups, MAX_ROWS, TopN};
 
 /// What costs are grouped by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Grouping {
-    /// The target.
+    /// The label of an action's target.
     Target,
     /// The kind of action.
     Mnemonic,
-    /// The repository.
+    /// The repository of the build that requested an action.
     Repo,
-    /// The user.
+    /// The user of the build that requested an action.
     User,
 }
 
@@ -43,11 +45,11 @@ pub struct Report {
     /// The slot time that workers offered and no action used. It is not part of `total`.
     pub idle: Spending,
     /// By day or week.
-    pub series: Vec<Point>,
+    pub series: Vec<StepSpending>,
     /// What `groups` are grouped by.
     pub by: Grouping,
     /// The most expensive groups. Empty in the report of one target.
-    pub groups: Vec<Group>,
+    pub groups: Vec<GroupSpending>,
 }
 
 /// Resources and their cost. Ordered by cost, then by slot time.
@@ -55,27 +57,27 @@ pub struct Report {
 pub struct Spending {
     /// In the currency of the prices, if there are any.
     pub cost: Option<f64>,
-    /// What was used.
+    /// The slot time, bytes and bucket requests that `cost` is the price of.
     #[serde(flatten)]
     pub used: Resources,
 }
 
 /// The spending of a day or week.
 #[derive(Debug, Serialize)]
-pub struct Point {
-    /// The first day.
+pub struct StepSpending {
+    /// The day, or the first day of the week.
     pub day: Day,
-    /// Its spending.
+    /// What was used on that day or in that week, and its cost.
     #[serde(flatten)]
     pub spending: Spending,
 }
 
 /// The spending of one target, mnemonic, repository or user.
 #[derive(Debug, Serialize)]
-pub struct Group {
+pub struct GroupSpending {
     /// Empty if the client did not send it.
     pub name: String,
-    /// Its spending.
+    /// What the group used during the period, and its cost.
     #[serde(flatten)]
     pub spending: Spending,
 }
@@ -88,20 +90,21 @@ pub fn report(
     by: Grouping,
     target: Option<&str>,
 ) -> Result<Report> {
-    let whole = Measured::read(db, period.range())?;
+    let whole = ClusterTotals::read(db, period.range())?;
     let spending = |days: Range<i64>| -> Result<Spending> {
         let used = match target {
             Some(target) => whole.share_of(&rollup::TARGETS.get(db, days, target)?),
-            None => Measured::read(db, days)?.used,
+            None => ClusterTotals::read(db, days)?.used,
         };
         Ok(Spending::new(used, prices))
     };
-    let point = |days: Range<i64>| Ok(Point { day: Day(days.start), spending: spending(days)? });
-    let mut top = Top::new(MAX_ROWS);
+    let point =
+        |days: Range<i64>| Ok(StepSpending { day: Day(days.start), spending: spending(days)? });
+    let mut top = TopN::new(MAX_ROWS);
     let mut offer = |name: &str, used| {
         let spending = Spending::new(used, prices);
         if used != Resources::default() {
-            top.offer(spending, name, || Group { name: name.to_owned(), spending });
+            top.offer(spending, name, || GroupSpending { name: name.to_owned(), spending });
         }
     };
     let offer_share = |name: String, usage| offer(&name, whole.share_of(&usage));
@@ -134,12 +137,12 @@ impl Spending {
 }
 
 /// The totals of the cluster.
-pub(crate) struct Measured {
+pub(crate) struct ClusterTotals {
     pub(crate) usage: Usage,
     pub(crate) used: Resources,
 }
 
-impl Measured {
+impl ClusterTotals {
     pub(crate) fn read(db: &Connection, days: Range<i64>) -> Result<Self> {
         let usage = rollup::MNEMONICS.total(db, days.clone())?;
         let mut used = Resources {
@@ -155,6 +158,7 @@ impl Measured {
         Ok(Self { usage, used })
     }
 
+    /// The resources of the actions in `part`. Downloads and bucket requests are their proportional share.
     pub(crate) fn share_of(&self, part: &Usage) -> Resources {
         let Self { usage, used } = self;
         let requests = |usage: &Usage| usage.hits + usage.failed_lookups + usage.ran;
@@ -172,12 +176,12 @@ impl Measured {
 fn by_build(
     db: &Connection,
     period: Period,
-    whole: &Measured,
+    whole: &ClusterTotals,
     by: Dimension,
     mut visit: impl FnMut(&str, Resources),
 ) -> Result<()> {
-    let mut groups = Groups::<rollup::BuildUsage>::default();
-    builds::scan(db, period.range(), Purpose::Cost, |build| {
+    let mut groups = BoundedGroups::<rollup::BuildUsage>::default();
+    builds::scan(db, period.range(), ScanPurpose::Cost, |build| {
         groups.update(build.get(by), |group| group.merge(&build.cluster));
     })?;
     let mut named = rollup::BuildUsage::default();
@@ -210,6 +214,7 @@ fn supply_us(db: &Connection, period: Period) -> Result<u64> {
     period.range().map(of_day).sum()
 }
 
+/// The days from the first one with actions to the end of `period`.
 pub(crate) fn recorded_days(db: &Connection, period: Period) -> Result<u64> {
     for day in period.range() {
         if rollup::MNEMONICS.total(db, day..day + 1)?.actions() > 0 {

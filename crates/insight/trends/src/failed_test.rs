@@ -1,6 +1,8 @@
-//! What earlier builds say about a failed test: whether it is flaky, or fails without the change too.
+//! What earlier builds say about a failed test: whether it is flaky, or also fails without the user's change. A
+//! build's pages show these findings beside the failure.
 //!
-//! Each [`Finding`] is a recorded fact. The commit graph is not known, so none says that a change is to blame.
+//! A [`Verdict`] is the test's result in one earlier build. The *baseline* is its state in CI on the default branch.
+//! Each [`Finding`] is a recorded fact; the commit graph is not known, so none says that a change is to blame.
 
 mod evidence;
 #[cfg(test)]
@@ -12,7 +14,7 @@ use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{TestRow, Timestamp};
 use rusqlite::{Connection, Result};
 
-pub use self::evidence::{Build, FLAKY_DAYS, Flakes, Verdict, passed};
+pub use self::evidence::{BuildOrigin, FLAKY_DAYS, RecentFlakes, Verdict, passed};
 use crate::period::DAY_US;
 
 /// A configuration that CI has not used for this long before its latest build is out of use.
@@ -25,14 +27,14 @@ const PERSISTENT_FAILURES: usize = 3;
 /// A test that failed in a build.
 #[derive(Clone, Debug)]
 pub struct FailedTest {
-    /// The label.
+    /// The test's label, such as `//app:test`.
     pub label: String,
     /// The id of its configuration.
     pub config: String,
     /// How often one shard failed in this build.
     pub failed_attempts: usize,
-    /// The build.
-    pub build: Build,
+    /// The build in which it failed.
+    pub build: BuildOrigin,
 }
 
 /// One fact about a failed test.
@@ -41,7 +43,7 @@ pub enum Finding {
     /// It passed on the inputs on which it failed, in the build with this id.
     PassedOnSameInputs(String),
     /// It was flaky lately.
-    Flaky(Flakes),
+    Flaky(RecentFlakes),
     /// It failed in the latest builds of the default branch.
     Failing {
         /// The latest of them.
@@ -113,7 +115,7 @@ pub fn is_default_branch(branch: &str) -> bool {
 }
 
 /// Whether `build` continues the work of `earlier`. On a shared branch each user has other changes.
-fn continues(build: &Build, earlier: &Build) -> bool {
+fn continues(build: &BuildOrigin, earlier: &BuildOrigin) -> bool {
     let is_shared = build.branch.is_empty() || is_default_branch(&build.branch);
     let same_author = earlier.is_ci == build.is_ci && (build.is_ci || earlier.user == build.user);
     earlier.branch == build.branch && (same_author || !is_shared)
@@ -128,27 +130,32 @@ fn baseline(
 ) -> Finding {
     let mut states = Vec::new();
     for commits in by_config(test, verdicts) {
-        states.extend(state(&commits, is_flaky).map(|state| match state {
+        states.extend(branch_state(&commits, is_flaky).map(|branch_state| match branch_state {
             Finding::Fixed { failed, passed }
                 if !may_lack(&test.build, own_pass, &failed, &passed) =>
             {
                 Finding::Passed(commits[commits.len() - 1].clone())
             }
-            state => state,
+            branch_state => branch_state,
         }));
     }
-    let is_failing = |state: &Finding| matches!(state, Finding::Failing { .. });
+    let is_failing = |branch_state: &Finding| matches!(branch_state, Finding::Failing { .. });
     let all_fail = states.iter().all(is_failing);
-    match states.iter().find(|state| is_failing(state)).or(states.first()) {
+    match states.iter().find(|branch_state| is_failing(branch_state)).or(states.first()) {
         Some(Finding::Failing { latest, .. }) if !all_fail => {
             Finding::FailingInSomeConfigs(latest.clone())
         }
-        state => state.cloned().unwrap_or(Finding::NoBaseline),
+        branch_state => branch_state.cloned().unwrap_or(Finding::NoBaseline),
     }
 }
 
 /// Whether the sources of `build` may have a failure of the default branch without its fix.
-fn may_lack(build: &Build, own_pass: Option<&Verdict>, failed: &Verdict, fixed: &Verdict) -> bool {
+fn may_lack(
+    build: &BuildOrigin,
+    own_pass: Option<&Verdict>,
+    failed: &Verdict,
+    fixed: &Verdict,
+) -> bool {
     !build.is_default_ci()
         && build.started.0 - fixed.build.started.0 < RECENT_FIX_US
         && own_pass.is_none_or(|pass| pass.build.started < failed.build.started)
@@ -193,7 +200,7 @@ fn in_commit_order(mut verdicts: Vec<&Verdict>) -> Vec<&Verdict> {
 }
 
 /// The latest state of one configuration.
-fn state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
+fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
     let latest = *commits.last()?;
     let alike = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();
     let (earlier, streak) = commits.split_at(commits.len() - alike);

@@ -1,4 +1,7 @@
-//! Tests that both failed and passed on the same inputs.
+//! The report behind `/tests/flaky`: tests that both failed and passed on the same inputs.
+//!
+//! A *flake* is such a failed run. The row index finds flakes, with three kinds of proof that the inputs were equal
+//! ([`Same`]). A flake *broke* its build if no retry followed it and the build did not pass.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -10,7 +13,7 @@ use serde::Serialize;
 
 use crate::builds::MAX_WALL_US;
 use crate::period::Period;
-use crate::top::{MAX_ROWS, Top, contains};
+use crate::ranking::{MAX_ROWS, TopN, contains_ignoring_case};
 
 /// The flaky tests of a period.
 #[derive(Debug, Serialize)]
@@ -32,7 +35,7 @@ pub struct Report {
 /// One flaky test.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FlakyTest {
-    /// The label.
+    /// The test's label, such as `//app:test`.
     pub target: String,
     /// Failed runs whose inputs also passed.
     pub flakes: u64,
@@ -50,8 +53,8 @@ pub struct FlakyTest {
 
 /// A flaky test, and where it flaked.
 #[derive(Debug)]
-pub struct Flakes {
-    /// The test.
+pub struct FlakyTestDetail {
+    /// The test's totals over the period.
     pub test: FlakyTest,
     /// The latest builds in which it flaked.
     pub builds: Vec<FlakyBuild>,
@@ -78,15 +81,15 @@ pub struct Run {
     /// The id of its build.
     pub invocation: String,
     /// Its log, if the client uploaded one.
-    pub log: Option<Log>,
+    pub log: Option<LogBlob>,
 }
 
-/// A blob in the CAS.
+/// Where a test's log is in the CAS.
 #[derive(Clone, Debug, Serialize)]
-pub struct Log {
-    /// The instance name.
+pub struct LogBlob {
+    /// The instance name under which the client uploaded it.
     pub instance: String,
-    /// The digest function.
+    /// The name of the digest function, such as `sha256`.
     pub digest_function: String,
     /// `hash/size`.
     pub digest: String,
@@ -94,10 +97,10 @@ pub struct Log {
 
 /// The flaky tests whose label contains `filter`.
 pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
-    let (by_test, complete) = gather(db, period, |target| contains(target, filter))?;
+    let (by_test, complete) = gather(db, period, |target| contains_ignoring_case(target, filter))?;
     let mut lost_us = 0;
     let mut broken = HashSet::new();
-    let mut top = Top::new(MAX_ROWS);
+    let mut top = TopN::new(MAX_ROWS);
     for (target, builds) in &by_test {
         let test = totals(target, builds);
         lost_us += test.lost_us;
@@ -115,13 +118,8 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     })
 }
 
-/// The test with this label, if it was flaky.
-pub fn test(db: &Connection, period: Period, label: &str) -> Result<Option<FlakyTest>> {
-    Ok(flakes(db, period, label)?.map(|flakes| flakes.test))
-}
-
-/// Like [`test`], with the builds.
-pub fn flakes(db: &Connection, period: Period, label: &str) -> Result<Option<Flakes>> {
+/// The test with this label and the builds in which it flaked. `None` if it did not flake during `period`.
+pub fn flakes(db: &Connection, period: Period, label: &str) -> Result<Option<FlakyTestDetail>> {
     let (mut by_test, _) = gather(db, period, |target| target == label)?;
     let Some(builds) = by_test.remove(label) else { return Ok(None) };
     let test = with_example(db, totals(label, &builds), &builds)?;
@@ -134,7 +132,7 @@ pub fn flakes(db: &Connection, period: Period, label: &str) -> Result<Option<Fla
     let mut builds: Vec<_> = builds.into_iter().map(listed).collect();
     builds.sort_by_cached_key(|build| (Reverse(build.ts), build.invocation.clone()));
     builds.truncate(MAX_ROWS);
-    Ok(Some(Flakes { test, builds }))
+    Ok(Some(FlakyTestDetail { test, builds }))
 }
 
 /// The flakes of one test by invocation.
@@ -228,7 +226,7 @@ impl BuildFlakes {
 fn run(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<Run> {
     let name = rollup::log_of(db, target, run, passed)?;
     let parts = <[&str; 4]>::try_from(name.splitn(4, '/').collect::<Vec<_>>());
-    let log = parts.ok().map(|[function, hash, size, instance]| Log {
+    let log = parts.ok().map(|[function, hash, size, instance]| LogBlob {
         instance: instance.to_owned(),
         digest_function: function.to_owned(),
         digest: format!("{hash}/{size}"),

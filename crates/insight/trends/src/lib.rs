@@ -1,15 +1,18 @@
-//! Questions about weeks of builds: trends, tests, cache, cost, capacity.
+//! Reports about weeks of builds, for the analytics pages of `bbb-web`: build times, tests, cache, cost and
+//! capacity.
 //!
-//! Each module has a function `report` that reads the index and returns the JSON form of a page.
-//! Reports block, read no clock, and are explained in `docs/analytics.md`.
+//! Most public modules have a function `report` that returns the JSON form of a page. It reads the *row index*, a
+//! node's SQLite database of the recorded rows, and mostly its *rollups*, the daily sums of those rows. Reports
+//! block and read no clock. The manual's page on analytics explains their methods.
 
+mod arithmetic;
 mod builds;
 mod error;
 mod period;
 mod price;
+mod ranking;
 #[cfg(test)]
 mod tests;
-mod top;
 
 pub mod cache;
 pub mod capacity;

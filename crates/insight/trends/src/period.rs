@@ -1,4 +1,5 @@
-//! Days and ranges of days, in UTC.
+//! The days that a report covers, in UTC. A report's series has one point for each *step*: a day, or a week in a
+//! long period.
 
 use std::fmt::{self, Display};
 use std::ops::Range;
@@ -62,9 +63,9 @@ impl Serialize for Day {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Period {
-    /// The first day.
+    /// The first day, which is included.
     pub from: Day,
-    /// The last day.
+    /// The last day, which is included.
     pub to: Day,
     /// The number of days.
     pub days: u32,
@@ -97,7 +98,7 @@ impl Period {
         Day(day.0 + step_days - 1 - (day.0 + 3).rem_euclid(step_days)).min(self.to)
     }
 
-    /// The numbers of the days.
+    /// The days as numbers since 1970-01-01.
     pub fn range(self) -> Range<i64> {
         self.from.0..self.to.0 + 1
     }

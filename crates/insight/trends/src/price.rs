@@ -1,4 +1,4 @@
-//! Resources, and their prices from `--price`.
+//! The resources that builds use, and their prices from the flag `--price`, for the reports on costs and savings.
 
 use std::str::FromStr;
 

@@ -1,4 +1,7 @@
-//! The changes that would have saved the most. Estimates can overlap, so they are never added up.
+//! The report behind `/cost/savings`: the changes to builds or to the cluster that would have saved the most.
+//!
+//! Each kind of change has its own estimate. Estimates can overlap, so they are never added up. *Slot time* is the
+//! time for which actions occupied a worker's slot.
 
 mod downloads;
 
@@ -7,18 +10,19 @@ use bbb_rows::MissReason;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
+use crate::arithmetic::scaled;
 use crate::cache::EVICTED;
-use crate::cost::{Measured, Spending, recorded_days};
+use crate::cost::{ClusterTotals, Spending, recorded_days};
 use crate::period::Period;
 use crate::price::{GIB, Prices, Resources};
+use crate::ranking::TopN;
 use crate::test_history::MIN_RUNS;
-use crate::top::{Top, scaled};
 use crate::{capacity, flaky, slowdown};
 
 const MAX_SAVINGS: usize = 10;
 
 /// Misses of a target that a change would avoid.
-struct Avoidable {
+struct AvoidableMisses {
     kind: &'static str,
     change: &'static str,
     reasons: &'static [MissReason],
@@ -27,29 +31,29 @@ struct Avoidable {
     percent: u64,
 }
 
-const AVOIDABLE: [Avoidable; 4] = [
-    Avoidable {
+const AVOIDABLE: [AvoidableMisses; 4] = [
+    AvoidableMisses {
         kind: "environment",
         change: "Pin the environment and platform",
         reasons: &[MissReason::Env, MissReason::Platform],
         because: "an environment variable or a platform property differed",
         percent: 100,
     },
-    Avoidable {
+    AvoidableMisses {
         kind: "uncached",
         change: "Allow caching",
         reasons: &[MissReason::NotCacheable, MissReason::Skipped],
         because: "caching was turned off",
         percent: 50,
     },
-    Avoidable {
+    AvoidableMisses {
         kind: "flags",
         change: "Build with the same flags everywhere",
         reasons: &[MissReason::Command, MissReason::Config],
         because: "the arguments or the configuration differed",
         percent: 50,
     },
-    Avoidable {
+    AvoidableMisses {
         kind: "dependencies",
         change: "Split the target or trim its dependencies",
         reasons: &[MissReason::Input],
@@ -77,7 +81,7 @@ pub struct Saving {
     /// What to do, in words.
     pub change: &'static str,
     /// What to do it to.
-    pub subject: Subject,
+    pub subject: SavingSubject,
     /// What it would have saved. Run time on clients counts as slot time.
     pub estimate: Spending,
     /// How the estimate was computed, in words.
@@ -87,12 +91,12 @@ pub struct Saving {
 /// What a change applies to.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "type", content = "name", rename_all = "snake_case")]
-pub enum Subject {
+pub enum SavingSubject {
     /// All builds.
     Cluster,
-    /// A target.
+    /// The target with this label.
     Target(String),
-    /// A worker.
+    /// The worker with this name.
     Node(String),
 }
 
@@ -102,21 +106,22 @@ pub fn report(db: &Connection, period: Period, prices: Option<&Prices>) -> Resul
     Ok(merge(period, prices, parts))
 }
 
-/// One half of a [`report`]. The two halves take about the same time, and can be read side by side.
+/// The savings from avoidable cache misses of single targets. This is one half of a [`report`]; the halves take
+/// about the same time, and can be read in parallel.
 pub fn of_targets(db: &Connection, period: Period, prices: Option<&Prices>) -> Result<Vec<Saving>> {
-    let mut ranking = Ranking { prices, top: Top::new(MAX_SAVINGS) };
+    let mut ranking = SavingsRanking { prices, top: TopN::new(MAX_SAVINGS) };
     rollup::TARGETS.by_name(db, period.range(), |target, usage| ranking.target(&target, &usage))?;
     Ok(ranking.top.into_vec())
 }
 
-/// The other half.
+/// The other half of a [`report`]: the savings from tests, evictions, downloads and workers.
 pub fn of_tests_and_cluster(
     db: &Connection,
     period: Period,
     prices: Option<&Prices>,
 ) -> Result<Vec<Saving>> {
-    let mut ranking = Ranking { prices, top: Top::new(MAX_SAVINGS) };
-    let whole = Measured::read(db, period.range())?;
+    let mut ranking = SavingsRanking { prices, top: TopN::new(MAX_SAVINGS) };
+    let whole = ClusterTotals::read(db, period.range())?;
     ranking.evictions(&whole);
     ranking.downloads(db, period, &whole)?;
     ranking.tests(db, period)?;
@@ -126,7 +131,7 @@ pub fn of_tests_and_cluster(
 
 /// The report that the two halves make.
 pub fn merge(period: Period, prices: Option<&Prices>, halves: [Vec<Saving>; 2]) -> Report {
-    let mut top = Top::new(MAX_SAVINGS);
+    let mut top = TopN::new(MAX_SAVINGS);
     for saving in halves.into_iter().flatten() {
         // The halves are sorted, and equal estimates keep their order.
         top.offer(saving.estimate, "", || saving);
@@ -134,44 +139,44 @@ pub fn merge(period: Period, prices: Option<&Prices>, halves: [Vec<Saving>; 2]) 
     Report { period, prices: prices.cloned(), savings: top.into_vec() }
 }
 
-struct Ranking<'a> {
+struct SavingsRanking<'a> {
     prices: Option<&'a Prices>,
-    top: Top<Spending, Saving>,
+    top: TopN<Spending, Saving>,
 }
 
-impl Ranking<'_> {
+impl SavingsRanking<'_> {
     fn target(&mut self, target: &str, usage: &Usage) {
         // Actions without a target or an output cannot be told apart.
         if target.is_empty() {
             return;
         }
-        for Avoidable { kind, change, reasons, because, percent } in AVOIDABLE {
+        for AvoidableMisses { kind, change, reasons, because, percent } in AVOIDABLE {
             let ran = usage.missed_for(reasons);
             self.offer(kind, target, slot_time(scaled(ran.sum, percent, 100)), || {
                 let method = format!(
                     "{} because {because}; assumes that {percent}% are avoided.",
                     runs(ran)
                 );
-                (change, Subject::Target(target.into()), method)
+                (change, SavingSubject::Target(target.into()), method)
             });
         }
     }
 
-    fn evictions(&mut self, whole: &Measured) {
+    fn evictions(&mut self, whole: &ClusterTotals) {
         let ran = whole.usage.missed_for(EVICTED);
         self.offer("evictions", "", slot_time(ran.sum), || {
             let method = format!("{} because a result or an output had been removed.", runs(ran));
-            ("Raise --cache_size or --expire_after", Subject::Cluster, method)
+            ("Raise --cache_size or --expire_after", SavingSubject::Cluster, method)
         });
     }
 
-    fn downloads(&mut self, db: &Connection, period: Period, whole: &Measured) -> Result<()> {
+    fn downloads(&mut self, db: &Connection, period: Period, whole: &ClusterTotals) -> Result<()> {
         // Reading the flags of all builds is not worth it if clients fetch less than half of the outputs.
         let downloaded_bytes = whole.used.downloaded_bytes;
         if (downloaded_bytes as f64) < GIB || downloaded_bytes <= whole.usage.output_bytes / 2 {
             return Ok(());
         }
-        let (builds, bytes) = downloads::of_everything(db, period)?;
+        let (builds, bytes) = downloads::of_full_downloads(db, period)?;
         let gib = bytes as f64 / GIB;
         if gib >= 1.0 {
             let used = Resources { downloaded_bytes: bytes / 2, ..Resources::default() };
@@ -180,7 +185,7 @@ impl Ranking<'_> {
                 let method = format!(
                     "{builds} downloaded all outputs, {gib:.0} GiB; assumes that 50% is not needed."
                 );
-                ("Build with --remote_download_toplevel", Subject::Cluster, method)
+                ("Build with --remote_download_toplevel", SavingSubject::Cluster, method)
             });
         }
         Ok(())
@@ -194,7 +199,7 @@ impl Ranking<'_> {
             let failed = Tally { count: test.flakes, sum: test.failed_runs_us };
             self.offer("flaky_test", &test.target, slot_time(failed.sum), || {
                 let method = format!("{} failed on inputs that also passed.", runs(failed));
-                ("Fix the flaky test", Subject::Target(test.target.clone()), method)
+                ("Fix the flaky test", SavingSubject::Target(test.target.clone()), method)
             });
         }
         let days = recorded_days(db, period)?;
@@ -207,7 +212,7 @@ impl Ranking<'_> {
                         "{} without a failure; assumes that one run a day remains.",
                         runs(passed)
                     );
-                    ("Run the test only once a day", Subject::Target(target.clone()), method)
+                    ("Run the test only once a day", SavingSubject::Target(target.clone()), method)
                 });
             }
         })
@@ -223,14 +228,18 @@ impl Ranking<'_> {
                     runs(own),
                     seconds(usual.mean())
                 );
-                ("Repair or replace the slow worker", Subject::Node(worker.name.clone()), method)
+                (
+                    "Repair or replace the slow worker",
+                    SavingSubject::Node(worker.name.clone()),
+                    method,
+                )
             });
         }
         let idle_us = capacity::idle_slot_time_us(db, period)?;
         if idle_us >= HOUR_US {
             self.offer("idle_slots", "", slot_time(idle_us), || {
                 let method = "The time of the slots that exceeded the peak demand of their hour.";
-                ("Run fewer workers in quiet hours", Subject::Cluster, method.into())
+                ("Run fewer workers in quiet hours", SavingSubject::Cluster, method.into())
             });
         }
         Ok(())
@@ -242,7 +251,7 @@ impl Ranking<'_> {
         kind: &'static str,
         name: &str,
         used: Resources,
-        describe: impl FnOnce() -> (&'static str, Subject, String),
+        describe: impl FnOnce() -> (&'static str, SavingSubject, String),
     ) {
         if used != Resources::default() {
             let estimate = Spending::new(used, self.prices);

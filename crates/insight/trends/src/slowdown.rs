@@ -1,7 +1,9 @@
-//! Finds when builds became slower, whether they still are, and what else changed then.
+//! Finds when builds became slower, whether they still are, and what else changed then, for `/trends` and
+//! `/summary`.
 //!
-//! `fit` reduces the days to a few levels and slopes, `detect` finds the rises among them, and the other
-//! modules look for causes. These are correlations, ordered by how specific their evidence is.
+//! `fit` reduces the daily build times to a few levels and slopes. `detect` finds the *rises* among them: sudden
+//! *steps* and gradual changes. `evidence` reads the builds before and after a rise, and `cluster`, `inputs` and
+//! `commit` look for causes in those. Causes are correlations, ordered by how specific their evidence is.
 
 mod cause;
 mod cluster;
@@ -21,13 +23,13 @@ use rusqlite::{Connection, Result};
 use serde::Serialize;
 
 pub use cause::{Cause, CauseKind, Unit};
-pub(crate) use detect::Detector;
+pub(crate) use detect::SlowdownDetector;
 pub(crate) use workers::slow_workers;
 
 use crate::builds::Selection;
 use crate::period::{Day, Period};
-use detect::{Rise, Window};
-use evidence::Evidence;
+use detect::{ComparedDays, Rise};
+use evidence::ComparedBuilds;
 
 /// The most slowdowns in a report.
 const MAX_CHANGES: usize = 3;
@@ -39,13 +41,13 @@ const MAX_SUDDEN_DAYS: i64 = 5;
 
 /// Later builds compared with earlier ones. Pairs are `[before, after]`.
 #[derive(Debug, Serialize)]
-pub struct Change {
+pub struct TimeChange {
     /// The first day after a step, or of a gradual change.
     pub day: Day,
     /// The first and last day on which a step may have happened, as far as the noise lets one tell. Else `day` twice.
     pub possible_days: [Day; 2],
     /// How the times changed.
-    pub shape: Shape,
+    pub shape: ChangeShape,
     /// Whether builds became significantly slower.
     pub slower: bool,
     /// By how much a typical build became slower; 0 unless `slower`.
@@ -67,7 +69,7 @@ pub struct Change {
 /// How build times changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Shape {
+pub enum ChangeShape {
     /// From one day to the next.
     Step,
     /// Over many days, or on days that the noise hides.
@@ -76,7 +78,7 @@ pub enum Shape {
     Day,
 }
 
-/// The days whose builds a [`Detector`] needs to judge `period`.
+/// The days whose builds a [`SlowdownDetector`] needs to judge `period`.
 pub(crate) fn days_to_examine(period: Period) -> Range<i64> {
     let days = period.range();
     days.start.min(days.end - MIN_EXAMINED_DAYS)..days.end
@@ -86,27 +88,28 @@ pub(crate) fn days_to_examine(period: Period) -> Range<i64> {
 pub(crate) fn since(
     db: &Connection,
     selection: &Selection,
-    detector: &Detector,
+    detector: &SlowdownDetector,
     earliest: Day,
-) -> Result<Vec<Change>> {
+) -> Result<Vec<TimeChange>> {
     let mut rises = detector.rises();
     rises.retain(|rise| match rise.shape {
-        Shape::Gradual => rise.window[1].end > earliest.0,
+        ChangeShape::Gradual => rise.window[1].end > earliest.0,
         _ => rise.day >= earliest.0,
     });
-    let mut changes: Vec<Change> = Vec::new();
+    let mut changes: Vec<TimeChange> = Vec::new();
     for rise in rises.iter().take(MAX_CHANGES) {
-        let mut change = Change::of(rise, detector.times(&rise.window));
+        let mut change = TimeChange::of(rise, detector.times(&rise.window));
         if rise.ended.is_none() || changes.is_empty() {
-            change.causes = causes(db, rise, &Evidence::gather(db, selection, &rise.window)?)?;
+            change.causes =
+                causes(db, rise, &ComparedBuilds::gather(db, selection, &rise.window)?)?;
         }
         changes.push(change);
     }
     // The comparison for a gradual change spans the steps, and so finds their causes too.
-    let steps = changes.iter().filter(|change| change.shape == Shape::Step);
+    let steps = changes.iter().filter(|change| change.shape == ChangeShape::Step);
     let taken: Vec<_> =
         steps.flat_map(|step| &step.causes).map(|it| (it.kind, it.name.clone())).collect();
-    for change in changes.iter_mut().filter(|change| change.shape == Shape::Gradual) {
+    for change in changes.iter_mut().filter(|change| change.shape == ChangeShape::Gradual) {
         change.causes.retain(|cause| !taken.contains(&(cause.kind, cause.name.clone())));
     }
     Ok(changes)
@@ -116,20 +119,22 @@ pub(crate) fn since(
 pub(crate) fn on_day(
     db: &Connection,
     selection: &Selection,
-    detector: &Detector,
+    detector: &SlowdownDetector,
     Day(day): Day,
-) -> Result<Change> {
-    let step =
-        detector.rises().into_iter().find(|rise| rise.shape == Shape::Step && rise.day == day);
-    let window: Window =
+) -> Result<TimeChange> {
+    let step = detector
+        .rises()
+        .into_iter()
+        .find(|rise| rise.shape == ChangeShape::Step && rise.day == day);
+    let window: ComparedDays =
         step.as_ref().map_or([day - 7..day, day..day + 1], |step| step.window.clone());
-    let evidence = Evidence::gather(db, selection, &window)?;
+    let evidence = ComparedBuilds::gather(db, selection, &window)?;
     let rise = step.unwrap_or_else(|| {
         let adjusted = statistics::slowdown(evidence.adjusted);
         let size = adjusted.or(statistics::slowdown(evidence.overall)).unwrap_or(0.0);
         let like_for_like = adjusted.is_some() || size == 0.0;
         Rise {
-            shape: Shape::Day,
+            shape: ChangeShape::Day,
             day,
             possible_days: [day; 2],
             window,
@@ -138,14 +143,14 @@ pub(crate) fn on_day(
             ended: None,
         }
     });
-    let mut change = Change::of(&rise, evidence.wall_us.clone());
+    let mut change = TimeChange::of(&rise, evidence.wall_us.clone());
     if change.slower {
         change.causes = causes(db, &rise, &evidence)?;
     }
     Ok(change)
 }
 
-impl Change {
+impl TimeChange {
     fn of(rise: &Rise, wall_us: [Histogram; 2]) -> Self {
         Self {
             day: Day(rise.day),
@@ -163,14 +168,15 @@ impl Change {
     }
 }
 
-fn causes(db: &Connection, rise: &Rise, evidence: &Evidence) -> Result<Vec<Cause>> {
+/// The likely causes of a rise, the most specific first.
+fn causes(db: &Connection, rise: &Rise, evidence: &ComparedBuilds) -> Result<Vec<Cause>> {
     if !rise.like_for_like {
         return Ok(inputs::workload(evidence).into_iter().collect());
     }
     let mut causes = cluster::causes(db, &rise.window, evidence)?;
-    causes.extend(inputs::scope(evidence));
+    causes.extend(inputs::branch_or_user(evidence));
     // Between the ends of a gradual change, any new flag or commit separates fast from slow builds.
-    let is_sudden = rise.shape != Shape::Gradual
+    let is_sudden = rise.shape != ChangeShape::Gradual
         && rise.possible_days[1] - rise.possible_days[0] < MAX_SUDDEN_DAYS;
     if is_sudden {
         let is_explained = causes.iter().any(|cause| {
@@ -179,7 +185,7 @@ fn causes(db: &Connection, rise: &Rise, evidence: &Evidence) -> Result<Vec<Cause
         });
         causes.extend(inputs::settings(evidence, is_explained));
     }
-    if is_sudden && rise.shape == Shape::Step && commit::can_explain(&causes) {
+    if is_sudden && rise.shape == ChangeShape::Step && commit::can_explain(&causes) {
         causes.extend(commit::first_slow(evidence));
     }
     causes.sort_by_key(|cause| cause.kind);

@@ -1,4 +1,5 @@
-//! One week at a glance, beside the week before.
+//! The report behind `/summary`: the totals of one week beside those of the week before, and the first entries of
+//! the reports on flaky tests, savings and capacity.
 
 mod movement;
 
@@ -6,14 +7,14 @@ use bbb_row_index::rollup::TESTS;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Purpose, Selection};
+use crate::builds::{self, ScanPurpose, Selection};
 use crate::capacity::{self, Pool, Wait};
-use crate::cost::{Measured, Spending};
+use crate::cost::{ClusterTotals, Spending};
 use crate::flaky::{self, FlakyTest};
 use crate::period::{Day, Period};
 use crate::price::Prices;
 use crate::savings::{self, Saving};
-use crate::slowdown::{self, Change, Detector};
+use crate::slowdown::{self, SlowdownDetector, TimeChange};
 use crate::test_history::Results;
 use crate::times::{TimeSums, Times};
 pub use movement::{Figure, Movement};
@@ -37,16 +38,16 @@ pub struct Report {
 /// Two weeks in comparison.
 #[derive(Debug, Serialize)]
 pub struct Weeks {
-    /// The week.
+    /// The seven days that the summary is about.
     pub week: Week,
     /// The week before.
     pub previous: Week,
     /// The figures that differ clearly between them, the most important first.
     pub moved: Vec<Movement>,
     /// The first slowdown of the week: the largest that lasts, or the latest.
-    pub change: Option<Change>,
+    pub change: Option<TimeChange>,
     /// Further slowdowns.
-    pub other_changes: Vec<Change>,
+    pub other_changes: Vec<TimeChange>,
 }
 
 /// The first lines of three other reports.
@@ -63,15 +64,15 @@ pub struct Advice {
 /// The totals of seven days.
 #[derive(Debug, Serialize)]
 pub struct Week {
-    /// The days.
+    /// The seven days that the totals cover.
     pub period: Period,
-    /// Build times.
+    /// The number of builds and the distribution of their durations.
     pub times: Times,
     /// Hits in the action cache.
     pub hits: u64,
-    /// Misses.
+    /// Lookups in the action cache that found no result.
     pub misses: u64,
-    /// Test results.
+    /// The numbers of passed, failed and cached test results.
     pub tests: Results,
     /// Resources and their cost.
     pub spending: Spending,
@@ -81,16 +82,16 @@ pub struct Week {
 pub fn weeks(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Weeks> {
     let period = Period::new(to, 7);
     let all = Selection::default();
-    let mut detector = Detector::default();
+    let mut detector = SlowdownDetector::default();
     let mut week = |period: Period| -> Result<Week> {
         let mut sums = TimeSums::default();
-        builds::scan(db, period.range(), Purpose::Times, |build| {
-            if all.admits(build) {
+        builds::scan(db, period.range(), ScanPurpose::Times, |build| {
+            if all.includes(build) {
                 sums.add(build);
                 detector.add(build);
             }
         })?;
-        let Measured { usage, used } = Measured::read(db, period.range())?;
+        let ClusterTotals { usage, used } = ClusterTotals::read(db, period.range())?;
         Ok(Week {
             period,
             times: sums.times(),

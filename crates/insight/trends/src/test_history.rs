@@ -1,16 +1,17 @@
-//! Test results by day; slow tests, tests near their timeout, and tests that never fail.
+//! The report behind `/tests`: test results by day, slow tests, tests near their timeout, and tests that never fail.
 
 use bbb_row_index::rollup::{Merge, TESTS, TestTotals};
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
+use crate::arithmetic::scaled;
 use crate::period::{Day, Period};
-use crate::top::{MAX_ROWS, Top, contains, scaled};
+use crate::ranking::{MAX_ROWS, TopN, contains_ignoring_case};
 
 /// The fewest runs after which a test counts as never failing.
 pub const MIN_RUNS: u64 = 20;
 /// The percentage of its timeout from which a test is near it.
-pub const NEAR_TIMEOUT: u64 = 75;
+pub const NEAR_TIMEOUT_PERCENT: u64 = 75;
 
 /// The tests of a period.
 #[derive(Debug, Serialize)]
@@ -28,11 +29,11 @@ pub struct Report {
     /// The tests that failed most, then those that ran most.
     pub grid: Vec<GridRow>,
     /// By mean time.
-    pub slowest: Vec<Test>,
+    pub slowest: Vec<TestTimes>,
     /// Tests that timed out or nearly did, the nearest first.
-    pub near_timeout: Vec<Test>,
+    pub near_timeout: Vec<TestTimes>,
     /// Tests with many runs and no failure, by their total time.
-    pub never_failed: Vec<Test>,
+    pub never_failed: Vec<TestTimes>,
 }
 
 /// Numbers of results. Each attempt of each shard counts.
@@ -49,7 +50,7 @@ pub struct Results {
 /// One test by day or week.
 #[derive(Debug, Serialize)]
 pub struct GridRow {
-    /// The label.
+    /// The test's label, such as `//app:test`.
     pub target: String,
     /// One for each of the report's `days`.
     pub results: Vec<Results>,
@@ -57,8 +58,8 @@ pub struct GridRow {
 
 /// The times of one test.
 #[derive(Debug, Serialize)]
-pub struct Test {
-    /// The label.
+pub struct TestTimes {
+    /// The test's label, such as `//app:test`.
     pub target: String,
     /// Runs, without cached results.
     pub runs: u64,
@@ -80,15 +81,15 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     let mut tests = 0;
     let mut failing = 0;
     let mut total = TestTotals::default();
-    let mut grid = Top::new(MAX_ROWS);
-    let [mut slowest, mut never_failed] = [MAX_ROWS; 2].map(Top::new);
-    let mut near_timeout = Top::new(MAX_ROWS);
+    let mut grid = TopN::new(MAX_ROWS);
+    let [mut slowest, mut never_failed] = [MAX_ROWS; 2].map(TopN::new);
+    let mut near_timeout = TopN::new(MAX_ROWS);
     let add = |steps: &mut Vec<TestTotals>, day, totals| {
         steps.resize_with(days.len(), TestTotals::default);
         steps[period.step_of(day)].merge(&totals);
     };
     TESTS.fold(db, period.range(), add, |target, steps| {
-        if !contains(&target, filter) {
+        if !contains_ignoring_case(&target, filter) {
             return;
         }
         let mut sum = TestTotals::default();
@@ -99,11 +100,11 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         let row =
             || GridRow { target: target.clone(), results: steps.iter().map(Results::of).collect() };
         grid.offer((sum.failed.count, sum.passed.count, sum.cached), &target, row);
-        let make = || Test::of(&target, &sum);
+        let make = || TestTimes::of(&target, &sum);
         let test = make();
         slowest.offer(test.mean_us, &target, make);
         let used = scaled(100, test.longest_us, test.timeout_us);
-        if used >= NEAR_TIMEOUT || test.timeouts > 0 {
+        if used >= NEAR_TIMEOUT_PERCENT || test.timeouts > 0 {
             near_timeout.offer((used, test.timeouts), &target, make);
         }
         if sum.failed.count == 0 && test.runs >= MIN_RUNS {
@@ -129,7 +130,7 @@ impl Results {
     }
 }
 
-impl Test {
+impl TestTimes {
     fn of(target: &str, totals: &TestTotals) -> Self {
         let mut runs = totals.passed;
         runs.merge(&totals.failed);

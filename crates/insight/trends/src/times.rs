@@ -1,14 +1,15 @@
-//! How long builds take, and what they wait for.
+//! The report behind `/trends`: how long builds take, what they wait for, and when they became slower. A *step* of
+//! the series is a day, or a week in a long period.
 
 use bbb_row_index::rollup::Histogram;
 use bbb_rows::BuildStatus;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Build, Dimension, Purpose, Selection, Waits};
+use crate::builds::{self, Dimension, ScanPurpose, ScannedBuild, Selection, Waits};
 use crate::period::{Day, Period};
-use crate::slowdown::{self, Change, Detector};
-use crate::top::{Groups, MAX_ROWS, Top};
+use crate::ranking::{BoundedGroups, MAX_ROWS, TopN};
+use crate::slowdown::{self, SlowdownDetector, TimeChange};
 
 /// Build times over a period.
 #[derive(Debug, Serialize)]
@@ -18,15 +19,15 @@ pub struct Report {
     /// All selected builds.
     pub total: Times,
     /// By day or week.
-    pub series: Vec<Point>,
+    pub series: Vec<StepTimes>,
     /// What `groups` are grouped by.
     pub by: Dimension,
     /// The groups whose builds took the most time in all.
-    pub groups: Vec<Group>,
+    pub groups: Vec<GroupTimes>,
     /// What changed on the day that was asked for, or else the first slowdown: the largest that lasts, or the latest.
-    pub change: Option<Change>,
+    pub change: Option<TimeChange>,
     /// Further slowdowns, those that last first.
-    pub other_changes: Vec<Change>,
+    pub other_changes: Vec<TimeChange>,
     /// Whether there are enough days with builds to find a slowdown.
     pub has_trend: bool,
 }
@@ -38,36 +39,36 @@ pub struct Times {
     pub builds: u64,
     /// How many of them failed.
     pub failed: u64,
-    /// The sum.
+    /// The sum of the builds' wall times.
     pub total_us: u64,
     /// The 25th percentile.
     pub p25_us: u64,
-    /// The median.
+    /// The median wall time. Like the other percentiles, it comes from a histogram.
     pub p50_us: u64,
     /// The 75th percentile.
     pub p75_us: u64,
     /// The 95th percentile.
     pub p95_us: u64,
-    /// The mean, split.
+    /// The mean wall time, split by what the user waited for.
     pub mean: Waits,
 }
 
 /// The builds of a day or week.
 #[derive(Debug, Serialize)]
-pub struct Point {
-    /// The first day.
+pub struct StepTimes {
+    /// The day, or the first day of the week.
     pub day: Day,
-    /// Their times.
+    /// The wall times of the builds that ended on that day or in that week.
     #[serde(flatten)]
     pub times: Times,
 }
 
 /// The builds of one value of a [`Dimension`].
 #[derive(Debug, Serialize)]
-pub struct Group {
+pub struct GroupTimes {
     /// Empty if the client did not send it.
     pub name: String,
-    /// Their times.
+    /// The wall times of the group's builds.
     #[serde(flatten)]
     pub times: Times,
 }
@@ -83,10 +84,10 @@ pub fn report(
     let mut total = TimeSums::default();
     let mut steps: Vec<_> =
         period.steps().iter().map(|days| (Day(days.start), TimeSums::default())).collect();
-    let mut groups = Groups::<TimeSums>::default();
-    let mut detector = Detector::default();
-    builds::scan(db, slowdown::days_to_examine(period), Purpose::Times, |build| {
-        if selection.admits(build) {
+    let mut groups = BoundedGroups::<TimeSums>::default();
+    let mut detector = SlowdownDetector::default();
+    builds::scan(db, slowdown::days_to_examine(period), ScanPurpose::Times, |build| {
+        if selection.includes(build) {
             detector.add(build);
             if build.day >= period.from.0 {
                 total.add(build);
@@ -95,10 +96,10 @@ pub fn report(
             }
         }
     })?;
-    let mut top = Top::new(MAX_ROWS);
+    let mut top = TopN::new(MAX_ROWS);
     for (name, sums) in groups.iter() {
         let score = (sums.wall_us.sum(), sums.wall_us.count());
-        top.offer(score, name, || Group { name: name.to_owned(), times: sums.times() });
+        top.offer(score, name, || GroupTimes { name: name.to_owned(), times: sums.times() });
     }
     let mut changes = match day {
         Some(day) => vec![slowdown::on_day(db, selection, &detector, day)?],
@@ -108,7 +109,10 @@ pub fn report(
     Ok(Report {
         period,
         total: total.times(),
-        series: steps.iter().map(|(day, sums)| Point { day: *day, times: sums.times() }).collect(),
+        series: steps
+            .iter()
+            .map(|(day, sums)| StepTimes { day: *day, times: sums.times() })
+            .collect(),
         by,
         groups: top.into_vec(),
         change: changes.next(),
@@ -117,6 +121,7 @@ pub fn report(
     })
 }
 
+/// Accumulates builds into [`Times`].
 #[derive(Default)]
 pub(crate) struct TimeSums {
     wall_us: Histogram,
@@ -125,7 +130,7 @@ pub(crate) struct TimeSums {
 }
 
 impl TimeSums {
-    pub(crate) fn add(&mut self, build: &Build<'_>) {
+    pub(crate) fn add(&mut self, build: &ScannedBuild<'_>) {
         self.wall_us.add(build.wall_us);
         self.failed += u64::from(build.status == BuildStatus::Failed);
         self.waits.add(build.waits());

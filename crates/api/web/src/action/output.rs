@@ -1,4 +1,5 @@
-//! The end of what an action printed: from its worker while it runs, from the CAS afterwards.
+//! Reads and draws the end of an action's stdout or stderr, for the action's overview. It comes from the worker's
+//! growing log while the action runs, and from the CAS afterwards. Secrets in it are masked.
 
 use std::time::Duration;
 
@@ -15,16 +16,17 @@ use crate::error::Result;
 use crate::excerpt::{self, Excerpt};
 use crate::memo::blocking;
 use crate::secrets::Secrets;
-use crate::stored::Stored;
+use crate::stored::AddressedBlob;
 use crate::urls;
 
 const TAIL_BYTES: usize = 32 << 10;
 /// A growing log does not say where it ends for now. A pause of this length is taken as the end.
-const PAUSE: Duration = Duration::from_millis(150);
+const END_OF_LOG_PAUSE: Duration = Duration::from_millis(150);
 const MAX_READ_TIME: Duration = Duration::from_secs(2);
 
+/// The end of an action's stdout or stderr.
 #[derive(Default, Serialize)]
-pub(super) struct Output {
+pub(super) struct OutputTail {
     /// The end of the output. Empty despite a size if it is no longer in the cache.
     tail: String,
     size_bytes: u64,
@@ -34,7 +36,7 @@ pub(super) struct Output {
     first_error: Option<Excerpt>,
 }
 
-impl Output {
+impl OutputTail {
     /// What the log with this resource name holds now; nothing if it cannot be read yet.
     pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         let Ok(Resource::Log(log)) = Resource::parse(resource) else { return Self::default() };
@@ -42,7 +44,7 @@ impl Output {
         let mut size_bytes = 0;
         let read = async {
             let Ok(mut chunks) = logs.read(&log, 0).await else { return };
-            while let Ok(Some(Ok(chunk))) = timeout(PAUSE, chunks.next()).await {
+            while let Ok(Some(Ok(chunk))) = timeout(END_OF_LOG_PAUSE, chunks.next()).await {
                 size_bytes += chunk.len() as u64;
                 tail.extend_from_slice(&chunk);
                 tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
@@ -55,7 +57,7 @@ impl Output {
 
     /// The output of a result, which has a `digest`, `inline` bytes, or neither.
     pub(super) async fn stored(
-        stored: &Stored,
+        stored: &AddressedBlob,
         digest: Option<Digest>,
         inline: &[u8],
         name: &str,

@@ -1,4 +1,7 @@
-//! What an action ran, printed, produced and cost.
+//! The first tab of an action's page: its command, stdout and stderr, outputs, and the time and memory that it used.
+//!
+//! A *run* is the row that the cluster recorded for one request for the action. A *conflict* records that two runs
+//! gave different outputs.
 
 use bbb_action_diff::{ActionView, TreeEntry, TreeNode, Variable};
 use bbb_html::{
@@ -10,11 +13,11 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::output::Output;
-use super::subject::Subject;
-use crate::cause::Ending;
+use super::output::OutputTail;
+use super::viewed::ViewedAction;
+use crate::cause::ActionFailure;
 use crate::error::Result;
-use crate::parts::{AllColumns, first_of};
+use crate::parts::{AllColumns, first_non_empty};
 use crate::secrets::Secrets;
 use crate::stored::digest_text;
 use crate::visit::{Answer, Visit};
@@ -23,7 +26,7 @@ use crate::{connect, live, urls};
 const OUTPUTS_PER_PAGE: usize = 200;
 
 #[derive(Serialize)]
-struct Overview<'a> {
+struct OverviewView<'a> {
     digest: String,
     instance: &'a str,
     action: Option<&'a ActionView>,
@@ -31,8 +34,8 @@ struct Overview<'a> {
     live: Option<&'a LiveAction>,
     /// Why the run failed.
     failure: Option<String>,
-    stdout: Output,
-    stderr: Output,
+    stdout: OutputTail,
+    stderr: OutputTail,
     /// Those of the result that is cached now.
     outputs: Vec<TreeEntry>,
     conflict: Option<AllColumns<ConflictRow>>,
@@ -40,53 +43,57 @@ struct Overview<'a> {
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let subject = Subject::read(&visit).await?;
-    let stored = &subject.stored;
+    let viewed = ViewedAction::read(&visit).await?;
+    let stored = &viewed.stored;
     let digest = digest_text(&stored.digest);
     let secrets = Secrets::of(&visit.site).and_of_action(&*stored.stores.cas, stored.digest).await;
-    let (stdout, stderr) = printed(&visit, &subject, &secrets).await?;
-    let outputs = subject
+    let (stdout, stderr) = read_stdout_and_stderr(&visit, &viewed, &secrets).await?;
+    let outputs = viewed
         .result
         .as_ref()
         .map(|result| bbb_action_diff::outputs(stored.digest.function(), result));
-    let overview = Overview {
-        conflict: subject.conflict(&visit).await?.map(AllColumns),
+    let overview = OverviewView {
+        conflict: viewed.conflict(&visit).await?.map(AllColumns),
         digest,
         instance: &stored.instance,
-        action: subject.action.as_ref(),
-        run: subject.run.clone().map(AllColumns),
-        live: subject.live.as_ref(),
-        failure: subject.run.as_ref().and_then(cause).map(|cause| secrets.text(&cause)),
+        action: viewed.action.as_ref(),
+        run: viewed.run.clone().map(AllColumns),
+        live: viewed.live.as_ref(),
+        failure: viewed.run.as_ref().and_then(failure_reason).map(|cause| secrets.text(&cause)),
         stdout,
         stderr,
         outputs: outputs.unwrap_or_default(),
         replay: connect::tool_command(&visit, "replay", &stored.instance, &stored.digest),
     };
     let offset = visit.parsed("offset")?.unwrap_or(0).min(overview.outputs.len());
-    visit.answer(&overview, |overview| draw(&subject, overview, offset))
+    visit.answer(&overview, |overview| draw(&viewed, overview, offset))
 }
 
-fn cause(run: &ActionRow) -> Option<String> {
+fn failure_reason(run: &ActionRow) -> Option<String> {
     const CANCELLED: u64 = 1;
-    let ActionRow { mnemonic, status, exit_code, message: words, .. } = run;
-    let ending = Ending { mnemonic, status: *status, exit_code: *exit_code, words };
-    (run.failed() && run.status != CANCELLED).then(|| ending.sentence())
+    let ActionRow { mnemonic, status, exit_code, message: details, .. } = run;
+    let failure = ActionFailure { mnemonic, status: *status, exit_code: *exit_code, details };
+    (run.failed() && run.status != CANCELLED).then(|| failure.sentence())
 }
 
 /// Standard output and standard error.
-async fn printed(visit: &Visit, subject: &Subject, secrets: &Secrets) -> Result<(Output, Output)> {
-    if let Some(live) = &subject.live {
+async fn read_stdout_and_stderr(
+    visit: &Visit,
+    viewed: &ViewedAction,
+    secrets: &Secrets,
+) -> Result<(OutputTail, OutputTail)> {
+    if let Some(live) = &viewed.live {
         let logs = &*visit.site.logs;
         return Ok(tokio::join!(
-            Output::live(logs, &live.stdout, secrets),
-            Output::live(logs, &live.stderr, secrets)
+            OutputTail::live(logs, &live.stdout, secrets),
+            OutputTail::live(logs, &live.stderr, secrets)
         ));
     }
-    let stored = &subject.stored;
+    let stored = &viewed.stored;
     let function = stored.digest.function();
     let of_row = |text| (bbb_action_diff::parse_digest(function.name(), text), &[][..]);
     let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
-    let [stdout, stderr] = match (&subject.run, &subject.result) {
+    let [stdout, stderr] = match (&viewed.run, &viewed.result) {
         // A cached result beside a failed run is that of another run.
         (Some(run), result) if run.failed() || result.is_none() => {
             [of_row(&run.stdout), of_row(&run.stderr)]
@@ -97,26 +104,26 @@ async fn printed(visit: &Visit, subject: &Subject, secrets: &Secrets) -> Result<
         ],
         _ => Default::default(),
     };
-    let failed = subject.run.as_ref().is_some_and(ActionRow::failed);
+    let failed = viewed.run.as_ref().is_some_and(ActionRow::failed);
     tokio::try_join!(
-        Output::stored(stored, stdout.0, stdout.1, "stdout", secrets, failed),
-        Output::stored(stored, stderr.0, stderr.1, "stderr", secrets, failed),
+        OutputTail::stored(stored, stdout.0, stdout.1, "stdout", secrets, failed),
+        OutputTail::stored(stored, stderr.0, stderr.1, "stderr", secrets, failed),
     )
 }
 
-fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
-    subject.page("").live(subject.is_pending()).body(html! {
+fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, offset: usize) -> Page {
+    viewed.page("").live(viewed.is_pending()).body(html! {
         @if let Some(cause) = &view.failure { div.stack {
             (banner(Tone::Bad, cause, ""))
             @if let Some(error) = view.stderr.hidden_error().or(view.stdout.hidden_error()) { (error) }
         } }
         @if view.conflict.is_some() {
             (banner(Tone::Warn, "This action is not deterministic", html! {
-                "Two runs gave different outputs. " a href=(subject.url.join("runs")) { "See the difference" }
+                "Two runs gave different outputs. " a href=(viewed.url.join("runs")) { "See the difference" }
             }))
         }
         @if let Some(action) = view.live { (progress(action)) }
-        @if let Some(run) = &subject.run { (cost(run)) }
+        @if let Some(run) = &viewed.run { (run_figures(run)) }
         (view.stderr.draw("Standard error"))
         (view.stdout.draw("Standard output"))
         @if let Some(action) = view.action {
@@ -126,10 +133,10 @@ fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
             (empty("The command is not in the cache", "It was evicted, or the client did not upload it."))
         }
         @if !view.outputs.is_empty() {
-            (section_with("Outputs", "From the cached result", outputs(subject, &view.outputs, offset)))
+            (section_with("Outputs", "From the cached result", outputs(viewed, &view.outputs, offset)))
         }
         div.columns {
-            (section("Details", details(subject)))
+            (section("Details", details(viewed)))
             @if let Some(action) = view.action {
                 (section("Environment", html! {
                     @if action.environment.is_empty() { p.muted { "No variables." } }
@@ -143,7 +150,7 @@ fn draw(subject: &Subject, view: &Overview<'_>, offset: usize) -> Page {
 fn progress(action: &LiveAction) -> Markup {
     let figures = Figures::new()
         .figure("Time so far", live::age(action), "")
-        .figure("Worker", first_of([&action.worker, format::NONE]), "")
+        .figure("Worker", first_non_empty([&action.worker, format::NONE]), "")
         .figure("Attempt", action.attempt.max(1), "");
     html! {
         @if !action.waiting.is_empty() { (banner(Tone::Waiting, "Waiting", &action.waiting)) }
@@ -151,7 +158,7 @@ fn progress(action: &LiveAction) -> Markup {
     }
 }
 
-fn cost(run: &ActionRow) -> Markup {
+fn run_figures(run: &ActionRow) -> Markup {
     let known = |value, show: fn(u64) -> String| {
         if value > 0 { show(value) } else { format::NONE.to_owned() }
     };
@@ -181,7 +188,7 @@ fn cost(run: &ActionRow) -> Markup {
     }
 }
 
-fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
+fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Markup {
     let mut table = Table::new("Outputs", [Column::prose("Path"), Column::number("Size")]);
     let end = entries.len().min(offset + OUTPUTS_PER_PAGE);
     for TreeEntry { name, node } in &entries[offset..end] {
@@ -191,19 +198,19 @@ fn outputs(subject: &Subject, entries: &[TreeEntry], offset: usize) -> Markup {
             TreeNode::Directory { .. } | TreeNode::Tree { .. } => "directory".to_owned(),
         };
         table.row(&[
-            &html! { a.mono href=[urls::entry(&subject.stored.instance, node, name)] { (name) } },
+            &html! { a.mono href=[urls::entry(&viewed.stored.instance, node, name)] { (name) } },
             &size,
         ]);
     }
     let previous =
-        (offset > 0).then(|| subject.url.with("offset", offset.saturating_sub(OUTPUTS_PER_PAGE)));
-    let next = (end < entries.len()).then(|| subject.url.with("offset", end));
+        (offset > 0).then(|| viewed.url.with("offset", offset.saturating_sub(OUTPUTS_PER_PAGE)));
+    let next = (end < entries.len()).then(|| viewed.url.with("offset", end));
     html! { (table) (paging(&format::plural(entries.len() as u64, "output"), previous, next)) }
 }
 
-fn details(subject: &Subject) -> KeyValues {
+fn details(viewed: &ViewedAction) -> KeyValues {
     let mut pairs = KeyValues::new();
-    if let Some(run) = subject.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
+    if let Some(run) = viewed.run.as_ref().filter(|run| run.outcome == Outcome::Executed) {
         let inputs = format!(
             "{}, {}",
             format::plural(run.input_files, "file"),
@@ -213,9 +220,9 @@ fn details(subject: &Subject) -> KeyValues {
             .row("Worker", html! { @if !run.worker.is_empty() { a href=(urls::node(&run.worker)) { (run.worker) } } })
             .row("Attempts", run.attempts)
             .optional("Queued because", (run.queue_cause != QueueCause::Unknown).then(|| run.queue_cause.doc()))
-            .row("Inputs", html! { a href=(subject.url.join("inputs")) { (inputs) } });
+            .row("Inputs", html! { a href=(viewed.url.join("inputs")) { (inputs) } });
     }
-    if let Some(action) = &subject.action {
+    if let Some(action) = &viewed.action {
         let timeout = action.timeout_seconds.map(std::time::Duration::from_secs);
         pairs = pairs
             .row("Platform", variables(&action.platform))
@@ -223,9 +230,9 @@ fn details(subject: &Subject) -> KeyValues {
             .optional("Timeout", timeout.map(format::duration))
             .optional("Cacheable", action.do_not_cache.then_some("No"));
     }
-    let digest = subject.stored.digest;
+    let digest = viewed.stored.digest;
     pairs
-        .row("Instance", &subject.stored.instance)
+        .row("Instance", &viewed.stored.instance)
         .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
 }
 

@@ -1,4 +1,5 @@
-//! Every recorded request for an action, and how the outputs of two runs differed.
+//! The tab `runs` of an action's page: every recorded request for the action, and how the outputs of two executions
+//! differed.
 
 use bbb_action_diff::TreeDiff;
 use bbb_html::{Page, empty, paging, section};
@@ -6,41 +7,41 @@ use bbb_rows::{ActionRow, Timestamp};
 use maud::html;
 use serde::Serialize;
 
-use super::subject::{MAX_RUNS, Subject};
+use super::viewed::{MAX_RUNS, ViewedAction};
 use crate::diff;
-use crate::parts::{Rows, actions_table};
+use crate::parts::{RowPage, actions_table};
 use crate::stored::digest_text;
 use crate::visit::{Answer, Visit};
 
 #[derive(Serialize)]
-struct Runs {
-    runs: Rows<ActionRow>,
+struct RunsView {
+    runs: RowPage<ActionRow>,
     /// From the last two runs whose outputs differed.
     differing_outputs: Option<TreeDiff>,
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let subject = Subject::read(&visit).await?;
-    let stored = &subject.stored;
+    let viewed = ViewedAction::read(&visit).await?;
+    let stored = &viewed.stored;
     let before = visit.parsed("before")?.map(Timestamp);
     let rows = visit.site.index.runs(&digest_text(&stored.digest), before, MAX_RUNS).await?;
-    let mut runs = Rows::of_actions(rows, MAX_RUNS);
+    let mut runs = RowPage::of_actions(rows, MAX_RUNS);
     runs.rows.retain(|row| row.0.instance == stored.instance);
-    let differing_outputs = match subject.conflict(&visit).await? {
+    let differing_outputs = match viewed.conflict(&visit).await? {
         Some(conflict) => {
             let files = bbb_action_diff::conflict_files(&*stored.stores.cas, &conflict).await?;
             Some(files.redacted(&visit.site.redaction))
         }
         None => None,
     };
-    visit.answer(&Runs { runs, differing_outputs }, |runs| draw(&subject, runs))
+    visit.answer(&RunsView { runs, differing_outputs }, |runs| draw(&viewed, runs))
 }
 
-fn draw(subject: &Subject, view: &Runs) -> Page {
-    let next = view.runs.next.map(|before| subject.url.join("runs").with("before", before.0));
-    subject.page("runs").body(html! {
+fn draw(viewed: &ViewedAction, view: &RunsView) -> Page {
+    let next = view.runs.next.map(|before| viewed.url.join("runs").with("before", before.0));
+    viewed.page("runs").body(html! {
         @if let Some(files) = &view.differing_outputs {
-            (section("Outputs that differed between runs", diff::files(&subject.stored.instance, files)))
+            (section("Outputs that differed between runs", diff::files(&viewed.stored.instance, files)))
         }
         (actions_table(&view.runs.rows).or(empty("No runs are recorded", "A run appears here when it has ended.")))
         (paging("Newest first", None, next))

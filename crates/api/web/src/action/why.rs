@@ -1,4 +1,5 @@
-//! Why an action was not cached: the answer in a sentence, then its proof.
+//! The tab `why` of an action's page: why the action was not cached, in a sentence, and then its differences from an
+//! earlier action. `bbb-misses` and `bbb-action-diff` compute both.
 
 use bbb_action_diff::{ActionDiff, EarlierBuild, Explanation};
 use bbb_html::{Page, Tone, banner, command, format, section};
@@ -6,14 +7,14 @@ use bbb_rows::{ActionRow, Cause, MissReason, Outcome};
 use maud::html;
 use serde::Serialize;
 
-use super::subject::Subject;
+use super::viewed::ViewedAction;
 use crate::error::Error;
 use crate::parts::{AllColumns, build_link, run_url};
 use crate::visit::{Answer, Visit};
 use crate::{connect, diff, urls};
 
 #[derive(Serialize)]
-struct Why<'a> {
+struct WhyView<'a> {
     reason: MissReason,
     sentence: &'a str,
     causes: &'a [Cause],
@@ -23,10 +24,10 @@ struct Why<'a> {
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let subject = Subject::read(&visit).await?;
-    let digest = subject.stored.digest;
-    let cas = &*subject.stored.stores.cas;
-    let explanation = match (visit.url.get("against"), &subject.run) {
+    let viewed = ViewedAction::read(&visit).await?;
+    let digest = viewed.stored.digest;
+    let cas = &*viewed.stored.stores.cas;
+    let explanation = match (visit.url.get("against"), &viewed.run) {
         (Some(other), _) => {
             let other = bbb_action_diff::parse_digest(digest.function().name(), other).ok_or_else(
                 || Error::bad_request(format!("against={other} is not a hash/size.")),
@@ -39,7 +40,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
             "No finished request for this action is recorded yet.",
         ),
     };
-    let why = Why {
+    let why = WhyView {
         reason: explanation.reason,
         sentence: &explanation.sentence,
         causes: &explanation.causes,
@@ -47,15 +48,15 @@ pub(super) async fn page(visit: Visit) -> Answer {
         earlier_build: explanation.earlier_build.as_ref(),
         diff: explanation.diff.as_ref(),
     };
-    visit.answer(&why, |why| draw(&visit, &subject, why))
+    visit.answer(&why, |why| draw(&visit, &viewed, why))
 }
 
-fn draw(visit: &Visit, subject: &Subject, explanation: &Why<'_>) -> Page {
-    let instance = &subject.stored.instance;
-    let was_cached = subject.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
+fn draw(visit: &Visit, viewed: &ViewedAction, explanation: &WhyView<'_>) -> Page {
+    let instance = &viewed.stored.instance;
+    let was_cached = viewed.run.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
     let tone = if was_cached && explanation.diff.is_none() { Tone::Good } else { Tone::Info };
-    let in_terminal = connect::tool_command(visit, "why", instance, &subject.stored.digest);
-    subject.page("why").live(subject.is_pending()).body(html! {
+    let in_terminal = connect::tool_command(visit, "why", instance, &viewed.stored.digest);
+    viewed.page("why").live(viewed.is_pending()).body(html! {
         div.stack {
             (banner(tone, explanation.sentence, ""))
             @if let Some(AllColumns(earlier)) = &explanation.earlier {

@@ -1,4 +1,6 @@
 //! `/why?q=`: the cache misses of a build, a target or an action as plain text, for `buildbuildbuild why`.
+//!
+//! A *row* is the cluster's record of one request for an action: a cache lookup, an execution or an upload.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -14,7 +16,7 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 use crate::search::MIN_PREFIX_BYTES;
-use crate::search::query::{Query, is_hex};
+use crate::search::query::{SearchQuery, is_hex};
 use crate::target::full_label;
 use crate::visit::{Answer, Visit};
 use crate::{history, urls};
@@ -26,10 +28,10 @@ const MAX_ROWS: usize = 2000;
 /// How many matches of an ambiguous name are listed.
 const MAX_OFFERED: usize = 5;
 /// How long the answer waits for the analysis of a build.
-const PATIENCE: Duration = Duration::from_secs(20);
+const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Serialize)]
-struct Report {
+struct MissReport {
     invocation: String,
     /// For a whole build, the main root causes in sentences.
     findings: Vec<String>,
@@ -37,11 +39,11 @@ struct Report {
     misses: usize,
     /// The number of misses for each reason.
     reasons: BTreeMap<&'static str, usize>,
-    explained: Vec<Explained>,
+    explained: Vec<ExplainedMiss>,
 }
 
 #[derive(Serialize)]
-struct Explained {
+struct ExplainedMiss {
     run: ActionRow,
     #[serde(flatten)]
     explanation: Explanation,
@@ -51,7 +53,7 @@ pub(super) async fn answer(visit: Visit) -> Answer {
     const USAGE: &str =
         "Give a target's label, the id or URL of a build, or the digest of an action";
     let typed = visit.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
-    let Found { mut rows, is_whole_build } = find(&visit.site.index, typed).await?;
+    let MatchedRows { mut rows, is_whole_build } = find(&visit.site.index, typed).await?;
     rows.retain(|row| visit.url.get("instance").is_none_or(|instance| row.instance == instance));
     let last = rows.iter().max_by_key(|row| (row.outcome != Outcome::Hit, row.ts));
     let last = last.ok_or_else(|| {
@@ -65,9 +67,9 @@ pub(super) async fn answer(visit: Visit) -> Answer {
     let hits = rows.iter().filter(|row| row.outcome == Outcome::Hit).count();
     let misses = misses(rows);
     let explainer = &visit.site.explainer;
-    let analysis = explainer.of_build(&invocation, PATIENCE).await.unwrap_or_default();
+    let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
     let findings = analysis.findings(Wording::Build).into_iter().filter(|_| is_whole_build);
-    let mut report = Report {
+    let mut report = MissReport {
         findings: findings.map(|finding| finding.to_string()).collect(),
         invocation,
         hits,
@@ -81,7 +83,7 @@ pub(super) async fn answer(visit: Visit) -> Answer {
         if report.explained.len() < MAX_EXPLAINED {
             let explanation = explainer.explain(&run).await?;
             reason = explanation.reason;
-            report.explained.push(Explained { run, explanation });
+            report.explained.push(ExplainedMiss { run, explanation });
         }
         let word = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
         *report.reasons.entry(word).or_default() += 1;
@@ -94,19 +96,19 @@ pub(super) async fn answer(visit: Visit) -> Answer {
 }
 
 /// The rows of what the user asked for.
-struct Found {
+struct MatchedRows {
     rows: Vec<ActionRow>,
     is_whole_build: bool,
 }
 
-async fn find(index: &Index, typed: &str) -> Result<Found> {
-    let text = match Query::parse(typed) {
-        Query::Digest(digest, _) => digest.hex().to_string(),
-        Query::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
+async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
+    let text = match SearchQuery::parse(typed) {
+        SearchQuery::Digest(digest, _) => digest.hex().to_string(),
+        SearchQuery::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
             [_, "a", _, id, ..] | [_, _, id, ..] => id.to_owned(),
             _ => url.get("label").unwrap_or_default().to_owned(),
         },
-        Query::Operation(text) | Query::Text(text) => text,
+        SearchQuery::Operation(text) | SearchQuery::Text(text) => text,
     };
     let lower = text.to_ascii_lowercase();
     let mut rows = index.actions_of(&text).await?;
@@ -114,7 +116,7 @@ async fn find(index: &Index, typed: &str) -> Result<Found> {
         rows = index.actions_of(&lower).await?;
     }
     if !rows.is_empty() {
-        return Ok(Found { rows, is_whole_build: true });
+        return Ok(MatchedRows { rows, is_whole_build: true });
     }
     if is_hex(&text) {
         rows = index.runs(&lower, None, MAX_ROWS).await?;
@@ -127,11 +129,11 @@ async fn find(index: &Index, typed: &str) -> Result<Found> {
     if rows.is_empty() {
         return find_by_part(index, &text).await;
     }
-    Ok(Found { rows, is_whole_build: false })
+    Ok(MatchedRows { rows, is_whole_build: false })
 }
 
 /// The build whose id begins with `text`, or else the target with that name.
-async fn find_by_part(index: &Index, text: &str) -> Result<Found> {
+async fn find_by_part(index: &Index, text: &str) -> Result<MatchedRows> {
     let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
         let filter = history::filter(&urls::history().with("id", text))?;
@@ -151,7 +153,7 @@ async fn find_by_part(index: &Index, text: &str) -> Result<Found> {
             return Err(Error::bad_request(Printable(&message).to_string()));
         }
     };
-    Ok(Found { rows, is_whole_build })
+    Ok(MatchedRows { rows, is_whole_build })
 }
 
 /// One row for each action that missed, oldest first: its last run, or the lookup if it never ran.
@@ -163,7 +165,7 @@ fn misses(mut rows: Vec<ActionRow>) -> Vec<ActionRow> {
     rows
 }
 
-impl Display for Report {
+impl Display for MissReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.invocation.is_empty() {
             write!(f, "Build {}: ", Printable(&self.invocation))?;
@@ -176,7 +178,7 @@ impl Display for Report {
         }
         writeln!(f)?;
         self.findings.iter().try_for_each(|finding| writeln!(f, "{}", Printable(finding)))?;
-        for Explained { run, explanation } in &self.explained {
+        for ExplainedMiss { run, explanation } in &self.explained {
             let names = [&*run.mnemonic, &run.target, &run.output].join(" ");
             let digest = action_digest(run).map(|digest| digest.to_string()).unwrap_or_default();
             write!(f, "\n== {}\n   {digest}\n{explanation}", Printable(names.trim()))?;

@@ -1,4 +1,7 @@
-//! `/cache`: hit rates, causes of misses, differing outputs and evictions.
+//! The four tabs of `/cache`: hit rates, targets with costly misses, nondeterministic outputs, and evictions. All
+//! draw the report of `bbb_trends::cache`.
+//!
+//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{self, NONE, bytes, count, percent, plural};
@@ -8,8 +11,9 @@ use bbb_trends::Resources;
 use bbb_trends::cache::{self, Evictions, Lookups, Report};
 use maud::{Markup, html};
 
-use super::layout::{self, hours, remark};
-use super::{answer, cache_causes};
+use super::cells::{self, hours};
+use super::layout::{self, remark};
+use super::{cache_causes, links, parameters, response};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::parts::miss_label;
 use crate::urls;
@@ -27,35 +31,36 @@ pub(super) const DETERMINISM: Tab = (most_differing, determinism);
 pub(super) const EVICTIONS: Tab = (cost_of_evictions, evictions);
 
 pub(super) async fn page(visit: Visit, (conclude, view): Tab) -> Answer {
-    let period = layout::period(&visit)?;
+    let period = parameters::period(&visit)?;
     // Ranking the targets is most of the work.
     let shows_targets = visit.wants_json || visit.url.path().contains("/targets");
-    let filter = shows_targets.then(|| layout::filter(&visit));
+    let filter = shows_targets.then(|| parameters::filter(&visit));
     let report =
         visit.site.index.read(move |db| cache::report(db, period, filter.as_deref())).await?;
     let page = layout::page(&visit, Nav::Cache, period);
-    answer::send(&visit, page, &conclude(&report), &report, || view(&visit, &report))
+    response::send(&visit, page, &conclude(&report), &report, || view(&visit, &report))
 }
 
 fn costliest_target(report: &Report) -> Vec<Conclusion> {
     let Some(first) = report.targets.first().filter(|it| it.run_us > 0) else { return Vec::new() };
-    let text = answer::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
-        .words(format!(
-            " took longest: {} in {}.",
-            hours(first.run_us),
-            plural(first.misses, "action")
-        ));
-    let url = first.name.contains(':').then(|| answer::target_until(&first.name, report.period.to));
-    vec![answer::conclude("costliest_target", Tone::Info, text, url)]
+    let text =
+        response::with_name(Sentence::new("Among these targets, the misses of "), &first.name)
+            .words(format!(
+                " took longest: {} in {}.",
+                hours(first.run_us),
+                plural(first.misses, "action")
+            ));
+    let url = first.name.contains(':').then(|| links::target_until(&first.name, report.period.to));
+    vec![response::conclude("costliest_target", Tone::Info, text, url)]
 }
 
 fn most_differing(report: &Report) -> Vec<Conclusion> {
     let Some(first) = report.nondeterministic.first() else { return Vec::new() };
-    let text = answer::with_name(Sentence::default(), &first.target).words(format!(
+    let text = response::with_name(Sentence::default(), &first.target).words(format!(
         " gave different outputs for equal inputs {}.",
         plural(first.count, "time")
     ));
-    vec![answer::conclude("nondeterministic", Tone::Warn, text, None)]
+    vec![response::conclude("nondeterministic", Tone::Warn, text, None)]
 }
 
 fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
@@ -72,7 +77,7 @@ fn cost_of_evictions(report: &Report) -> Vec<Conclusion> {
             ),
         ),
     };
-    vec![answer::conclude("evictions", tone, Sentence::new(text), None)]
+    vec![response::conclude("evictions", tone, Sentence::new(text), None)]
 }
 
 fn overview(visit: &Visit, report: &Report) -> Markup {
@@ -85,13 +90,13 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
     let figures = Figures::new()
         .figure(
             "Action cache hit rate",
-            answer::opens(&answer::builds_of(report.period), percent(total.hits, lookups)),
+            links::number_link(&links::builds_of(report.period), percent(total.hits, lookups)),
             format!("of {}", plural(lookups, "action")),
         )
         .figure("Run time saved by hits", hours(total.saved_us), "")
         .figure("Misses", count(total.misses), "")
         .figure("Run time of misses", hours(total.run_us), "");
-    let rate = |point: &cache::Point| {
+    let rate = |point: &cache::StepLookups| {
         let lookups = point.hits + point.misses;
         (lookups > 0).then(|| 100.0 * point.hits as f64 / lookups as f64)
     };
@@ -102,7 +107,7 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
         series.iter().map(|point| point.day),
     )
     .links(
-        series.iter().map(|it| answer::builds(it.day, report.period.end_of_step(it.day))).collect(),
+        series.iter().map(|it| links::builds(it.day, report.period.end_of_step(it.day))).collect(),
     )
     .series("Hit rate", Mark::Line(3), series.iter().map(rate));
     let mut causes = Table::new(
@@ -112,14 +117,14 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
     for misses in &total.reasons {
         let cause = html! { span title=(misses.reason.doc()) { (miss_label(misses.reason)) } };
         let url = cache_causes::reason_url(misses.reason, report.period);
-        let actions = html! { (answer::opens(&url, count(misses.actions))) (meter(misses.actions, total.misses)) };
+        let actions = html! { (links::number_link(&url, count(misses.actions))) (meter(misses.actions, total.misses)) };
         causes.row(&[&cause, &actions, &hours(misses.run_us)]);
     }
     let unknown = empty(
         "No action ran",
         "A miss gets its cause when the action runs or its result is uploaded.",
     );
-    let kinds = ranking("Kind of action", &report.mnemonics, |name| layout::named(name, None));
+    let kinds = ranking("Kind of action", &report.mnemonics, |name| cells::named(name, None));
     html! {
         (figures)
         div.columns { (section("Hit rate", chart)) (section("Causes of misses", causes.or(unknown))) }
@@ -131,11 +136,11 @@ fn overview(visit: &Visit, report: &Report) -> Markup {
 }
 
 fn targets(visit: &Visit, report: &Report) -> Markup {
-    if report.targets.is_empty() && layout::filter(visit).is_empty() {
+    if report.targets.is_empty() && parameters::filter(visit).is_empty() {
         return layout::nothing_recorded(visit, "targets");
     }
-    let table = ranking("Target", &report.targets, layout::target).or(layout::no_match("targets"));
-    html! { (layout::label_filter(visit)) (section("Targets whose misses took longest", table)) }
+    let table = ranking("Target", &report.targets, cells::target).or(layout::no_match("targets"));
+    html! { (parameters::label_filter(visit)) (section("Targets whose misses took longest", table)) }
 }
 
 fn determinism(_: &Visit, report: &Report) -> Markup {
@@ -157,7 +162,7 @@ fn determinism(_: &Visit, report: &Report) -> Markup {
     for cache::Nondeterministic { target, count: times, latest } in &report.nondeterministic {
         let action = bbb_action_diff::parse_digest(&latest.digest_function, &latest.action);
         let name = html! {
-            (layout::named(target, action.map(|action| urls::action(&latest.instance, &action))))
+            (cells::named(target, action.map(|action| urls::action(&latest.instance, &action))))
             (differing_files(latest))
         };
         table.row(&[&name, &latest.mnemonic, &count(*times), &format::ago(latest.ts / 1000)]);
@@ -246,7 +251,7 @@ fn differing_files(conflict: &Conflict) -> Markup {
     html! {
         @for [path, first, second] in &conflict.files {
             p.sub {
-                code { (layout::clipped(path)) }
+                code { (cells::clipped(path)) }
                 @for (label, digest) in [("first", first), ("second", second)] {
                     @if let Some(digest) = bbb_action_diff::parse_digest(&conflict.digest_function, digest) {
                         " · " a href=(urls::blob(&conflict.instance, &digest, path)) { (label) }

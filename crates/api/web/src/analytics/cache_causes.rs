@@ -1,4 +1,8 @@
-//! The root causes of misses over weeks: which variable costs how many hits.
+//! The conclusions and the table of root causes on `/cache`.
+//!
+//! A *root cause* is the changed source file, variable or option to which a cache miss was traced. A *setting* is a
+//! cause that is a variable, an option or a platform property. A *conclusion* is a one-sentence finding at the top
+//! of a page.
 
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Table, Tone, Url};
@@ -6,8 +10,9 @@ use bbb_rows::{Cause, Change, MissReason};
 use bbb_trends::cache::{Report, RootCause};
 use bbb_trends::{Day, Period};
 
-use super::answer::{self, add_row, conclude, row_opening};
-use super::layout::hours;
+use super::cells::{add_row, hours};
+use super::links::{self, number_links};
+use super::response::{self, conclude};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::diff;
 
@@ -69,7 +74,7 @@ pub(super) fn table(report: &Report) -> Table {
     for cause in &report.causes {
         let url = runs_url(cause, report.period);
         let numbers = [count(cause.actions), count(cause.lost_hits), hours(cause.run_us)];
-        add_row(&mut table, diff::cause(&as_changed(cause)), row_opening(Some(&url), numbers));
+        add_row(&mut table, diff::cause(&as_changed(cause)), number_links(Some(&url), numbers));
     }
     table
 }
@@ -90,7 +95,7 @@ fn runs_url(cause: &RootCause, period: Period) -> Url {
 
 fn builds_where(condition: &str, period: Period) -> Url {
     let [from, until] = [period.from, Day(period.to.0 + 1)].map(|day| day.0 * 86_400_000_000);
-    answer::query(&format!(
+    links::query(&format!(
         "SELECT invocation, max(ts) AS ts, count(*) AS actions, sum(exec_us) AS exec_us FROM misses\n\
          WHERE ts >= {from} AND ts < {until} AND {condition}\nGROUP BY invocation ORDER BY 2 DESC LIMIT 100"
     ))
@@ -103,5 +108,5 @@ fn as_changed(cause: &RootCause) -> Cause {
 /// `start`, and what has changed: "the variable PATH".
 fn subject(start: &str, cause: &RootCause) -> Sentence {
     let start = Sentence::new(start).words(as_changed(cause).subject());
-    if cause.name.is_empty() { start } else { answer::with_name(start, &cause.name) }
+    if cause.name.is_empty() { start } else { response::with_name(start, &cause.name) }
 }

@@ -1,6 +1,7 @@
-//! `/capacity`: queue times, and the slots that would have been enough.
+//! `/capacity`: queue times, and the slots that would have been enough, from the report of `bbb_trends::capacity`.
 //!
-//! A *pool* is a named group of workers that an action can ask for.
+//! A *pool* is a named group of workers that an action can request, and a *slot* runs one action at a time. The
+//! slots needed come from *replaying* the recorded actions on a simulated pool.
 
 use bbb_html::chart::{Cell, Chart, Grid, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};
@@ -10,16 +11,18 @@ use bbb_trends::Period;
 use bbb_trends::capacity::{self, Load, Pool, Report, Wait};
 use maud::{Markup, html};
 
-use super::answer::{self, also_opens, conclude, with_name};
-use super::layout::{self, pool_name};
+use super::cells::{self, pool_name};
+use super::links::{self, secondary_number_link};
+use super::response::{self, conclude, with_name};
+use super::{layout, parameters};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::visit::{Answer, Visit};
 
 /// An hour is shown as bad from this multiple of the acceptable wait.
-const FAR_OVER: u64 = 5;
+const BAD_WAIT_FACTOR: u64 = 5;
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
+    let period = parameters::period(&visit)?;
     let wait: Wait = visit.parsed("wait")?.unwrap_or_default();
     let pool = visit.url.get("pool").map(str::to_owned);
     let report = visit
@@ -28,7 +31,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
         .read(move |db| capacity::report(db, period, wait, pool.as_deref()))
         .await?;
     let page = layout::page(&visit, Nav::Capacity, report.period);
-    answer::send(&visit, page, &conclusions(&report), &report, || {
+    response::send(&visit, page, &conclusions(&report), &report, || {
         if report.pools.is_empty() {
             return layout::nothing_recorded(&visit, "remote executions");
         }
@@ -37,7 +40,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
             (Filters::new(&url).keep("days").keep("to").keep("pool").text("wait", "Acceptable wait"))
             (pools(&report.pools, wait, &visit.url))
             @if let Some(pool) = &report.pool {
-                @let aside = format!("Pool: {}", layout::clipped(pool_name(pool)));
+                @let aside = format!("Pool: {}", cells::clipped(pool_name(pool)));
                 (charts(&report, &aside))
                 (section_with("Queue time by day and hour", format!("{aside}, 95th percentile"), grid(&report)))
             } @else {
@@ -51,13 +54,16 @@ pub(super) async fn page(visit: Visit) -> Answer {
 fn conclusions(report: &Report) -> Vec<Conclusion> {
     let is_chosen = |pool: &&Pool| report.pool.as_ref() == Some(&pool.name);
     let lacking = |pool: &&Pool| pool.load.slots_needed.saturating_sub(pool.load.slots);
-    let others =
-        report.pools.iter().filter(|pool| !is_chosen(pool) && is_short(&pool.load, report.wait_us));
+    let others = report
+        .pools
+        .iter()
+        .filter(|pool| !is_chosen(pool) && lacks_slots(&pool.load, report.wait_us));
     let pools = report.pools.iter().find(is_chosen).into_iter().chain(others.max_by_key(lacking));
     pools.map(|pool| conclusion(pool, report.wait_us)).collect()
 }
 
-fn is_short(load: &Load, Wait(wait_us): Wait) -> bool {
+/// Whether actions waited too long, or the replay needed more slots than the pool had.
+fn lacks_slots(load: &Load, Wait(wait_us): Wait) -> bool {
     load.queue_p95_us > wait_us || (1..load.slots_needed).contains(&load.slots)
 }
 
@@ -84,7 +90,7 @@ fn conclusion(Pool { name, load }: &Pool, wait: Wait) -> Conclusion {
         format!("it had up to {}, and ", count(load.slots))
     };
     let waited = format!("; {had}95% started within {}.", micros(load.queue_p95_us));
-    let (kind, tone) = if is_short(load, wait) {
+    let (kind, tone) = if lacks_slots(load, wait) {
         ("long_waits", Tone::Warn)
     } else {
         ("enough_slots", Tone::Good)
@@ -94,7 +100,7 @@ fn conclusion(Pool { name, load }: &Pool, wait: Wait) -> Conclusion {
 
 /// The builds that queued longest among those that meet `condition`.
 fn queued_builds(condition: &str) -> Url {
-    answer::query(&format!(
+    links::query(&format!(
         "SELECT invocation, started, user_name, pattern, a_executed, a_queue_us, a_exec_us\n\
          FROM builds WHERE a_executed > 0 AND {condition}\nORDER BY a_queue_us DESC LIMIT 100"
     ))
@@ -132,8 +138,8 @@ pub(super) fn pools(pools: &[Pool], wait: Wait, url: &Url) -> Markup {
             html! { @if load.slots == 0 { (NONE) } @else { (count(load.slots)) } },
             html! { b { (count(load.slots_needed)) } },
         ];
-        let numbers = numbers.map(|number| also_opens(&url, number));
-        answer::add_row(&mut table, layout::named(name, Some(url)), numbers);
+        let numbers = numbers.map(|number| secondary_number_link(&url, number));
+        cells::add_row(&mut table, cells::named(name, Some(url)), numbers);
     }
     section_with(
         "Pools",
@@ -169,9 +175,9 @@ fn charts(report: &Report, aside: &str) -> Markup {
 fn grid(report: &Report) -> Markup {
     let Wait(wait_us) = report.wait_us;
     let limits = [
-        (Shade::Faint, wait_us / FAR_OVER),
+        (Shade::Faint, wait_us / BAD_WAIT_FACTOR),
         (Shade::Good, wait_us),
-        (Shade::Mixed, wait_us * FAR_OVER),
+        (Shade::Mixed, wait_us * BAD_WAIT_FACTOR),
     ];
     let names = limits.map(|(_, limit_us)| format!("Up to {}", seconds(limit_us)));
     let mut legend: Vec<_> =

@@ -1,21 +1,28 @@
-//! `/cost`: who used what, and what could be saved.
+//! `/cost` and `/cost/savings`: which targets and users used which resources, and what could be saved. They draw the
+//! reports of `bbb_trends::cost` and `bbb_trends::savings`.
+//!
+//! *Slot time* is the time for which actions occupied a worker's slot. Amounts are money if the node has `--price`,
+//! and otherwise slot time.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{bytes, count, percent};
 use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, empty, section, section_with};
 use bbb_trends::cost::{self, Grouping, Report, Spending};
-use bbb_trends::savings::{self, Saving, Subject};
+use bbb_trends::savings::{self, Saving, SavingSubject};
 use bbb_trends::{Day, Prices, Resources};
 use maud::{Markup, html};
 
-use super::answer::{self, also_opens, conclude, opens, with_name};
-use super::layout::{self, Choice, amount, hours, remark};
-use super::queries::doubled;
+use super::cells::{self, amount, hours};
+use super::layout::{self, remark};
+use super::links::{self, number_link, secondary_number_link};
+use super::parameters::{self, GroupingChoice};
+use super::response::{self, conclude, with_name};
+use super::sql_snippets::escape_by_doubling;
 use crate::conclusion::{Conclusion, Sentence};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 
-const GROUPINGS: [Choice<Grouping>; 4] = [
+const GROUPINGS: [GroupingChoice<Grouping>; 4] = [
     ("target", "Target", Grouping::Target),
     ("mnemonic", "Action kind", Grouping::Mnemonic),
     ("repo", "Repository", Grouping::Repo),
@@ -26,8 +33,8 @@ const PARTS: [(&str, usize); 4] =
     [("Slots", 3), ("Downloads", 2), ("Outputs", 4), ("Bucket requests", 1)];
 
 pub(super) async fn usage(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
-    let by = layout::grouping(&visit, GROUPINGS)?;
+    let period = parameters::period(&visit)?;
+    let by = parameters::grouping(&visit, GROUPINGS)?;
     let prices = visit.site.prices.clone();
     let target = visit.url.get("target").map(str::to_owned);
     let report = visit
@@ -36,7 +43,7 @@ pub(super) async fn usage(visit: Visit) -> Answer {
         .read(move |db| cost::report(db, period, prices.as_ref(), by.2, target.as_deref()))
         .await?;
     let page = layout::page(&visit, Nav::Cost, period);
-    answer::send(&visit, page, usage_conclusion(&report).as_slice(), &report, || {
+    response::send(&visit, page, usage_conclusion(&report).as_slice(), &report, || {
         let filters = Filters::new(&visit.url).keep("days").keep("to").text("target", "Target");
         if report.total.used == Resources::default() {
             return match report.target {
@@ -99,7 +106,7 @@ fn usage_conclusion(report: &Report) -> Option<Conclusion> {
 }
 
 pub(super) async fn savings(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
+    let period = parameters::period(&visit)?;
     let halves = [savings::of_targets, savings::of_tests_and_cluster].map(|half| {
         let prices = visit.site.prices.clone();
         visit.site.index.read(move |db| half(db, period, prices.as_ref()))
@@ -110,13 +117,13 @@ pub(super) async fn savings(visit: Visit) -> Answer {
     let page = layout::page(&visit, Nav::Cost, period);
     let largest =
         report.savings.first().map(|saving| saving_conclusion(saving, report.prices.as_ref()));
-    answer::send(&visit, page, largest.as_slice(), &report, || {
+    response::send(&visit, page, largest.as_slice(), &report, || {
         if report.savings.is_empty() {
             let when = "Suggestions come from avoidable cache misses, repeated tests, slow workers and idle slots.";
             return empty("No savings found in this period", when);
         }
         let body = html! {
-            (savings_table(&report.savings, report.prices.as_ref(), &layout::same_period(&visit, "/")))
+            (savings_table(&report.savings, report.prices.as_ref(), &parameters::same_period(&visit, "/")))
             (remark("Estimates are for the whole period. They can overlap, so do not add them up."))
         };
         section("The changes that would save most", body)
@@ -151,11 +158,11 @@ pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>, period:
         let url = evidence(saving, period);
         let change = html! {
             (change)
-            @if let Some(name) = subject_of(subject) { ": " (layout::named(name, Some(url.clone()))) }
+            @if let Some(name) = subject_of(subject) { ": " (cells::named(name, Some(url.clone()))) }
             span.sub { (method) }
         };
         let saved = html! {
-            (opens(&url, amount(estimate, prices)))
+            (number_link(&url, amount(estimate, prices)))
             @if prices.is_some() { span.sub { (amount(estimate, None)) } }
         };
         table.row(&[&change, &saved]);
@@ -164,21 +171,23 @@ pub(super) fn savings_table(savings: &[Saving], prices: Option<&Prices>, period:
 }
 
 /// The name of what a change applies to.
-pub(super) fn subject_of(subject: &Subject) -> Option<&str> {
+pub(super) fn subject_of(subject: &SavingSubject) -> Option<&str> {
     match subject {
-        Subject::Cluster => None,
-        Subject::Target(name) | Subject::Node(name) => Some(name),
+        SavingSubject::Cluster => None,
+        SavingSubject::Target(name) | SavingSubject::Node(name) => Some(name),
     }
 }
 
 /// The page that shows what a saving is estimated from.
 fn evidence(saving: &Saving, period: &Url) -> Url {
-    let page = |path| layout::with_period(Url::new(path), period);
+    let page = |path| parameters::with_period(Url::new(path), period);
     match (saving.kind, &saving.subject) {
-        (_, Subject::Node(name)) => urls::node(name),
-        ("flaky_test", Subject::Target(label)) => page("/tests/flaky/logs").with("label", label),
-        ("stable_test", Subject::Target(label)) => page("/tests/stable").with("q", label),
-        (_, Subject::Target(label)) => page("/cache/targets").with("q", label),
+        (_, SavingSubject::Node(name)) => urls::node(name),
+        ("flaky_test", SavingSubject::Target(label)) => {
+            page("/tests/flaky/logs").with("label", label)
+        }
+        ("stable_test", SavingSubject::Target(label)) => page("/tests/stable").with("q", label),
+        (_, SavingSubject::Target(label)) => page("/cache/targets").with("q", label),
         ("evictions", _) => page("/cache/evictions"),
         ("idle_slots", _) => page("/capacity"),
         _ => page("/cost").with("by", "user"),
@@ -186,15 +195,15 @@ fn evidence(saving: &Saving, period: &Url) -> Url {
 }
 
 /// The builds of some days, or the actions of the report's target until the last of them.
-fn behind(report: &Report, from: Day, to: Day) -> Url {
+fn details_url(report: &Report, from: Day, to: Day) -> Url {
     match &report.target {
         Some(label) => actions_of(label, to),
-        None => answer::builds(from, to),
+        None => links::builds(from, to),
     }
 }
 
 fn actions_of(label: &str, to: Day) -> Url {
-    answer::target_until(label, to).with("view", "actions")
+    links::target_until(label, to).with("view", "actions")
 }
 
 fn per_day(report: &Report, spending: &Spending) -> String {
@@ -208,29 +217,29 @@ fn per_day(report: &Report, spending: &Spending) -> String {
 
 fn figures(visit: &Visit, report: &Report) -> Figures {
     let used = report.total.used;
-    let url = behind(report, report.period.from, report.period.to);
+    let url = details_url(report, report.period.from, report.period.to);
     let mut figures = Figures::new();
     if let Some(prices) = &report.prices {
         figures = figures.figure(
             "Cost of usage",
-            also_opens(&url, amount(&report.total, Some(prices))),
+            secondary_number_link(&url, amount(&report.total, Some(prices))),
             "",
         );
     }
     let figures = figures
-        .figure("Slot time", opens(&url, hours(used.slot_us)), "")
-        .figure("Downloads", also_opens(&url, bytes(used.downloaded_bytes)), "")
-        .figure("Outputs", also_opens(&url, bytes(used.written_bytes)), "")
+        .figure("Slot time", number_link(&url, hours(used.slot_us)), "")
+        .figure("Downloads", secondary_number_link(&url, bytes(used.downloaded_bytes)), "")
+        .figure("Outputs", secondary_number_link(&url, bytes(used.written_bytes)), "")
         .figure(
             "Bucket requests",
-            also_opens(&url, count(used.bucket_reads + used.bucket_writes)),
+            secondary_number_link(&url, count(used.bucket_reads + used.bucket_writes)),
             "",
         );
     if report.idle.used.slot_us == 0 {
         return figures;
     }
-    let idle = opens(
-        &layout::same_period(visit, "/capacity"),
+    let idle = number_link(
+        &parameters::same_period(visit, "/capacity"),
         amount(&report.idle, report.prices.as_ref()),
     );
     figures.figure("Idle slots", idle, "not part of the usage")
@@ -247,7 +256,7 @@ fn chart(report: &Report) -> Markup {
         .links(
             series
                 .iter()
-                .map(|point| behind(report, point.day, period.end_of_step(point.day)))
+                .map(|point| details_url(report, point.day, period.end_of_step(point.day)))
                 .collect(),
         );
     let used = || {
@@ -268,10 +277,10 @@ fn chart(report: &Report) -> Markup {
     } else {
         chart = chart.series(subject, Mark::Bars(3), used().map(|it| Some(it?.slot_us as f64)));
     }
-    section_with(&title, report.target.as_deref().map(layout::target).unwrap_or_default(), chart)
+    section_with(&title, report.target.as_deref().map(cells::target).unwrap_or_default(), chart)
 }
 
-fn groups(visit: &Visit, report: &Report, (word, heading, by): Choice<Grouping>) -> Markup {
+fn groups(visit: &Visit, report: &Report, (word, heading, by): GroupingChoice<Grouping>) -> Markup {
     let title = format!("By {}", heading.to_lowercase());
     let priced = report.prices.is_some();
     let mut columns = vec![Column::main(heading)];
@@ -281,17 +290,18 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): Choice<Grouping>)
     columns.extend(priced.then(|| Column::number("Slot time").wide_only()));
     columns.extend([if priced { "Cost" } else { "Slot time" }, "Per day"].map(Column::number));
     let mut table = Table::new(&title, columns);
-    for cost::Group { name, spending } in &report.groups {
-        let behind = match by {
+    for cost::GroupSpending { name, spending } in &report.groups {
+        let details_url = match by {
             Grouping::Target => actions_of(name, report.period.to),
-            Grouping::Mnemonic => answer::query(&format!(
+            Grouping::Mnemonic => links::query(&format!(
                 "SELECT target, count(*) AS runs, sum(exec_us) FROM actions\n\
                  WHERE outcome = 'executed' AND mnemonic = '{}'\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
-                doubled(name)
+                escape_by_doubling(name)
             )),
-            Grouping::Repo | Grouping::User => answer::builds_of(report.period).with(word, name),
+            Grouping::Repo | Grouping::User => links::builds_of(report.period).with(word, name),
         };
-        let url = if by == Grouping::Target { visit.url.with(word, name) } else { behind.clone() };
+        let url =
+            if by == Grouping::Target { visit.url.with(word, name) } else { details_url.clone() };
         // An output path, which stands in for a missing label, has no page.
         let has_page = !name.is_empty() && (by != Grouping::Target || name.contains(':'));
         let used = spending.used;
@@ -303,8 +313,8 @@ fn groups(visit: &Visit, report: &Report, (word, heading, by): Choice<Grouping>)
         ];
         numbers.extend(priced.then(|| amount(spending, report.prices.as_ref())));
         numbers.push(per_day(report, spending));
-        let numbers = answer::row_opening(has_page.then_some(&behind), numbers);
-        answer::add_row(&mut table, layout::named(name, Some(url)), numbers);
+        let numbers = links::number_links(has_page.then_some(&details_url), numbers);
+        cells::add_row(&mut table, cells::named(name, Some(url)), numbers);
     }
-    section_with(&title, layout::grouping_switch(visit, GROUPINGS, word), table)
+    section_with(&title, parameters::grouping_switch(visit, GROUPINGS, word), table)
 }

@@ -1,7 +1,8 @@
-//! Comma-separated values (RFC 4180) that a spreadsheet reads as data, never as formulas.
+//! Writes comma-separated values (RFC 4180) for the download of a query's result. A spreadsheet reads them as data,
+//! never as formulas.
 
 /// One field.
-pub(super) enum Field {
+pub(super) enum CsvField {
     /// Written as it is.
     Number(String),
     /// Quoted. Text that a spreadsheet would evaluate gets an apostrophe in front.
@@ -10,20 +11,20 @@ pub(super) enum Field {
 }
 
 /// Appends one record.
-pub(super) fn write_record(csv: &mut String, fields: impl IntoIterator<Item = Field>) {
+pub(super) fn write_record(csv: &mut String, fields: impl IntoIterator<Item = CsvField>) {
     let written: Vec<_> = fields.into_iter().map(write_field).collect();
     csv.push_str(&written.join(","));
     csv.push_str("\r\n");
 }
 
-fn write_field(field: Field) -> String {
+fn write_field(field: CsvField) -> String {
     match field {
-        Field::Number(number) => number,
-        Field::Text(text) => {
+        CsvField::Number(number) => number,
+        CsvField::Text(text) => {
             let guard = if looks_like_a_formula(&text) { "'" } else { "" };
             format!("\"{guard}{}\"", text.replace('"', "\"\""))
         }
-        Field::Empty => String::new(),
+        CsvField::Empty => String::new(),
     }
 }
 
@@ -40,9 +41,12 @@ mod tests {
     #[test]
     fn text_stays_in_its_field_and_is_no_formula() {
         let mut csv = String::new();
-        let texts =
-            ["=1+1", " @SUM(A1)", "\tx", "a\",=b\nc", "//a:b"].map(|text| Field::Text(text.into()));
-        write_record(&mut csv, texts.into_iter().chain([Field::Empty, Field::Number("-1".into())]));
+        let texts = ["=1+1", " @SUM(A1)", "\tx", "a\",=b\nc", "//a:b"]
+            .map(|text| CsvField::Text(text.into()));
+        write_record(
+            &mut csv,
+            texts.into_iter().chain([CsvField::Empty, CsvField::Number("-1".into())]),
+        );
         assert_eq!(csv, "\"'=1+1\",\"' @SUM(A1)\",\"'\tx\",\"a\"\",=b\nc\",\"//a:b\",,-1\r\n");
     }
 }

@@ -1,4 +1,5 @@
-//! `/data`: the query box, the columns, and how other tools read the tables.
+//! The three tabs of `/data`: a form that runs SQL on the recorded rows, the tables' columns, and how other tools
+//! read the tables' Parquet files.
 
 use bbb_html::format::{bytes, count, plural};
 use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};
@@ -8,8 +9,8 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use super::layout::{self, remark};
-use super::queries::{self, EXAMPLES, Query};
 use super::query_result;
+use super::sql_snippets::{self, EXAMPLES, SqlSnippet};
 use crate::error::Error;
 use crate::visit::{Answer, Visit};
 
@@ -36,8 +37,8 @@ struct TableView {
 #[derive(Serialize)]
 struct ToolsView<'a> {
     location: &'a str,
-    tools: Vec<Query<String>>,
-    examples: &'static [Query<&'static str>],
+    tools: Vec<SqlSnippet<String>>,
+    examples: &'static [SqlSnippet<&'static str>],
 }
 
 pub(super) async fn query(visit: Visit) -> Answer {
@@ -92,7 +93,7 @@ pub(super) async fn tools(visit: Visit) -> Answer {
     // Most tools refuse to define a table that has no files.
     let counts = visit.site.index.counts().await?;
     let stored: Vec<_> = counts.iter().filter(|it| it.bytes > 0).map(|it| it.table).collect();
-    let tools = queries::definitions(
+    let tools = sql_snippets::definitions(
         location,
         visit.site.data_server.as_ref(),
         if stored.is_empty() { bbb_rows::Table::ALL } else { &stored },
@@ -108,7 +109,7 @@ pub(super) async fn tools(visit: Visit) -> Answer {
         })?;
     visit.answer(&ToolsView { location, tools, examples: EXAMPLES }, |view| {
         let chosen = &view.tools[chosen];
-        let add = |tabs: Tabs, tool: &Query<_>| tabs.tab(tool.name, &visit.url.with("tool", tool.name), tool.name == chosen.name);
+        let add = |tabs: Tabs, tool: &SqlSnippet<_>| tabs.tab(tool.name, &visit.url.with("tool", tool.name), tool.name == chosen.name);
         let definitions = html! {
             p.muted {
                 "Each table has one Parquet file a day below " code { (location) "/tables" } ". "
@@ -164,7 +165,11 @@ fn columns(view: &TableView) -> Markup {
             (with_code(column.doc))
             @for (word, doc) in column.words { span.sub { code { (word) } ": " (with_code(doc)) } }
         };
-        table.row(&[&html! { code { (column.name) } }, &queries::sql_type(column.kind), &meaning]);
+        table.row(&[
+            &html! { code { (column.name) } },
+            &sql_snippets::sql_type(column.kind),
+            &meaning,
+        ]);
     }
     let body = html! {
         p { (with_code(view.doc)) }

@@ -1,4 +1,6 @@
-//! `/tests/flaky`: the ranking, and the logs of a failure and a pass side by side.
+//! `/tests/flaky`: the ranking of flaky tests, and for one test the logs of a failure and a pass side by side.
+//!
+//! A *flake* is a failed run of a test that also passed on the same inputs. `bbb_trends::flaky` finds them.
 
 use bbb_digest::Digest;
 use bbb_html::format::{self, count, plural};
@@ -7,17 +9,19 @@ use bbb_html::{
 };
 use bbb_rows::Timestamp;
 use bbb_store::Wanted;
-use bbb_trends::flaky::{self, Flakes, FlakyBuild, FlakyTest, Report, Run};
+use bbb_trends::flaky::{self, FlakyBuild, FlakyTest, FlakyTestDetail, Report, Run};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::answer::{self, also_opens, conclude, opens, with_name};
-use super::layout::{self, hours};
+use super::cells::{self, hours};
+use super::links::{number_link, secondary_number_link};
+use super::response::{self, conclude, with_name};
+use super::{layout, parameters};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::{Error, Result};
-use crate::parts::{build_link, when};
+use crate::parts::{build_link, time_ago};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 
@@ -26,7 +30,7 @@ const MAX_LOG_BYTES: u64 = 64 << 10;
 const MAX_LOG_LINES: usize = 200;
 
 #[derive(Serialize)]
-struct Logs {
+struct FlakeLogsView {
     test: FlakyTest,
     builds: Vec<FlakyBuild>,
     failed_log: Option<String>,
@@ -34,13 +38,13 @@ struct Logs {
 }
 
 pub(super) async fn ranking(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
-    let filter = layout::filter(&visit);
+    let period = parameters::period(&visit)?;
+    let filter = parameters::filter(&visit);
     let filtered = !filter.is_empty();
     let report = visit.site.index.read(move |db| flaky::report(db, period, &filter)).await?;
     let page = layout::page(&visit, Nav::Tests, period);
-    let logs = layout::same_period(&visit, "/tests/flaky/logs");
-    answer::send(&visit, page, conclusion(&report, &logs).as_slice(), &report, || {
+    let logs = parameters::same_period(&visit, "/tests/flaky/logs");
+    response::send(&visit, page, conclusion(&report, &logs).as_slice(), &report, || {
         if report.count == 0 && !filtered {
             let how = html! {
                 p { "A test is flaky if it fails and passes on the same inputs. To look for such tests:" }
@@ -56,7 +60,7 @@ pub(super) async fn ranking(visit: Visit) -> Answer {
                 @if report.truncated { " The period has too many failures; the oldest are left out." }
             }
         };
-        html! { (layout::label_filter(&visit)) (section_with("Flaky tests", "By the time that they cost", body)) }
+        html! { (parameters::label_filter(&visit)) (section_with("Flaky tests", "By the time that they cost", body)) }
     })
 }
 
@@ -67,11 +71,11 @@ fn conclusion(report: &Report, logs: &Url) -> Option<Conclusion> {
         0 => "no build".to_owned(),
         builds => format!("{at_least}{}", plural(builds, "build")),
     };
-    let harm = format!(" broke {broke} and cost {at_least}{}", format::micros(report.lost_us));
+    let damage = format!(" broke {broke} and cost {at_least}{}", format::micros(report.lost_us));
     let text = if report.count == 1 {
-        with_name(Sentence::new("The flaky test "), &worst.target).words(harm)
+        with_name(Sentence::new("The flaky test "), &worst.target).words(damage)
     } else {
-        let tests = Sentence::new(format!("{}{harm}; ", plural(report.count, "flaky test")));
+        let tests = Sentence::new(format!("{}{damage}; ", plural(report.count, "flaky test")));
         with_name(tests, &worst.target)
             .words(format!(" cost the most, {}", format::micros(worst.lost_us)))
     };
@@ -95,23 +99,23 @@ pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
         let url = logs.with("label", &test.target);
         let lost = html! { (hours(test.lost_us)) (meter(test.lost_us, tests[0].lost_us)) };
         let numbers = [html! { (count(test.flakes)) }, html! { (count(test.broken_builds)) }, lost]
-            .map(|it| also_opens(&url, it));
-        answer::add_row(&mut table, layout::named(&test.target, Some(url)), numbers);
+            .map(|it| secondary_number_link(&url, it));
+        cells::add_row(&mut table, cells::named(&test.target, Some(url)), numbers);
     }
     table
 }
 
 pub(super) async fn logs(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
+    let period = parameters::period(&visit)?;
     let label = visit.url.get("label").unwrap_or_default().to_owned();
     let flakes = visit.site.index.read(move |db| flaky::flakes(db, period, &label)).await?;
-    let Flakes { test, builds } = flakes.ok_or_else(|| {
+    let FlakyTestDetail { test, builds } = flakes.ok_or_else(|| {
         Error::not_found("No flake of this test", "Check the label, or choose a longer period.")
     })?;
     let (failed_log, passed_log) =
         tokio::try_join!(read_end(&visit, &test.failed), read_end(&visit, &test.passed))?;
     let page = Page::new(Nav::Tests, &test.target)
-        .crumb("Flaky tests", &layout::same_period(&visit, "/tests/flaky"))
+        .crumb("Flaky tests", &parameters::same_period(&visit, "/tests/flaky"))
         .meta(status(Tone::Warn, "Flaky"))
         .meta(layout::dates(period))
         .action(html! { a.button href=(urls::target(&test.target)) { "All runs" } });
@@ -125,12 +129,12 @@ pub(super) async fn logs(visit: Visit) -> Answer {
         },
         format::micros(test.lost_us),
     ));
-    let logs = Logs { test, builds, failed_log, passed_log };
-    answer::send(&visit, page, &[conclude("flaky_test", Tone::Warn, text, None)], &logs, || {
+    let logs = FlakeLogsView { test, builds, failed_log, passed_log };
+    response::send(&visit, page, &[conclude("flaky_test", Tone::Warn, text, None)], &logs, || {
         html! {
             div.columns {
-                (side("Failed", &logs.test.failed, logs.failed_log.as_deref()))
-                (side("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+                (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
+                (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
             }
             (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
         }
@@ -151,13 +155,18 @@ fn builds_table(builds: &[FlakyBuild]) -> Table {
         } else {
             status(Tone::Warn, "Only cost time")
         };
-        let flakes = opens(&urls::build(&build.invocation), count(build.flakes));
-        table.row(&[&build_link(&build.invocation), &effect, &flakes, &when(Timestamp(build.ts))]);
+        let flakes = number_link(&urls::build(&build.invocation), count(build.flakes));
+        table.row(&[
+            &build_link(&build.invocation),
+            &effect,
+            &flakes,
+            &time_ago(Timestamp(build.ts)),
+        ]);
     }
     table
 }
 
-fn side(title: &str, run: &Run, text: Option<&str>) -> Markup {
+fn log_section(title: &str, run: &Run, text: Option<&str>) -> Markup {
     let body = html! {
         ul.meta {
             li { (format::time(run.ts / 1000)) }

@@ -1,4 +1,4 @@
-//! The answer of the query box, as a table and as CSV.
+//! Formats the result of a reader's SQL query on `/data`, as a table and as CSV.
 //!
 //! SQLite returns times and durations as plain numbers, so a column's name and values decide how it is shown.
 
@@ -12,7 +12,7 @@ use chrono::{DateTime, SecondsFormat};
 use maud::{Markup, Render, html};
 use serde_json::Value;
 
-use super::csv::{self, Field};
+use super::csv::{self, CsvField};
 use crate::urls;
 
 /// Microseconds from 2020 to 2049. No count, size or duration is this large.
@@ -20,7 +20,7 @@ const TIMES_US: Range<i64> = 1_577_836_800_000_000..2_524_608_000_000_000;
 const DAY_US: i64 = 86_400_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Meaning {
+enum ColumnMeaning {
     Time,
     Day,
     Duration,
@@ -52,7 +52,7 @@ pub(super) fn table(answer: &SqlAnswer) -> Table {
 pub(super) fn csv(answer: &SqlAnswer) -> String {
     let meanings = meanings(answer);
     let mut text = String::new();
-    csv::write_record(&mut text, answer.columns.iter().cloned().map(Field::Text));
+    csv::write_record(&mut text, answer.columns.iter().cloned().map(CsvField::Text));
     for row in &answer.rows {
         csv::write_record(
             &mut text,
@@ -62,13 +62,13 @@ pub(super) fn csv(answer: &SqlAnswer) -> String {
     text
 }
 
-fn meanings(answer: &SqlAnswer) -> Vec<Meaning> {
+fn meanings(answer: &SqlAnswer) -> Vec<ColumnMeaning> {
     let of_column =
         |(index, name): (usize, &String)| meaning(name, answer.rows.iter().map(|row| &row[index]));
     answer.columns.iter().enumerate().map(of_column).collect()
 }
 
-fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> Meaning {
+fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> ColumnMeaning {
     let name = name.to_ascii_lowercase();
     // `max(exec_us)` has the unit of `exec_us`; `count(exec_us)` and `exec_us / 1e6` do not.
     let keeps_unit = |function| name.strip_prefix(function)?.strip_suffix(')');
@@ -82,44 +82,44 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> M
             })
     };
     match name {
-        "invocation" => Meaning::Build,
-        "target" => Meaning::Target,
-        "day" if are_times(DAY_US) => Meaning::Day,
-        _ if name.contains("hash") || name.contains("shape") => Meaning::Plain,
-        _ if are_times(1) => Meaning::Time,
-        _ if is_identifier && name.ends_with("_us") => Meaning::Duration,
-        _ => Meaning::Plain,
+        "invocation" => ColumnMeaning::Build,
+        "target" => ColumnMeaning::Target,
+        "day" if are_times(DAY_US) => ColumnMeaning::Day,
+        _ if name.contains("hash") || name.contains("shape") => ColumnMeaning::Plain,
+        _ if are_times(1) => ColumnMeaning::Time,
+        _ if is_identifier && name.ends_with("_us") => ColumnMeaning::Duration,
+        _ => ColumnMeaning::Plain,
     }
 }
 
-fn cell(value: &Value, meaning: Meaning) -> Markup {
+fn cell(value: &Value, meaning: ColumnMeaning) -> Markup {
     let shown = match (value, meaning, value.as_f64()) {
         (Value::Null, ..) => return NONE.render(),
-        (Value::String(id), Meaning::Build, _) if !id.is_empty() => {
+        (Value::String(id), ColumnMeaning::Build, _) if !id.is_empty() => {
             return html! { a href=(urls::build(id)) { (id) } };
         }
-        (Value::String(label), Meaning::Target, _) if !label.is_empty() => {
+        (Value::String(label), ColumnMeaning::Target, _) if !label.is_empty() => {
             return html! { a href=(urls::target(label)) title=(label) { (label) } };
         }
         (Value::String(text), ..) => return html! { span title=(text) { (text) } },
-        (_, Meaning::Time, Some(us)) => return format::time(us as i64 / 1000),
-        (_, Meaning::Day, Some(day)) => Day(day as i64).to_string(),
-        (_, Meaning::Duration, Some(us)) if us >= 0.0 => format::micros(us as u64),
+        (_, ColumnMeaning::Time, Some(us)) => return format::time(us as i64 / 1000),
+        (_, ColumnMeaning::Day, Some(day)) => Day(day as i64).to_string(),
+        (_, ColumnMeaning::Duration, Some(us)) if us >= 0.0 => format::micros(us as u64),
         _ => return value.to_string().render(),
     };
     html! { span title=(value.to_string()) { (shown) } }
 }
 
-fn field(value: &Value, meaning: Meaning) -> Field {
+fn field(value: &Value, meaning: ColumnMeaning) -> CsvField {
     match (value, meaning, value.as_i64()) {
-        (Value::Null, ..) | (_, Meaning::Time, Some(0)) => Field::Empty,
-        (Value::String(text), ..) => Field::Text(text.clone()),
-        (_, Meaning::Time, Some(us)) => {
+        (Value::Null, ..) | (_, ColumnMeaning::Time, Some(0)) => CsvField::Empty,
+        (Value::String(text), ..) => CsvField::Text(text.clone()),
+        (_, ColumnMeaning::Time, Some(us)) => {
             let time = DateTime::from_timestamp_micros(us).unwrap_or_default();
-            Field::Text(time.to_rfc3339_opts(SecondsFormat::Micros, true))
+            CsvField::Text(time.to_rfc3339_opts(SecondsFormat::Micros, true))
         }
-        (_, Meaning::Day, Some(day)) => Field::Text(Day(day).to_string()),
-        _ => Field::Number(value.to_string()),
+        (_, ColumnMeaning::Day, Some(day)) => CsvField::Text(Day(day).to_string()),
+        _ => CsvField::Number(value.to_string()),
     }
 }
 
@@ -134,15 +134,15 @@ mod tests {
     #[test]
     fn names_and_values_decide_what_a_column_means() {
         for (name, value, expected) in [
-            ("began", NOON, Meaning::Time),
-            ("max(ts)", NOON, Meaning::Time),
-            ("ts", 5, Meaning::Plain),
-            ("outputs_hash", NOON, Meaning::Plain),
-            ("day", 20_005, Meaning::Day),
-            ("SUM(a.exec_us)", 5, Meaning::Duration),
-            ("count(exec_us)", 5, Meaning::Plain),
-            ("cpu_us / exec_us", 5, Meaning::Plain),
-            ("sum(cpu_us) / sum(exec_us)", 5, Meaning::Plain),
+            ("began", NOON, ColumnMeaning::Time),
+            ("max(ts)", NOON, ColumnMeaning::Time),
+            ("ts", 5, ColumnMeaning::Plain),
+            ("outputs_hash", NOON, ColumnMeaning::Plain),
+            ("day", 20_005, ColumnMeaning::Day),
+            ("SUM(a.exec_us)", 5, ColumnMeaning::Duration),
+            ("count(exec_us)", 5, ColumnMeaning::Plain),
+            ("cpu_us / exec_us", 5, ColumnMeaning::Plain),
+            ("sum(cpu_us) / sum(exec_us)", 5, ColumnMeaning::Plain),
         ] {
             assert_eq!(meaning(name, [json!(value), Value::Null].iter()), expected, "{name}");
         }

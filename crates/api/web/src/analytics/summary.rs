@@ -1,4 +1,8 @@
-//! `/summary`: one week, as a page and as a message.
+//! `/summary`: one week compared with the week before, as a page and as plain text for a chat message. It draws the
+//! report of `bbb_trends::summary`.
+//!
+//! A *figure* is a headline number, such as the hit rate, and a *movement* is a significant change of one. A
+//! *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};
@@ -8,9 +12,10 @@ use bbb_trends::summary::{self, Figure, Movement, Report, Week, Weeks};
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::answer::{self, conclude, opens};
-use super::layout::{self, amount, clipped, hours};
-use super::{capacity, change, cost, flaky};
+use super::cells::{amount, clipped, hours};
+use super::links::{self, number_link};
+use super::response::{self, conclude};
+use super::{capacity, cost, flaky, layout, parameters, slowdown};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
 use crate::site::Site;
@@ -29,7 +34,7 @@ const FIGURES: [(Figure, &str); 6] = [
 const MAX_NAMED: usize = 2;
 
 #[derive(Serialize)]
-struct Summary {
+struct SummaryView {
     /// The report as plain text, for a chat message or an e-mail.
     text: String,
     #[serde(flatten)]
@@ -37,7 +42,7 @@ struct Summary {
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let today = layout::today(&visit);
+    let today = parameters::today(&visit);
     let to = visit.parsed("to")?.unwrap_or(today);
     let report = read(&visit.site, to).await?;
     let Weeks { week, previous, .. } = &report.weeks;
@@ -48,8 +53,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let page =
         layout::tabbed(&visit, Nav::Trends).meta(layout::dates(week.period)).action(neighbours);
     let conclusions = conclusions(&report);
-    let summary = Summary { text: text(&report, &conclusions), report };
-    answer::send(&visit, page, &conclusions, &summary, || {
+    let summary = SummaryView { text: text(&report, &conclusions), report };
+    response::send(&visit, page, &conclusions, &summary, || {
         if is_active(&summary.report.weeks.week) {
             body(&visit, &summary)
         } else {
@@ -108,7 +113,7 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
     let slowdowns =
         change.iter().chain(other_changes).enumerate().map(|(rank, change)| Conclusion {
             url: Some(Url::new("/trends").with("days", 14).with("to", week.period.to)),
-            ..change::conclusion(change, week.period.to, rank == 0)
+            ..slowdown::conclusion(change, week.period.to, rank == 0)
         });
     std::iter::once(first).chain(slowdowns).collect()
 }
@@ -121,14 +126,14 @@ fn tone(Movement { figure, rose }: Movement) -> Tone {
     }
 }
 
-fn body(visit: &Visit, Summary { text, report }: &Summary) -> Markup {
+fn body(visit: &Visit, SummaryView { text, report }: &SummaryView) -> Markup {
     let period = report.weeks.week.period;
     let this_week = |path| Url::new(path).with("days", 7).with("to", period.to);
     let mut figures = Figures::new();
     for Comparison { figure, name, now, before, movement } in comparison(report) {
         let url = match figure {
-            Figure::Builds => answer::builds_of(period),
-            Figure::Failed => answer::builds_of(period).with("status", "failed"),
+            Figure::Builds => links::builds_of(period),
+            Figure::Failed => links::builds_of(period).with("status", "failed"),
             Figure::Median | Figure::P95 => this_week("/trends"),
             Figure::HitRate => this_week("/cache"),
             Figure::Spending => this_week("/cost"),
@@ -139,7 +144,7 @@ fn body(visit: &Visit, Summary { text, report }: &Summary) -> Markup {
             },
             None => html! { (before) },
         };
-        figures = figures.figure(name, opens(&url, now), note);
+        figures = figures.figure(name, number_link(&url, now), note);
     }
     html! {
         (figures)

@@ -1,13 +1,18 @@
-//! `/tests`: results by day, and rankings by time.
+//! Four tabs of `/tests`: results by day, the slowest tests, those near their timeout, and those that never failed.
+//! All draw the report of `bbb_trends::test_history`.
+//!
+//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Cell, Grid, Shade};
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Figures, Nav, Table, Tone, Url, empty, meter, section_with};
-use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, Test};
+use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, TestTimes};
 use maud::{Markup, html};
 
-use super::answer::{self, also_opens, conclude, opens, with_name};
-use super::layout::{self, hours};
+use super::cells::{self, hours};
+use super::links::{self, number_link, secondary_number_link};
+use super::response::{self, conclude, with_name};
+use super::{layout, parameters};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::visit::{Answer, Visit};
 
@@ -18,30 +23,31 @@ const LEGEND: [(Shade, &str); 4] = [
     (Shade::Bad, "All failed"),
 ];
 
-/// One tab: its answer, and what stands below the filter.
+/// One tab: the functions that make its conclusion and its content.
 #[derive(Clone, Copy)]
-pub(super) struct View {
+pub(super) struct Tab {
     conclude: fn(&Report) -> Option<Conclusion>,
     draw: fn(&Report) -> Markup,
 }
 
-pub(super) const GRID: View = View { conclude: failures_conclusion, draw: grid };
-pub(super) const SLOWEST: View = View { conclude: slowest_conclusion, draw: slowest };
-pub(super) const NEAR_TIMEOUT: View = View { conclude: timeout_conclusion, draw: near_timeout };
-pub(super) const NEVER_FAILED: View =
-    View { conclude: never_failed_conclusion, draw: never_failed };
+pub(super) const GRID: Tab = Tab { conclude: failures_conclusion, draw: grid };
+pub(super) const SLOWEST: Tab = Tab { conclude: slowest_conclusion, draw: slowest };
+pub(super) const NEAR_TIMEOUT: Tab = Tab { conclude: timeout_conclusion, draw: near_timeout };
+pub(super) const NEVER_FAILED: Tab = Tab { conclude: never_failed_conclusion, draw: never_failed };
 
-pub(super) async fn page(visit: Visit, view: View) -> Answer {
-    let period = layout::period(&visit)?;
-    let filter = layout::filter(&visit);
+pub(super) async fn page(visit: Visit, view: Tab) -> Answer {
+    let period = parameters::period(&visit)?;
+    let filter = parameters::filter(&visit);
     let filtered = !filter.is_empty();
     let report = visit.site.index.read(move |db| test_history::report(db, period, &filter)).await?;
     let page = layout::page(&visit, Nav::Tests, period);
-    answer::send(&visit, page, (view.conclude)(&report).as_slice(), &report, || {
+    response::send(&visit, page, (view.conclude)(&report).as_slice(), &report, || {
         match report.tests {
-            0 if filtered => html! { (layout::label_filter(&visit)) (layout::no_match("tests")) },
+            0 if filtered => {
+                html! { (parameters::label_filter(&visit)) (layout::no_match("tests")) }
+            }
             0 => layout::nothing_recorded(&visit, "tests"),
-            _ => html! { (layout::label_filter(&visit)) ((view.draw)(&report)) },
+            _ => html! { (parameters::label_filter(&visit)) ((view.draw)(&report)) },
         }
     })
 }
@@ -115,23 +121,23 @@ fn never_failed_conclusion(report: &Report) -> Option<Conclusion> {
 }
 
 fn runs_of(label: &str, report: &Report) -> Url {
-    answer::target_until(label, report.period.to)
+    links::target_until(label, report.period.to)
 }
 
 fn grid(report: &Report) -> Markup {
     let Results { passed, failed, cached } = report.total;
-    let builds = answer::builds_of(report.period).with("command", "test");
+    let builds = links::builds_of(report.period).with("command", "test");
     let figures = Figures::new()
-        .figure("Tests", opens(&builds, count(report.tests)), "")
-        .figure("Runs", also_opens(&builds, count(passed + failed)), "")
+        .figure("Tests", number_link(&builds, count(report.tests)), "")
+        .figure("Runs", secondary_number_link(&builds, count(passed + failed)), "")
         .figure(
             "Failed runs",
-            opens(&builds.with("status", "failed"), count(failed)),
+            number_link(&builds.with("status", "failed"), count(failed)),
             format!("{} of runs", percent(failed, (passed + failed).max(1))),
         )
         .figure(
             "Cached results",
-            also_opens(&builds, count(cached)),
+            secondary_number_link(&builds, count(cached)),
             format!("{} of results", percent(cached, (passed + failed + cached).max(1))),
         );
     let mut grid = Grid::new("Test", report.days.iter().map(|day| day.short()).collect(), &LEGEND);
@@ -139,9 +145,9 @@ fn grid(report: &Report) -> Markup {
         let urls = report
             .days
             .iter()
-            .map(|day| answer::target_until(&row.target, report.period.end_of_step(*day)));
+            .map(|day| links::target_until(&row.target, report.period.end_of_step(*day)));
         grid.row(
-            layout::target(&row.target),
+            cells::target(&row.target),
             row.results.iter().zip(urls).map(|(results, url)| cell(results, url)),
         );
     }
@@ -180,14 +186,14 @@ fn near_timeout(report: &Report) -> Markup {
         let [longest, timeout] = [test.longest_us, test.timeout_us].map(|us| html! { (hours(us)) });
         let url = runs_of(&test.target, report);
         let numbers = [longest, timeout, used, html! { (count(test.timeouts)) }]
-            .map(|it| also_opens(&url, it));
-        answer::add_row(&mut table, layout::target(&test.target), numbers);
+            .map(|it| secondary_number_link(&url, it));
+        cells::add_row(&mut table, cells::target(&test.target), numbers);
     }
     let none = empty(
         "No test is known to be near its timeout",
         format!(
             "A test is listed if it timed out or took {}% of its timeout.",
-            test_history::NEAR_TIMEOUT
+            test_history::NEAR_TIMEOUT_PERCENT
         ),
     );
     section_with(title, "By the share of the timeout that they use", table.or(none))
@@ -207,7 +213,7 @@ fn cell(&Results { passed, failed, cached }: &Results, url: Url) -> Cell {
     Cell { shade, text: words.join(", "), url: Some(url) }
 }
 
-fn times(tests: &[Test], report: &Report) -> Table {
+fn times(tests: &[TestTimes], report: &Report) -> Table {
     let columns = [
         Column::main("Test"),
         Column::number("Runs").wide_only(),
@@ -219,8 +225,8 @@ fn times(tests: &[Test], report: &Report) -> Table {
     for test in tests {
         let [mean, longest, total] = [test.mean_us, test.longest_us, test.total_us].map(hours);
         let url = runs_of(&test.target, report);
-        let numbers = answer::row_opening(Some(&url), [count(test.runs), mean, longest, total]);
-        answer::add_row(&mut table, layout::target(&test.target), numbers);
+        let numbers = links::number_links(Some(&url), [count(test.runs), mean, longest, total]);
+        cells::add_row(&mut table, cells::target(&test.target), numbers);
     }
     table
 }

@@ -1,4 +1,5 @@
-//! The actions of a build as a table that is filtered, sorted and paged.
+//! The tab Actions of a build: a table that is filtered, sorted and paged in memory. It includes the actions that
+//! are still queued or running.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +14,10 @@ use serde::Serialize;
 
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::labels::{self, or_dash};
+use super::labels::{self, or_dash, reason_key};
 use super::list::{Paged, Search, Window, choice};
-use super::why_ran::{Explained, PATIENCE};
-use super::{progress, time_spent};
+use super::progress;
+use super::why_ran::{ExplainedActions, MAX_ANALYSIS_WAIT};
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
@@ -57,9 +58,9 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let needs_reasons =
         visit.wants_json || ["reason", "cause"].iter().any(|it| visit.url.get(it).is_some());
     let explained = if needs_reasons {
-        Explained::load(&visit.site, &build, PATIENCE).await?
+        ExplainedActions::load(&visit.site, &build, MAX_ANALYSIS_WAIT).await?
     } else {
-        Explained { actions: build.actions(&visit.site).await?, misses: None }
+        ExplainedActions { actions: build.actions(&visit.site).await?, misses: None }
     };
     let unfinished = unfinished(&visit, &build).await;
     blocking(move || show(&visit, &build, &explained, &unfinished)).await?
@@ -86,7 +87,12 @@ async fn unfinished(visit: &Visit, build: &Invocation) -> Vec<Action> {
     progress::as_actions(&progress::read(&visit.site, build).await.actions)
 }
 
-fn show(visit: &Visit, build: &Invocation, explained: &Explained, unfinished: &[Action]) -> Answer {
+fn show(
+    visit: &Visit,
+    build: &Invocation,
+    explained: &ExplainedActions,
+    unfinished: &[Action],
+) -> Answer {
     let all: Vec<_> = explained.actions.and_unfinished(unfinished).collect();
     let order = choice(visit, "sort", &ORDERS)?;
     let mut chosen = filter(visit, &all)?;
@@ -126,7 +132,7 @@ fn conclude(chosen: &[&Action], total: usize) -> Option<Conclusion> {
     let mut counts = BTreeMap::new();
     for action in chosen {
         let label = labels::action(action);
-        *counts.entry((label.urgency(), label.1)).or_insert(0) += 1;
+        *counts.entry((label.urgency(), label.text)).or_insert(0) += 1;
     }
     let counts = counts
         .iter()
@@ -141,15 +147,10 @@ fn conclude(chosen: &[&Action], total: usize) -> Option<Conclusion> {
     if chosen.len() > 1 && longest.outcome.ran() {
         let verb = if longest.progress.is_some() { "has taken" } else { "took" };
         let took = format!(", {verb} {}", format::micros(longest.total_us));
-        text = time_spent::name_action(text.words("; the longest, "), longest).words(took);
+        text = labels::name_action(text.words("; the longest, "), longest).words(took);
     }
     let tone = if chosen.iter().any(|action| action.failed) { Tone::Bad } else { Tone::Info };
     Some(Conclusion { kind: "actions", tone, text: text.words("."), url: None })
-}
-
-/// The value of the parameter `reason` that selects the misses with this reason.
-pub(super) fn reason_key(reason: MissReason) -> &'static str {
-    if reason == MissReason::Unknown { "unknown" } else { reason.as_str() }
 }
 
 fn reasons() -> Vec<(&'static str, &'static str)> {
@@ -275,7 +276,7 @@ pub(super) fn table(
 
 fn result_cell(visit: &Visit, build: &Invocation, action: &Action) -> Markup {
     html! {
-        (labels::action(action).1)
+        (labels::action(action).text)
         @if action.progress.is_none() { span.sub { (labels::why_cell(visit, build.id(), action)) } }
     }
 }

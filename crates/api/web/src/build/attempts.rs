@@ -1,4 +1,5 @@
-//! The other attempts of a build: runs with the same invocation id, and Bazel's own repetitions.
+//! The banner that links a build to its other attempts: builds with the same invocation id, and Bazel's own retries
+//! after the cache lost a file.
 
 use bbb_html::{Tone, Url, banner};
 use bbb_rows::{BuildStatus, RunId};
@@ -47,7 +48,7 @@ pub(super) fn draw(attempts: &[Attempt]) -> Markup {
         span.attempts {
             @for (attempt, number) in attempts.iter().zip(1..).filter(|(it, _)| !it.current) {
                 @let label = labels::build(attempt.status);
-                span { (label.icon()) a href=(attempt.url) { "Attempt " (number) ": " (label.1.to_lowercase()) } }
+                span { (label.icon()) a href=(attempt.url) { "Attempt " (number) ": " (label.text.to_lowercase()) } }
             }
         }
     };

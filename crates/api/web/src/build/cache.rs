@@ -1,6 +1,8 @@
-//! How well the caches served a build, and why actions missed.
+//! The tab Cache of a build: how well the caches served it, and why actions missed.
 //!
-//! The three hit rates count different things, so nothing here adds them up.
+//! The three hit rates count different things, so nothing here adds them up. A miss has a *reason*, such as a
+//! changed input, and may have *root causes*, the files or variables to which `bbb-misses` traced it. A *guest* is a
+//! reader who came by a share link, and may see only that build.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,12 +14,11 @@ use bbb_timeline::{Action, ActionSet};
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::action_list::reason_key;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::labels::{self, or_dash};
+use super::labels::{self, or_dash, reason_key};
 use super::list::{Paged, Window};
-use super::why_ran::{self, Explained};
+use super::why_ran::{self, ExplainedActions};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
 use crate::memo::blocking;
@@ -31,40 +32,40 @@ struct View<'a> {
     conclusions: Vec<Conclusion>,
     /// The runs by their root causes.
     causes: Paged<&'a Group>,
-    action_cache: Rate,
+    action_cache: HitRate,
     /// The blobs that the client asked about before uploading.
-    cas: Rate,
+    cas: HitRate,
     /// Bazel's own action cache on the client.
-    local_cache: Rate,
+    local_cache: HitRate,
     downloaded_bytes: u64,
     uploaded_bytes: u64,
-    reasons: Vec<Reason>,
-    mnemonics: Paged<Mnemonic<'a>>,
+    reasons: Vec<MissesByReason>,
+    mnemonics: Paged<MnemonicHitRate<'a>>,
     /// In order of their start.
     misses: Paged<&'a Action>,
 }
 
 #[derive(Clone, Copy, Default, Serialize)]
-struct Rate {
+struct HitRate {
     hits: u64,
     misses: u64,
 }
 
 #[derive(Default, Serialize)]
-struct Reason {
+struct MissesByReason {
     reason: MissReason,
     actions: u64,
     exec_us: u64,
 }
 
 #[derive(Serialize)]
-struct Mnemonic<'a> {
+struct MnemonicHitRate<'a> {
     mnemonic: &'a str,
     #[serde(flatten)]
-    rate: Rate,
+    rate: HitRate,
 }
 
-impl Rate {
+impl HitRate {
     fn total(self) -> u64 {
         self.hits.saturating_add(self.misses)
     }
@@ -84,7 +85,8 @@ impl Rate {
 }
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
-    let explained = Explained::load(&visit.site, &build, why_ran::patience(&visit, &build)).await?;
+    let explained =
+        ExplainedActions::load(&visit.site, &build, why_ran::max_wait(&visit, &build)).await?;
     let transfers = visit.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
     blocking(move || show(&visit, &build, &explained, &transfers)).await?
 }
@@ -92,7 +94,7 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
 fn show(
     visit: &Visit,
     build: &Invocation,
-    Explained { actions, misses: analysis }: &Explained,
+    ExplainedActions { actions, misses: analysis }: &ExplainedActions,
     transfers: &[TransferRow],
 ) -> Answer {
     let groups = analysis.iter().filter(|_| !visit.is_guest()).flat_map(|misses| misses.groups());
@@ -108,11 +110,10 @@ fn show(
     let view = View {
         conclusions: why_ran::conclude(visit, analysis.as_deref(), Wording::Build, evidence),
         causes: Window::named(visit, "causes", PAGE_ROWS)?.cut(causes),
-        action_cache: Rate { hits: totals.hits, misses: totals.misses() },
-        cas: Rate { hits: blobs("present"), misses: blobs("missing") },
-        local_cache: build.events.metrics.as_ref().map_or_else(Rate::default, |metrics| Rate {
-            hits: metrics.local_cache_hits,
-            misses: metrics.local_cache_misses,
+        action_cache: HitRate { hits: totals.hits, misses: totals.misses() },
+        cas: HitRate { hits: blobs("present"), misses: blobs("missing") },
+        local_cache: build.events.metrics.as_ref().map_or_else(HitRate::default, |metrics| {
+            HitRate { hits: metrics.local_cache_hits, misses: metrics.local_cache_misses }
         }),
         downloaded_bytes: bytes("read"),
         uploaded_bytes: bytes("write"),
@@ -127,11 +128,12 @@ fn show(
     })
 }
 
-fn by_reason(misses: &[&Action]) -> Vec<Reason> {
+fn by_reason(misses: &[&Action]) -> Vec<MissesByReason> {
     let mut reasons = BTreeMap::new();
     for action in misses {
         let reason = action.miss_reason;
-        let sum = reasons.entry(reason).or_insert(Reason { reason, ..Reason::default() });
+        let sum =
+            reasons.entry(reason).or_insert(MissesByReason { reason, ..MissesByReason::default() });
         sum.actions += 1;
         sum.exec_us = sum.exec_us.saturating_add(action.exec_us);
     }
@@ -140,8 +142,8 @@ fn by_reason(misses: &[&Action]) -> Vec<Reason> {
     reasons
 }
 
-fn by_mnemonic(actions: &ActionSet) -> Vec<Mnemonic<'_>> {
-    let mut rates = BTreeMap::<&str, Rate>::new();
+fn by_mnemonic(actions: &ActionSet) -> Vec<MnemonicHitRate<'_>> {
+    let mut rates = BTreeMap::<&str, HitRate>::new();
     for action in actions.all.iter().filter(|action| !action.mnemonic.is_empty()) {
         let rate = rates.entry(&action.mnemonic).or_default();
         match action.outcome {
@@ -150,7 +152,7 @@ fn by_mnemonic(actions: &ActionSet) -> Vec<Mnemonic<'_>> {
         }
     }
     let mut rows: Vec<_> =
-        rates.into_iter().map(|(mnemonic, rate)| Mnemonic { mnemonic, rate }).collect();
+        rates.into_iter().map(|(mnemonic, rate)| MnemonicHitRate { mnemonic, rate }).collect();
     rows.sort_by_key(|row| Reverse((row.rate.misses, row.rate.hits)));
     rows
 }
@@ -200,7 +202,7 @@ fn draw(visit: &Visit, build: &Invocation, actions: &ActionSet, view: &View<'_>)
     }
 }
 
-fn reason_table(build: &Invocation, reasons: &[Reason]) -> Table {
+fn reason_table(build: &Invocation, reasons: &[MissesByReason]) -> Table {
     let columns = [Column::main("Reason"), Column::number("Actions"), Column::number("Run time")];
     let mut table = Table::new("Miss reasons", columns);
     for row in reasons {
@@ -218,7 +220,7 @@ fn reason_table(build: &Invocation, reasons: &[Reason]) -> Table {
     table
 }
 
-fn mnemonic_table(build: &Invocation, rows: &[Mnemonic<'_>]) -> Table {
+fn mnemonic_table(build: &Invocation, rows: &[MnemonicHitRate<'_>]) -> Table {
     let columns = [
         Column::main("Kind"),
         Column::number("Hits"),
@@ -226,7 +228,7 @@ fn mnemonic_table(build: &Invocation, rows: &[Mnemonic<'_>]) -> Table {
         Column::number("Hit rate"),
     ];
     let mut table = Table::new("Hits by kind", columns);
-    for Mnemonic { mnemonic, rate } in rows {
+    for MnemonicHitRate { mnemonic, rate } in rows {
         let url = build.url("actions").with("mnemonic", mnemonic);
         let count = |outcome, count| html! { a.quiet href=(url.with("outcome", outcome)) { (format::count(count)) } };
         table.row(&[

@@ -1,4 +1,5 @@
-//! Offers earlier builds to compare a build with.
+//! `/i/ID/vs`: lists earlier builds of the same repository, from which the reader picks one to compare this build
+//! with.
 
 use bbb_html::{Column, Nav, Page, Table, empty, format, section};
 use bbb_row_index::BuildFilter;
@@ -13,8 +14,8 @@ use crate::urls;
 use crate::visit::{Answer, Visit};
 
 /// How many earlier builds are examined, and how many of them are offered.
-const EXAMINED: usize = 200;
-const OFFERED: usize = 20;
+const MAX_EXAMINED_BUILDS: usize = 200;
+const MAX_OFFERED_BUILDS: usize = 20;
 
 #[derive(Serialize)]
 struct View<'a> {
@@ -33,13 +34,13 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
         until: Some(Timestamp(this.start_ms.saturating_mul(1000))),
         ..BuildFilter::default()
     };
-    let earlier = visit.site.index.builds(&filter, None, EXAMINED).await?.builds;
+    let earlier = visit.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;
     let mut candidates: Vec<_> = earlier.into_iter().map(BuildSummary::of_index).collect();
     candidates.retain(|other| other.id != this.id);
     candidates.sort_by_key(|other| {
         (other.tool != this.tool, other.pattern != this.pattern, other.command != this.command)
     });
-    candidates.truncate(OFFERED);
+    candidates.truncate(MAX_OFFERED_BUILDS);
     visit.answer(&View { build: &build, candidates }, draw)
 }
 

@@ -1,4 +1,5 @@
-//! Two builds side by side: figures, settings, results, lost cache hits and slowdowns.
+//! `/i/ID/vs/OTHER`: draws two builds side by side, with their figures, settings, results, lost cache hits and
+//! slowdowns. `differences` computes the lists.
 
 use bbb_html::{Column, Nav, Page, Table, Tone, format, section, section_with};
 use bbb_misses::{Group, Wording};
@@ -6,11 +7,11 @@ use bbb_timeline::Action;
 use maud::{Markup, Render, html};
 use serde::Serialize;
 
-use super::differences::{self, Change, Pair};
+use super::differences::{self, ActionPair, Difference};
 use super::invocation::Invocation;
-use super::labels::{self, Label, or_dash};
+use super::labels::{self, StatusLabel, or_dash};
 use super::list::{Paged, Window};
-use super::why_ran::{self, Explained};
+use super::why_ran::{self, ExplainedActions};
 use super::{cache, details, frame};
 use crate::conclusion::{self, Conclusion, Sentence};
 use crate::error::Result;
@@ -26,22 +27,22 @@ struct View<'a> {
     conclusions: Vec<Conclusion>,
     before: &'a Invocation,
     after: &'a Invocation,
-    settings: Paged<Change<String>>,
-    results: Paged<Change<Label>>,
-    lost_hits: Paged<Pair<'a>>,
-    ran_again: Paged<Pair<'a>>,
+    settings: Paged<Difference<String>>,
+    results: Paged<Difference<StatusLabel>>,
+    lost_hits: Paged<ActionPair<'a>>,
+    ran_again: Paged<ActionPair<'a>>,
     added: Paged<&'a Action>,
-    slower_actions: Paged<Pair<'a>>,
-    slower_tests: Paged<Change<u64>>,
+    slower_actions: Paged<ActionPair<'a>>,
+    slower_tests: Paged<Difference<u64>>,
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let (before, after) = tokio::try_join!(load(&visit, "id"), load(&visit, "other"))?;
     let before_actions = before.actions(&visit.site).await?;
-    let patience = why_ran::patience(&visit, &after);
+    let max_wait = why_ran::max_wait(&visit, &after);
     let (explained, changes) = tokio::join!(
-        Explained::load(&visit.site, &after, patience),
-        after.changes_since(&before, &visit.site, patience),
+        ExplainedActions::load(&visit.site, &after, max_wait),
+        after.changes_since(&before, &visit.site, max_wait),
     );
     let after_actions = explained?.actions;
     blocking(move || {
@@ -85,8 +86,8 @@ async fn load(visit: &Visit, placeholder: &str) -> Result<Invocation> {
 }
 
 /// Names the targets that fail now and passed before.
-fn new_failures(results: &[Change<Label>]) -> Option<Conclusion> {
-    let has_tone = |label: Option<Label>, tone| label.is_some_and(|label| label.0 == tone);
+fn new_failures(results: &[Difference<StatusLabel>]) -> Option<Conclusion> {
+    let has_tone = |label: Option<StatusLabel>, tone| label.is_some_and(|label| label.tone == tone);
     let mut broken = results
         .iter()
         .filter(|it| has_tone(it.before, Tone::Good) && has_tone(it.after, Tone::Bad));
@@ -122,7 +123,7 @@ fn duration(before: &Invocation, after: &Invocation) -> Option<Conclusion> {
 
 fn draw(visit: &Visit, view: &View<'_>) -> Page {
     let View { before, after, .. } = view;
-    let misses = |pairs: &[Pair<'_>]| miss_table(visit, after.id(), pairs);
+    let misses = |pairs: &[ActionPair<'_>]| miss_table(visit, after.id(), pairs);
     let remark = if !before.has_events() || !after.has_events() {
         Some(
             "Options, environment and results are not compared, because that needs the events of both builds.",
@@ -137,7 +138,7 @@ fn draw(visit: &Visit, view: &View<'_>) -> Page {
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
             (figures(before, after))
-            (list(visit, "Results that differ", &view.results, |rows| change_table("Target", rows, Label::render)))
+            (list(visit, "Results that differ", &view.results, |rows| change_table("Target", rows, StatusLabel::render)))
             @if let Some(remark) = remark { (section("Settings", html! { p.muted { (remark) } })) }
             (list(visit, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
             (list(visit, "Cached before, not cached now", &view.lost_hits, misses))
@@ -204,7 +205,7 @@ fn difference(before: u64, after: u64, show: fn(u64) -> String) -> Markup {
     }
 }
 
-fn change_table<T>(subject: &str, changes: &[Change<T>], show: fn(&T) -> Markup) -> Table {
+fn change_table<T>(subject: &str, changes: &[Difference<T>], show: fn(&T) -> Markup) -> Table {
     let mut table = Table::new(
         subject,
         [Column::main(subject), Column::prose("Before"), Column::prose("After")],
@@ -221,11 +222,11 @@ fn change_table<T>(subject: &str, changes: &[Change<T>], show: fn(&T) -> Markup)
     table
 }
 
-fn miss_table(visit: &Visit, build: &str, pairs: &[Pair<'_>]) -> Table {
+fn miss_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
     let columns =
         [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Misses", columns);
-    for Pair { before, after } in pairs {
+    for ActionPair { before, after } in pairs {
         // The recorded reason refers to the latest similar action, which can be a third build's.
         let against = labels::why_url(build, after).with("against", digest_text(&before.digest));
         let differs = after.outcome.ran() && before.digest != after.digest;
@@ -241,9 +242,9 @@ fn miss_table(visit: &Visit, build: &str, pairs: &[Pair<'_>]) -> Table {
     table
 }
 
-fn slower_table(visit: &Visit, build: &str, pairs: &[Pair<'_>]) -> Table {
+fn slower_table(visit: &Visit, build: &str, pairs: &[ActionPair<'_>]) -> Table {
     let mut table = number_table("Action");
-    for Pair { before, after } in pairs {
+    for ActionPair { before, after } in pairs {
         table.row(&[
             &labels::action_cell(visit, build, after),
             &format::micros(before.exec_us),

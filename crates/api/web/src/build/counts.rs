@@ -1,4 +1,4 @@
-//! Puts the results of a build's targets and tests into words.
+//! Describes the results of a build's targets and tests in a few words, for its overview and its Markdown report.
 
 use bbb_build_events::Counts;
 use bbb_html::format;
@@ -11,7 +11,7 @@ pub(super) fn of_targets(build: &Invocation, counts: &Counts) -> String {
     if counts.passed == counts.total && counts.total > 0 {
         return "all built".to_owned();
     }
-    counted(&exceptions(build, counts))
+    nonzero_counts(&not_passed(build, counts))
 }
 
 /// The note below the number of tests. Events do not say whether a target that failed in analysis is a test, so
@@ -20,16 +20,16 @@ pub(super) fn of_tests(build: &Invocation, counts: &Counts) -> String {
     if counts.passed == counts.total && build.summary.status == BuildStatus::Passed {
         return "all passed".to_owned();
     }
-    counted(&[&[(counts.passed, "passed")][..], &exceptions(build, counts)].concat())
+    nonzero_counts(&[&[(counts.passed, "passed")][..], &not_passed(build, counts)].concat())
 }
 
 /// The parts whose number is not zero, as a list.
-pub(super) fn counted(parts: &[(u64, &str)]) -> String {
+pub(super) fn nonzero_counts(parts: &[(u64, &str)]) -> String {
     let present = parts.iter().filter(|part| part.0 > 0);
     present.map(|(n, what)| format!("{} {what}", format::count(*n))).collect::<Vec<_>>().join(", ")
 }
 
-fn exceptions(build: &Invocation, counts: &Counts) -> [(u64, &'static str); 5] {
+fn not_passed(build: &Invocation, counts: &Counts) -> [(u64, &'static str); 5] {
     [
         (counts.flaky, "flaky"),
         (counts.failed - counts.failed_to_build, "failed"),

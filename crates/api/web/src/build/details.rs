@@ -1,4 +1,5 @@
-//! The options, metadata and environment of a build, and Bazel's own figures.
+//! The tab Details of a build: its options, metadata and environment, and Bazel's own metrics. All come from build
+//! events.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,7 @@ fn settings(map: &BTreeMap<String, String>) -> Vec<Setting<'_>> {
     map.iter().map(|(name, value)| Setting { name, value }).collect()
 }
 
-/// The value of an option or variable. A redacted one recedes.
+/// The value of an option or variable. A redacted one is greyed out.
 pub(super) fn value(text: &str) -> Markup {
     html! { code.muted[text.starts_with(REDACTED)] { (format::clip(text, MAX_VALUE_CHARS)) } }
 }

@@ -1,7 +1,7 @@
 //! Finds the differences between two builds, for the comparison page.
 //!
-//! An action's *shape* is a hash of its instance, target, mnemonic and output paths, or 0 if these
-//! are unknown. It pairs actions whose digests differ. A `Label` is a displayed status.
+//! An action's *shape* is a hash of its instance, target, mnemonic and output paths, or 0 if these are unknown. It
+//! pairs an action with its *counterpart* in the other build although their digests differ.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,7 +12,7 @@ use bbb_timeline::{Action, ActionSet};
 use serde::Serialize;
 
 use super::invocation::Invocation;
-use super::labels::{self, Label};
+use super::labels::{self, StatusLabel};
 
 /// Settings that differ between any two builds and affect nothing.
 const ALWAYS_DIFFERENT: [&str; 8] = [
@@ -30,7 +30,7 @@ const MIN_SLOWDOWN_US: u64 = 100_000;
 
 /// A value that differs. `None` means that the build does not have it.
 #[derive(Debug, Serialize)]
-pub(super) struct Change<T> {
+pub(super) struct Difference<T> {
     pub(super) kind: &'static str,
     pub(super) name: String,
     pub(super) before: Option<T>,
@@ -39,7 +39,7 @@ pub(super) struct Change<T> {
 
 /// An action of the second build, and its counterpart in the first.
 #[derive(Clone, Copy, Serialize)]
-pub(super) struct Pair<'a> {
+pub(super) struct ActionPair<'a> {
     pub(super) before: &'a Action,
     pub(super) after: &'a Action,
 }
@@ -48,11 +48,11 @@ pub(super) struct Pair<'a> {
 #[derive(Default)]
 pub(super) struct ActionChanges<'a> {
     /// The counterpart was a hit.
-    pub(super) lost_hits: Vec<Pair<'a>>,
+    pub(super) lost_hits: Vec<ActionPair<'a>>,
     /// The counterpart was not cached either.
-    pub(super) ran_again: Vec<Pair<'a>>,
+    pub(super) ran_again: Vec<ActionPair<'a>>,
     /// Those that ran longer than their counterpart.
-    pub(super) slower: Vec<Pair<'a>>,
+    pub(super) slower: Vec<ActionPair<'a>>,
     /// There is no counterpart: the action is new, or was up to date on the client.
     pub(super) added: Vec<&'a Action>,
 }
@@ -60,7 +60,7 @@ pub(super) struct ActionChanges<'a> {
 type Values<T> = BTreeMap<String, T>;
 
 /// The origin, options, metadata and environment variables that differ.
-pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Change<String>> {
+pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Difference<String>> {
     let mut changes = differing("build", &origin(before), &origin(after));
     if before.has_events() && after.has_events() {
         let [before, after] = [&before.events, &after.events];
@@ -78,25 +78,25 @@ pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Change<St
 }
 
 /// The targets and tests whose result differs, new failures first.
-pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Change<Label>> {
+pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Difference<StatusLabel>> {
     if !before.has_events() || !after.has_events() {
         return Vec::new();
     }
     let mut changes = differing("target", &verdicts(&before.events), &verdicts(&after.events));
     changes.sort_by_key(|change| {
-        (change.after.map_or(u8::MAX, Label::urgency), change.before.is_none())
+        (change.after.map_or(u8::MAX, StatusLabel::urgency), change.before.is_none())
     });
     changes
 }
 
 /// The tests that took longer, in milliseconds, by how much. A cached result has the duration of another build's run.
-pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Change<u64>> {
+pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Difference<u64>> {
     let times = |build: &Build| {
         let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;
         let ran = build.tests.iter().filter(|test| !test.attempts.iter().any(is_cached));
         ran.map(|test| (test.label.clone(), test.duration_ms)).collect()
     };
-    let loss = |change: &Change<u64>| {
+    let loss = |change: &Difference<u64>| {
         slowdown(change.before?.saturating_mul(1000), change.after?.saturating_mul(1000))
     };
     let mut changes = differing("test", &times(before), &times(after));
@@ -130,13 +130,13 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
         });
         match counterpart {
             Some(before) if before.outcome == Outcome::Hit => {
-                changes.lost_hits.push(Pair { before, after });
+                changes.lost_hits.push(ActionPair { before, after });
             }
-            Some(before) => changes.ran_again.push(Pair { before, after }),
+            Some(before) => changes.ran_again.push(ActionPair { before, after }),
             None => changes.added.push(after),
         }
     }
-    let loss = |pair: &Pair<'_>| slowdown(pair.before.exec_us, pair.after.exec_us);
+    let loss = |pair: &ActionPair<'_>| slowdown(pair.before.exec_us, pair.after.exec_us);
     changes.slower =
         changes.ran_again.iter().copied().filter(|pair| loss(pair).is_some()).collect();
     changes.slower.sort_by_cached_key(|pair| Reverse(loss(pair)));
@@ -152,11 +152,11 @@ fn differing<T: Clone + PartialEq>(
     kind: &'static str,
     before: &Values<T>,
     after: &Values<T>,
-) -> Vec<Change<T>> {
+) -> Vec<Difference<T>> {
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let names = names.into_iter().filter(|&name| before.get(name) != after.get(name));
     names
-        .map(|name| Change {
+        .map(|name| Difference {
             kind,
             name: name.clone(),
             before: before.get(name).cloned(),
@@ -194,7 +194,7 @@ fn options(build: &Build) -> Values<String> {
 }
 
 /// The worst result of each target over its configurations. A test's result replaces `Built`.
-fn verdicts(build: &Build) -> Values<Label> {
+fn verdicts(build: &Build) -> Values<StatusLabel> {
     let mut targets: Vec<_> =
         build.targets.iter().map(|target| (&target.label, labels::target(target.status))).collect();
     let mut tests: Vec<_> =

@@ -1,4 +1,8 @@
-//! Finds what made a build fail: for each failure the cause, the first error and the command.
+//! Finds what made a build fail, for its overview and its Markdown report: for each failure the reason, the first
+//! error in its output, and the command.
+//!
+//! Three sources are combined: Bazel's build events, Bazel's console output, and *runs*, the cluster's records of
+//! the executions. `card` draws the result.
 
 mod card;
 
@@ -11,12 +15,12 @@ use futures::future::join_all;
 use serde::Serialize;
 
 pub(super) use self::card::draw;
-use super::console::{Errors, Message};
+use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
 use super::list::{Paged, Window};
-use super::repeat::{Repeat, shell_line};
+use super::repeat::{RepeatCommand, shell_line};
 use super::{attachment, labels, test_findings, test_list};
-use crate::cause::{self, Ending};
+use crate::cause::{self, ActionFailure};
 use crate::conclusion::Conclusion;
 use crate::error::Result;
 use crate::excerpt::Excerpt;
@@ -35,12 +39,13 @@ const TRACE_LINES: usize = 5;
 /// Bazel's exit code for a failure of the command, as opposed to one of the remote execution.
 const BUILD_FAILURE: i32 = 1;
 
+/// One failure, as a card shows it.
 #[derive(Default, Serialize)]
 pub(super) struct Failure {
     /// `action`, `test` or `build`.
     pub(super) kind: &'static str,
     pub(super) label: String,
-    /// The cause.
+    /// The reason, in one line.
     pub(super) message: String,
     /// The failing command.
     pub(super) command: Option<String>,
@@ -66,7 +71,9 @@ pub(super) struct FailedCase {
     url: Url,
 }
 
-enum Cause<'a> {
+/// Where a failure is known from.
+enum FailureSource<'a> {
+    /// A failed action in Bazel's build events.
     Reported(&'a FailedAction),
     Test(&'a Test),
     /// A failed action of a client that sends no events.
@@ -76,12 +83,12 @@ enum Cause<'a> {
 }
 
 /// All that is known about a build.
-struct Sources<'a> {
+struct FailureContext<'a> {
     visit: &'a Visit,
     build: &'a Invocation,
     actions: &'a ActionSet,
     log: &'a Screen,
-    errors: Errors<'a>,
+    errors: BazelErrors<'a>,
 }
 
 /// The failures that the request asks for; `rows` of them unless it sets `limit`.
@@ -104,50 +111,58 @@ pub(super) async fn find(
             read => actions = read?,
         }
     }
-    let sources = Sources { visit, build, actions: &actions, log, errors: Errors::of(log) };
-    let causes = window.cut(sources.causes());
-    let described: Vec<_> = causes.items.iter().map(|cause| sources.describe(cause)).collect();
+    let context =
+        FailureContext { visit, build, actions: &actions, log, errors: BazelErrors::of(log) };
+    let sources = window.cut(context.sources());
+    let described: Vec<_> = sources.items.iter().map(|source| context.describe(source)).collect();
     let mut failures = join_all(described).await.into_iter();
-    Ok(causes.map(|_| failures.next().unwrap_or_default()))
+    Ok(sources.map(|_| failures.next().unwrap_or_default()))
 }
 
-impl<'a> Sources<'a> {
-    fn causes(&self) -> Vec<Cause<'a>> {
+impl<'a> FailureContext<'a> {
+    fn sources(&self) -> Vec<FailureSource<'a>> {
         if !self.build.has_events() {
-            return self.actions.all.iter().filter(|run| run.failed).map(Cause::Recorded).collect();
+            return self
+                .actions
+                .all
+                .iter()
+                .filter(|run| run.failed)
+                .map(FailureSource::Recorded)
+                .collect();
         }
         let events = &self.build.events;
         let ran_and_failed =
             |test: &&Test| test.status.is_failure() && test.status != TestStatus::FailedToBuild;
-        let mut causes: Vec<_> = events.failed_actions.iter().map(Cause::Reported).collect();
-        causes.extend(events.tests.iter().filter(ran_and_failed).map(Cause::Test));
+        let mut sources: Vec<_> =
+            events.failed_actions.iter().map(FailureSource::Reported).collect();
+        sources.extend(events.tests.iter().filter(ran_and_failed).map(FailureSource::Test));
         let has_other = !events.problems.is_empty() || self.errors.has_missing_input();
-        if self.build.summary.status == BuildStatus::Failed && (causes.is_empty() || has_other) {
-            causes.insert(0, Cause::Other);
+        if self.build.summary.status == BuildStatus::Failed && (sources.is_empty() || has_other) {
+            sources.insert(0, FailureSource::Other);
         }
-        causes
+        sources
     }
 
-    async fn describe(&self, cause: &Cause<'_>) -> Failure {
-        match cause {
-            Cause::Reported(action) => self.reported(action).await,
-            Cause::Test(test) => self.test(test).await,
-            Cause::Recorded(run) => self.recorded(run).await,
-            Cause::Other => self.other(),
+    async fn describe(&self, source: &FailureSource<'_>) -> Failure {
+        match source {
+            FailureSource::Reported(action) => self.reported(action).await,
+            FailureSource::Test(test) => self.test(test).await,
+            FailureSource::Recorded(run) => self.recorded(run).await,
+            FailureSource::Other => self.other(),
         }
     }
 
     async fn reported(&self, action: &FailedAction) -> Failure {
         let all = &self.build.events.failed_actions;
         let run = run_of(action, all, self.actions);
-        let printed = self.errors.of_action(action, all);
+        let console_error = self.errors.of_action(action, all);
         let secrets = attachment::secrets(self.visit, run).await;
         let mut files: Vec<_> = action.stdout.iter().chain(&action.stderr).cloned().collect();
         if let Some(run) = run.filter(|_| files.iter().all(|file| file.blob().is_none())) {
             files = attachment::logs_of(run).collect();
         }
         let mut output = self.excerpts(&files, &secrets).await;
-        if let Some(copy) = printed.and_then(|message| self.console_copy(message)) {
+        if let Some(copy) = console_error.and_then(|message| self.console_copy(message)) {
             let is_unreadable = output.iter().all(|output| output.text.is_empty());
             let has_output = action.stdout.is_some() || action.stderr.is_some();
             // The event stream knew secrets that no page knows, such as those of the client's environment.
@@ -160,7 +175,7 @@ impl<'a> Sources<'a> {
         Failure {
             kind: "action",
             label: action.label.clone(),
-            message: secrets.text(&reported_cause(action, run, printed, &self.errors)),
+            message: secrets.text(&reported_cause(action, run, console_error, &self.errors)),
             command: (!action.command.is_empty()).then(|| shell_line(&action.command)),
             output,
             url: run.map(|run| labels::action_url(self.build.id(), run)),
@@ -188,17 +203,18 @@ impl<'a> Sources<'a> {
             test_findings::conclusions(visit, build, test),
         );
         // Which run belongs to the attempt is not known, so the runs must agree.
-        let said = runs.first().filter(|first| runs.iter().all(|run| run.message == first.message));
+        let agreed_run =
+            runs.first().filter(|first| runs.iter().all(|run| run.message == first.message));
         let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
-        let words = [
-            said.map_or("", |run| &run.message),
+        let details = [
+            agreed_run.map_or("", |run| &run.message),
             attempt.map_or("", |attempt| &attempt.details),
             placeholder.map_or("", |case| &case.message),
         ];
         let cases = report.cases.iter().filter(|_| report.placeholder().is_none());
         let failed: Vec<_> = cases.filter(|case| case.status == CaseStatus::Failed).collect();
         let cases = failed.iter().take(MAX_CASES).map(|case| {
-            let case = test_case::shown(case, &secrets);
+            let case = test_case::redacted(case, &secrets);
             let url =
                 test_case::url(&test.label, &case, attempt.map_or(1, |attempt| attempt.shard));
             let text = test_case::trace(&case, TRACE_LINES).text;
@@ -208,7 +224,7 @@ impl<'a> Sources<'a> {
             kind: "test",
             label: test.label.clone(),
             message: secrets
-                .text(&cause::with_words(test_result(test, attempt), &words.join("\n"))),
+                .text(&cause::with_details(test_result(test, attempt), &details.join("\n"))),
             output: log.into_iter().collect(),
             url: Some(test_list::url(build, test)),
             repeat: self.repeat(&build.events.command, &test.label),
@@ -229,12 +245,12 @@ impl<'a> Sources<'a> {
         {
             command = Some(shell_line(&stored.arguments));
         }
-        let Action { mnemonic, status, exit_code, message: words, .. } = run;
-        let ending = Ending { mnemonic, status: *status, exit_code: *exit_code, words };
+        let Action { mnemonic, status, exit_code, message: details, .. } = run;
+        let failure = ActionFailure { mnemonic, status: *status, exit_code: *exit_code, details };
         Failure {
             kind: "action",
             label: run.name(),
-            message: secrets.text(&ending.sentence()),
+            message: secrets.text(&failure.sentence()),
             command,
             output: self.excerpts(&attachment::logs_of(run).collect::<Vec<_>>(), &secrets).await,
             url: Some(labels::action_url(self.build.id(), run)),
@@ -259,7 +275,7 @@ impl<'a> Sources<'a> {
         Failure {
             kind: "build",
             label: problem.map(|problem| problem.label.clone()).unwrap_or_default(),
-            message: if output.is_some() { reason } else { cause::with_words(reason, detail) },
+            message: if output.is_some() { reason } else { cause::with_details(reason, detail) },
             output: output.into_iter().collect(),
             ..Failure::default()
         }
@@ -279,7 +295,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The output of an action as Bazel printed it below its error.
-    fn console_copy(&self, message: &Message<'_>) -> Option<ConsoleCopy> {
+    fn console_copy(&self, message: &BazelError<'_>) -> Option<ConsoleCopy> {
         let text = |index: usize| self.log.line(index).map_or("", |line| line.text());
         let mut lines = message.lines.start + 1..message.lines.end;
         // The command follows the error under --verbose_failures, and then some hints.
@@ -301,13 +317,15 @@ impl<'a> Sources<'a> {
     }
 
     fn repeat(&self, command: &str, label: &String) -> Option<String> {
-        let repeat = Repeat::of_targets(&self.build.events, command, [label]);
+        let repeat = RepeatCommand::of_targets(&self.build.events, command, [label]);
         repeat.filter(|_| !label.is_empty()).map(|repeat| repeat.command)
     }
 }
 
+/// The output of an action as Bazel's console has it.
 struct ConsoleCopy {
     excerpt: Excerpt,
+    /// Whether a secret is masked in it.
     has_mask: bool,
 }
 
@@ -338,29 +356,30 @@ fn run_of<'a>(
 fn reported_cause(
     action: &FailedAction,
     run: Option<&Action>,
-    printed: Option<&Message<'_>>,
-    errors: &Errors<'_>,
+    console_error: Option<&BazelError<'_>>,
+    errors: &BazelErrors<'_>,
 ) -> String {
-    let termination =
-        printed.and_then(Message::termination).filter(|_| action.exit_code == BUILD_FAILURE);
+    let termination = console_error
+        .and_then(BazelError::termination)
+        .filter(|_| action.exit_code == BUILD_FAILURE);
     let printed_code = termination.and_then(|text| text.strip_prefix("Exit ")?.parse().ok());
     let signal = termination.filter(|_| printed_code.is_none()).unwrap_or_default();
     let about_outputs =
-        printed.map(|error| errors.about_outputs(error).join("\n")).unwrap_or_default();
+        console_error.map(|error| errors.about_outputs(error).join("\n")).unwrap_or_default();
     let run = run.filter(|run| run.failed);
-    let words = [
+    let details = [
         run.map_or("", |run| &run.message),
         &about_outputs,
-        cause::bazel_words(&action.failure),
+        cause::bazel_details(&action.failure),
         signal,
     ];
-    let ending = Ending {
+    let failure = ActionFailure {
         mnemonic: &action.mnemonic,
         status: run.map_or(0, |run| run.status),
         exit_code: run.map_or(printed_code, |run| run.exit_code),
-        words: crate::parts::first_of(words),
+        details: crate::parts::first_non_empty(details),
     };
-    ending.sentence()
+    failure.sentence()
 }
 
 fn test_result(test: &Test, attempt: Option<&TestAttempt>) -> String {
@@ -421,7 +440,7 @@ mod tests {
         let mut converter = ActionConverter::new(3);
         let runs = ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into());
         let log = ansi::parse(b"ERROR: /BUILD:1:1: Compiling local.c failed: (Exit 3): gcc failed: error executing Compile command (from target //:lib) gcc");
-        let errors = Errors::of(&log);
+        let errors = BazelErrors::of(&log);
         let causes = all.each_ref().map(|action| {
             reported_cause(
                 action,

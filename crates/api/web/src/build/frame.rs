@@ -1,4 +1,7 @@
-//! The heading and the tabs that all pages of a build share.
+//! The heading and the tabs that all pages of a build share, and the messages that replace an unknown build or an
+//! empty list.
+//!
+//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use bbb_html::{Asset, Nav, Page, Tabs, Tone, asset, banner, empty, format, status};
 use http::StatusCode;
@@ -28,7 +31,7 @@ pub(super) enum Tab {
 }
 
 #[derive(Serialize)]
-struct Framed<'a, V> {
+struct BuildPageView<'a, V> {
     build: &'a Invocation,
     /// All attempts of the command, if there are several. A guest gets none.
     build_attempts: &'a [Attempt],
@@ -45,7 +48,7 @@ pub(super) fn answer(
     draw: impl FnOnce(Page) -> Page,
 ) -> Answer {
     let build_attempts = if visit.is_guest() { &[][..] } else { &build.attempts };
-    let framed = Framed { build, build_attempts, view };
+    let framed = BuildPageView { build, build_attempts, view };
     visit.answer(&framed, |_| draw(heading(visit, build, build_attempts, tab)))
 }
 

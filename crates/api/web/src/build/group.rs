@@ -1,4 +1,5 @@
-//! The builds of one CI job, side by side in time.
+//! `/g/GROUP`: the builds of one CI job on a common time axis. Builds form a group if they report the same
+//! `BUILD_URL`.
 
 use bbb_html::{Column, Figures, Nav, Page, Table, format, paging};
 use bbb_row_index::BuildFilter;
@@ -83,7 +84,7 @@ fn table(view: &View<'_>) -> Table {
         let offset_ms = build.start_ms.abs_diff(view.start_ms);
         table.row(&[
             &labels::build_cell(build, &urls::build(&build.id)),
-            &html! { svg.interval.(labels::build(build.status).0.class()) aria-hidden="true" {
+            &html! { svg.interval.(labels::build(build.status).tone.class()) aria-hidden="true" {
                 rect x=(format!("{:.1}%", percent(offset_ms))) height="100%" rx="2"
                     width=(format!("{:.1}%", percent(build.duration_ms).max(1.0))) {}
             } },

@@ -1,4 +1,8 @@
-//! Joins a build's events with the rows that the cluster recorded for it.
+//! Loads one build for its pages, by joining its build events with the rows that the cluster recorded for it. Either
+//! source may be absent.
+//!
+//! Rows are read from the *index*, this node's SQLite copy of them. Several builds can have the same invocation id;
+//! each is then a *run* of that id, told apart by its start time (`RunId`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +27,7 @@ const SETTLE_MS: u64 = 15_000;
 /// A client without build events may still be building this long after its last action.
 const QUIET_MS: u64 = 120_000;
 
-/// One build.
+/// One build, as all of its pages see it. It is the key `build` of their JSON.
 #[derive(Clone, Serialize)]
 pub(super) struct Invocation {
     #[serde(flatten)]
@@ -99,7 +103,8 @@ impl Invocation {
         let count_fault = build.count_own_actions(site, &attempts).await.err();
         let index_fault = index_fault.as_ref().map(ToString::to_string);
         let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
-        let unrecorded = build.unrecorded_actions().filter(|_| !build.live).map(dropped_header);
+        let unrecorded =
+            build.unrecorded_actions().filter(|_| !build.live).map(unrecorded_actions_warning);
         build.warnings.extend(fault.map(|fault| format!("Actions: {fault}.")).or(unrecorded));
         Ok(Some(build))
     }
@@ -177,6 +182,11 @@ impl Invocation {
         urls::build(self.id()).join(page)
     }
 
+    /// The address of the build's report in Markdown.
+    pub(super) fn markdown_url(&self) -> Url {
+        Url::new(&format!("{}.md", urls::build(self.id())))
+    }
+
     pub(super) fn has_events(&self) -> bool {
         self.source == Source::Events
     }
@@ -194,31 +204,32 @@ impl Invocation {
         self.summary.status == BuildStatus::Running
     }
 
+    /// The version under which data derived from this build is cached. `number` must change when that data does.
     pub(super) fn version(&self, number: u64) -> Version {
         // Another run may take over the id.
         let number = number ^ self.events.start_ms.rotate_left(32);
         Version { number, growing: self.is_running() }
     }
 
-    /// Why its actions ran. `None` if that is not known within `patience`.
-    pub(super) async fn misses(&self, site: &Site, patience: Duration) -> Option<Arc<Misses>> {
+    /// Why its actions ran. `None` if that is not known within `max_wait`.
+    pub(super) async fn misses(&self, site: &Site, max_wait: Duration) -> Option<Arc<Misses>> {
         if self.summary.action_rows() == 0 {
             return Some(Arc::default());
         }
-        site.explainer.of_build(&self.indexed_id, patience).await
+        site.explainer.of_build(&self.indexed_id, max_wait).await
     }
 
-    /// How its actions differ from those of `before`. `None` if that is not known within `patience`.
+    /// How its actions differ from those of `before`. `None` if that is not known within `max_wait`.
     pub(super) async fn changes_since(
         &self,
         before: &Self,
         site: &Site,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<Arc<Misses>> {
         if self.summary.action_rows() == 0 || before.summary.action_rows() == 0 {
             return Some(Arc::default());
         }
-        site.explainer.between(&before.indexed_id, &self.indexed_id, patience).await
+        site.explainer.between(&before.indexed_id, &self.indexed_id, max_wait).await
     }
 
     pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {
@@ -254,7 +265,7 @@ fn own_run(attempts: &Attempts, id: &str, events: Option<&Build>) -> Option<bbb_
 }
 
 /// Names the likely causes of [`Invocation::unrecorded_actions`].
-fn dropped_header(count: u64) -> String {
+fn unrecorded_actions_warning(count: u64) -> String {
     format!(
         "Bazel counts {count} remote runs and cache hits, but this cluster has recorded none under the build's id. \
          Either they went to another server, or a proxy dropped the header {REQUEST_METADATA_HEADER}. \

@@ -1,27 +1,39 @@
-//! The words and tones for states, and the table cells that several pages share.
+//! How a build's pages name things: the status of a build, target, test or action, and the table cells and links of
+//! actions.
 
 use bbb_build_events::{TargetStatus, TestStatus};
 use bbb_html::{Tone, Url, format, status, status_icon};
-use bbb_rows::{BuildStatus, Outcome};
+use bbb_rows::{BuildStatus, MissReason, Outcome};
 use bbb_timeline::{Action, BuildSummary, Progress};
 use maud::{Markup, Render, html};
 
+use crate::conclusion::Sentence;
 use crate::parts::{build_status, miss_label};
 use crate::urls;
 use crate::visit::Visit;
 
+/// The longest name that a sentence quotes.
+pub(super) const MAX_NAME_CHARS: usize = 120;
+
 /// A state as an icon and a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Label(pub(super) Tone, pub(super) &'static str);
+pub(super) struct StatusLabel {
+    pub(super) tone: Tone,
+    pub(super) text: &'static str,
+}
 
-impl Label {
+impl StatusLabel {
+    fn new(tone: Tone, text: &'static str) -> Self {
+        Self { tone, text }
+    }
+
     pub(super) fn icon(self) -> Markup {
-        status_icon(self.0, self.1)
+        status_icon(self.tone, self.text)
     }
 
     /// Sorts what needs attention first.
     pub(super) fn urgency(self) -> u8 {
-        match self.0 {
+        match self.tone {
             Tone::Bad => 0,
             Tone::Warn => 1,
             Tone::Running | Tone::Waiting => 2,
@@ -31,63 +43,67 @@ impl Label {
     }
 }
 
-impl Render for Label {
+impl Render for StatusLabel {
     fn render(&self) -> Markup {
-        status(self.0, self.1)
+        status(self.tone, self.text)
     }
 }
 
 /// In JSON a label is its word in snake case, such as `timed_out`.
-impl serde::Serialize for Label {
+impl serde::Serialize for StatusLabel {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.1.to_lowercase().replace(' ', "_"))
+        serializer.serialize_str(&self.text.to_lowercase().replace(' ', "_"))
     }
 }
 
-pub(super) fn build(status: BuildStatus) -> Label {
+pub(super) fn build(status: BuildStatus) -> StatusLabel {
     let (tone, word) = build_status(status);
-    Label(tone, word)
+    StatusLabel::new(tone, word)
 }
 
-pub(super) fn target(status: TargetStatus) -> Label {
+pub(super) fn target(status: TargetStatus) -> StatusLabel {
     match status {
-        TargetStatus::Pending => Label(Tone::Waiting, "Pending"),
-        TargetStatus::Built => Label(Tone::Good, "Built"),
-        TargetStatus::Failed => Label(Tone::Bad, "Failed"),
-        TargetStatus::Skipped => Label(Tone::Neutral, "Skipped"),
+        TargetStatus::Pending => StatusLabel::new(Tone::Waiting, "Pending"),
+        TargetStatus::Built => StatusLabel::new(Tone::Good, "Built"),
+        TargetStatus::Failed => StatusLabel::new(Tone::Bad, "Failed"),
+        TargetStatus::Skipped => StatusLabel::new(Tone::Neutral, "Skipped"),
     }
 }
 
-pub(super) fn test(status: TestStatus) -> Label {
+pub(super) fn test(status: TestStatus) -> StatusLabel {
     match status {
-        TestStatus::Pending => Label(Tone::Waiting, "Pending"),
-        TestStatus::Passed => Label(Tone::Good, "Passed"),
-        TestStatus::Flaky => Label(Tone::Warn, "Flaky"),
-        TestStatus::Timeout => Label(Tone::Bad, "Timed out"),
-        TestStatus::Failed => Label(Tone::Bad, "Failed"),
-        TestStatus::Incomplete => Label(Tone::Neutral, "Incomplete"),
-        TestStatus::RemoteFailure => Label(Tone::Bad, "Remote failure"),
-        TestStatus::FailedToBuild => Label(Tone::Bad, "Failed to build"),
+        TestStatus::Pending => StatusLabel::new(Tone::Waiting, "Pending"),
+        TestStatus::Passed => StatusLabel::new(Tone::Good, "Passed"),
+        TestStatus::Flaky => StatusLabel::new(Tone::Warn, "Flaky"),
+        TestStatus::Timeout => StatusLabel::new(Tone::Bad, "Timed out"),
+        TestStatus::Failed => StatusLabel::new(Tone::Bad, "Failed"),
+        TestStatus::Incomplete => StatusLabel::new(Tone::Neutral, "Incomplete"),
+        TestStatus::RemoteFailure => StatusLabel::new(Tone::Bad, "Remote failure"),
+        TestStatus::FailedToBuild => StatusLabel::new(Tone::Bad, "Failed to build"),
     }
 }
 
-pub(super) fn action(action: &Action) -> Label {
+pub(super) fn action(action: &Action) -> StatusLabel {
     const DEADLINE_EXCEEDED: u64 = 4;
     match action.outcome {
-        _ if action.progress == Some(Progress::Queued) => Label(Tone::Waiting, "Queued"),
-        _ if action.progress == Some(Progress::Preparing) => Label(Tone::Running, "Preparing"),
-        _ if action.progress == Some(Progress::Running) => Label(Tone::Running, "Running"),
-        _ if action.cancelled() => Label(Tone::Neutral, "Cancelled"),
-        _ if action.status == DEADLINE_EXCEEDED => Label(Tone::Bad, "Timed out"),
-        _ if action.failed => Label(Tone::Bad, "Failed"),
-        Outcome::Hit => Label(Tone::Good, "Cached"),
-        Outcome::Executed | Outcome::Merged if action.exit_code.is_none() => {
-            Label(Tone::Neutral, "End unknown")
+        _ if action.progress == Some(Progress::Queued) => StatusLabel::new(Tone::Waiting, "Queued"),
+        _ if action.progress == Some(Progress::Preparing) => {
+            StatusLabel::new(Tone::Running, "Preparing")
         }
-        Outcome::Executed => Label(Tone::Good, "Executed"),
-        Outcome::Merged => Label(Tone::Good, "Merged"),
-        Outcome::Uploaded => Label(Tone::Good, "Ran locally"),
-        Outcome::Miss | Outcome::Unknown => Label(Tone::Neutral, "Not cached"),
+        _ if action.progress == Some(Progress::Running) => {
+            StatusLabel::new(Tone::Running, "Running")
+        }
+        _ if action.cancelled() => StatusLabel::new(Tone::Neutral, "Cancelled"),
+        _ if action.status == DEADLINE_EXCEEDED => StatusLabel::new(Tone::Bad, "Timed out"),
+        _ if action.failed => StatusLabel::new(Tone::Bad, "Failed"),
+        Outcome::Hit => StatusLabel::new(Tone::Good, "Cached"),
+        Outcome::Executed | Outcome::Merged if action.exit_code.is_none() => {
+            StatusLabel::new(Tone::Neutral, "End unknown")
+        }
+        Outcome::Executed => StatusLabel::new(Tone::Good, "Executed"),
+        Outcome::Merged => StatusLabel::new(Tone::Good, "Merged"),
+        Outcome::Uploaded => StatusLabel::new(Tone::Good, "Ran locally"),
+        Outcome::Miss | Outcome::Unknown => StatusLabel::new(Tone::Neutral, "Not cached"),
     }
 }
 
@@ -120,7 +136,7 @@ pub(super) fn why_cell(visit: &Visit, build: &str, action: &Action) -> Markup {
     }
 }
 
-/// A build's state and title as a link to `url`, above its origin.
+/// A build's status and title as a link to `url`, above its user, branch and commit.
 pub(super) fn build_cell(summary: &BuildSummary, url: &Url) -> Markup {
     let origin = &summary.origin;
     html! {
@@ -138,4 +154,21 @@ pub(super) fn joined(parts: &[&str]) -> String {
 /// A quantity for which 0 means "not known" or "does not apply".
 pub(super) fn or_dash(value: u64, show: fn(u64) -> String) -> String {
     if value == 0 { format::NONE.to_owned() } else { show(value) }
+}
+
+/// The value of the parameter `reason` that selects the misses with this reason.
+pub(super) fn reason_key(reason: MissReason) -> &'static str {
+    if reason == MissReason::Unknown { "unknown" } else { reason.as_str() }
+}
+
+/// Appends `main.c` of `//app:app`, or the label alone if the file only repeats it.
+pub(super) fn name_action(sentence: Sentence, action: &Action) -> Sentence {
+    let [name, detail] =
+        [action.name(), action.detail()].map(|it| format::clip(&it, MAX_NAME_CHARS));
+    let repeats_label =
+        action.source.is_empty() && detail.split('.').next() == name.rsplit(':').next();
+    if detail.is_empty() || repeats_label {
+        return sentence.name(name);
+    }
+    sentence.name(detail).words(" of ").name(name)
 }

@@ -1,4 +1,5 @@
-//! Filtering and paging of lists that are held in memory.
+//! Searching and paging for the lists on a build's pages. These lists are in memory, and the query parameters `q`,
+//! `offset` and `limit` select a part.
 
 use bbb_html::{Url, format, paging};
 use maud::Markup;
@@ -31,6 +32,7 @@ impl Window {
         Self::named(visit, "offset", PAGE_ROWS)
     }
 
+    /// The window of one of several lists. `parameter` has its offset, and `rows` is its default length.
     pub(super) fn named(visit: &Visit, parameter: &'static str, rows: usize) -> Result<Self> {
         let limit = visit.parsed("limit")?.unwrap_or(rows);
         if !(1..=MAX_PAGE_ROWS).contains(&limit) {
@@ -126,11 +128,11 @@ pub(super) fn choice(
     options: &[(&'static str, &str)],
 ) -> Result<&'static str> {
     let values = || options.iter().map(|option| option.0);
-    let given = visit.url.get(name);
-    values().find(|value| given.is_none_or(|given| value.eq_ignore_ascii_case(given))).ok_or_else(
-        || {
+    let requested = visit.url.get(name);
+    values()
+        .find(|value| requested.is_none_or(|requested| value.eq_ignore_ascii_case(requested)))
+        .ok_or_else(|| {
             let known: Vec<_> = values().filter(|value| !value.is_empty()).collect();
             Error::bad_request(format!("{name} must be one of: {}.", known.join(", ")))
-        },
-    )
+        })
 }

@@ -1,4 +1,6 @@
-//! The viewer for a build's console output and for its text files: paging, search and line links.
+//! The tab Log of a build, and the same viewer for the build's text files: paging, search and links to lines.
+//!
+//! Output is first parsed into a [`Screen`], the lines that a terminal would show in the end.
 
 use std::sync::Arc;
 
@@ -26,7 +28,7 @@ const MAX_VIEWED_BYTES: u64 = 16 << 20;
 
 /// The output that the viewer shows.
 #[derive(Serialize)]
-struct Output {
+struct ViewedLog {
     name: String,
     size_bytes: u64,
     /// Whether a part is only in the download.
@@ -37,7 +39,7 @@ struct Output {
 #[derive(Serialize)]
 struct View<'a> {
     #[serde(flatten)]
-    output: Output,
+    output: ViewedLog,
     lines: Paged<NumberedLine<'a>>,
 }
 
@@ -52,7 +54,7 @@ struct NumberedLine<'a> {
 pub(super) async fn console(visit: Visit, build: Invocation) -> Answer {
     let screen = console_screen(&visit.site, &build).await?;
     let log = &build.events.log;
-    let output = Output {
+    let output = ViewedLog {
         name: "build.log".to_owned(),
         size_bytes: log.total_bytes(),
         truncated: log.omitted_bytes > 0 && !reads_stored_log(&build),
@@ -80,7 +82,7 @@ pub(super) async fn file(visit: Visit, build: Invocation) -> Answer {
     };
     let screen = visit.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
     let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
-    let output = Output {
+    let output = ViewedLog {
         size_bytes,
         truncated: size_bytes > MAX_VIEWED_BYTES,
         download: unfiltered(&visit.url).join("raw"),
@@ -123,7 +125,7 @@ fn unfiltered(url: &Url) -> Url {
     Url::new(url.path()).with("name", url.get("name").unwrap_or_default())
 }
 
-fn show(visit: &Visit, build: &Invocation, tab: Tab, output: Output, screen: &Screen) -> Answer {
+fn show(visit: &Visit, build: &Invocation, tab: Tab, output: ViewedLog, screen: &Screen) -> Answer {
     let search = Search::of(visit)?;
     let mut window = Window::named(visit, "offset", PAGE_LINES)?;
     if !search.is_active() && visit.url.get("offset").is_none() {
@@ -174,13 +176,14 @@ fn toolbar(url: &Url, view: &View<'_>, search: &Search) -> Markup {
 fn draw_lines(url: &Url, view: &View<'_>, search: &Search) -> Markup {
     // Links are relative, because the path would be most of the page.
     let base = unfiltered(url).to_string();
-    let kept = base.split_once('?').map(|(_, query)| format!("{query}&")).unwrap_or_default();
+    let other_parameters =
+        base.split_once('?').map(|(_, query)| format!("{query}&")).unwrap_or_default();
     let follow = ["q", "line", "offset"].iter().all(|name| url.get(name).is_none());
     html! {
         div.log tabindex="0" role="group" aria-label="Output" data-follow[follow] {
             @for NumberedLine { number, text, styled } in &view.lines.items {
                 div id={ "L" (number) } {
-                    a href={ "?" (kept) "line=" (number) "#L" (number) } tabindex=[(!search.is_active()).then_some(-1)] { (number) }
+                    a href={ "?" (other_parameters) "line=" (number) "#L" (number) } tabindex=[(!search.is_active()).then_some(-1)] { (number) }
                     span { @if search.is_active() { (search.highlight(text)) } @else { (styled) } }
                 }
             }

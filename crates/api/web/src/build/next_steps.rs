@@ -1,4 +1,5 @@
-//! What to do about a failed build: repeat its failed tests, or compare it with one that passed.
+//! Suggests what to do about a failed build, for its overview and its Markdown report: repeat its failed tests, or
+//! compare it with the last *green* (passed) build.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 
 use super::invocation::Invocation;
-use super::repeat::Repeat;
+use super::repeat::RepeatCommand;
 use crate::urls;
 use crate::visit::Visit;
 
@@ -24,7 +25,7 @@ const EXAMINED_BUILDS: usize = 20;
 pub(super) struct NextSteps {
     /// The number of tests that failed, also those that failed to build.
     pub(super) failed_tests: u64,
-    pub(super) repeat_failed_tests: Option<Repeat>,
+    pub(super) repeat_failed_tests: Option<RepeatCommand>,
     pub(super) last_green: Option<GreenBuild>,
 }
 
@@ -50,7 +51,7 @@ impl NextSteps {
         let labels: BTreeSet<_> = failed.map(|test| &test.label).collect();
         let repeat = (1..=MAX_REPEATED_TESTS)
             .contains(&labels.len())
-            .then(|| Repeat::of_targets(events, &events.command, labels.iter().copied()));
+            .then(|| RepeatCommand::of_targets(events, &events.command, labels.iter().copied()));
         Self {
             failed_tests: labels.len() as u64,
             repeat_failed_tests: repeat.flatten(),

@@ -1,4 +1,6 @@
 //! The first page of a build: the failures or the end of the log, the findings and the headline figures.
+//!
+//! `markdown_report` shows the same [`View`] as text. A *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_build_events::Counts;
 use bbb_html::{Figures, KeyValues, Tone, Url, banner, format, section, section_with};
@@ -8,14 +10,14 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::counts::{self, counted};
+use super::counts::{self, nonzero_counts};
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
 use super::invocation::{Invocation, Source};
 use super::list::Paged;
 use super::next_steps::NextSteps;
-use super::repeat::Repeat;
-use super::{action_list, labels, log, progress, report, time_spent, why_ran};
+use super::repeat::RepeatCommand;
+use super::{action_list, labels, log, progress, time_spent, why_ran};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Result;
 use crate::excerpt::Excerpt;
@@ -35,7 +37,7 @@ pub(super) struct View {
     tests: Counts,
     critical_path_ms: u64,
     log: Excerpt,
-    pub(super) repeat: Option<Repeat>,
+    pub(super) repeat: Option<RepeatCommand>,
     /// The first actions that are running or queued.
     in_progress: Vec<LiveAction>,
     /// Stands in for the log of a build without events.
@@ -74,7 +76,7 @@ pub(super) async fn view(visit: &Visit, build: &Invocation, rows: usize) -> Resu
         critical_path_ms: events.metrics.as_ref().map_or(0, |metrics| metrics.critical_path_ms),
         log: Excerpt::of_end(&screen, 0..screen.len(), LOG_LINES)
             .from("log", Some(build.url("log"))),
-        repeat: Repeat::of_build(events),
+        repeat: RepeatCommand::of_build(events),
         in_progress: progress::first_actions(&visit.site, build).await,
         latest_actions,
     })
@@ -169,7 +171,7 @@ fn figures(build: &Invocation, view: &View) -> Figures {
     ];
     let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|part| part.0 > 0).enumerate() {
         @if index > 0 { ", " }
-        (link(&actions.with("outcome", outcome), counted(&[(*count, what)])))
+        (link(&actions.with("outcome", outcome), nonzero_counts(&[(*count, what)])))
     } };
     let by_run_time = actions.with("sort", "run");
     figures
@@ -204,5 +206,5 @@ fn about(visit: &Visit, build: &Invocation) -> KeyValues {
         .row("Host", &origin.host)
         .row("Role", &origin.role)
         .row("Instance", &summary.instance)
-        .row("Report", html! { a href=(report::url(build)) { "Markdown" } })
+        .row("Report", html! { a href=(build.markdown_url()) { "Markdown" } })
 }

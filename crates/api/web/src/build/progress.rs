@@ -1,4 +1,7 @@
-//! A build that runs: how far it is, and which of its actions the cluster has now.
+//! Describes a running build for its overview and timing page: how far it is, and which of its actions are queued or
+//! running now. The scheduler supplies those actions.
+//!
+//! A *conclusion* is a one-sentence finding at the top of a page.
 
 use std::sync::LazyLock;
 
@@ -10,10 +13,10 @@ use bbb_tracker::{LiveAction, LiveActions, LiveStage};
 use regex::Regex;
 
 use super::invocation::Invocation;
-use super::{labels, similar, time_spent};
+use super::{labels, similar};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::live;
-use crate::parts::first_of;
+use crate::parts::first_non_empty;
 use crate::site::Site;
 use crate::visit::Visit;
 
@@ -86,12 +89,13 @@ pub(super) async fn conclusions(
         let list = build.url("actions").with("outcome", "unfinished");
         Conclusion { kind: "waiting", tone, text, url: unfinished.actions.first().map(|_| list) }
     });
-    [waiting, how_far(build), similar::conclusion(visit, build).await]
+    [waiting, progress_conclusion(build), similar::conclusion(visit, build).await]
         .into_iter()
         .flatten()
         .collect()
 }
 
+/// A sentence about the action that the build has waited for longest, or that no worker can run.
 fn waiting(unfinished: &LiveActions) -> Option<(Tone, Sentence)> {
     let all = &unfinished.actions;
     let unmatched = all.iter().filter(|action| action.has_no_worker);
@@ -101,7 +105,7 @@ fn waiting(unfinished: &LiveActions) -> Option<(Tone, Sentence)> {
         return unfinished.complete.then(|| (Tone::Running, Sentence::new(text)));
     };
     let action = as_actions(std::slice::from_ref(oldest)).pop()?;
-    let named = |start: &str| time_spent::name_action(Sentence::new(start), &action);
+    let named = |start: &str| labels::name_action(Sentence::new(start), &action);
     let age = live::age(oldest);
     let at_least = if unfinished.complete { "" } else { "at least " };
     if oldest.has_no_worker {
@@ -137,7 +141,7 @@ fn count_by_stage(all: &[LiveAction]) -> String {
     }
 }
 
-fn how_far(build: &Invocation) -> Option<Conclusion> {
+fn progress_conclusion(build: &Invocation) -> Option<Conclusion> {
     let totals = &build.summary.actions;
     let finished = totals.hits + totals.executed + totals.merged + totals.uploaded;
     let mut text = match reported_count(&build.events.log) {
@@ -176,10 +180,10 @@ pub(super) fn table(visit: &Visit, actions: &[LiveAction]) -> Table {
     let mut table = Table::new("Actions in progress", columns);
     for action in actions {
         let Some(url) = live::url(action) else { continue };
-        let place = first_of([&action.worker, &action.waiting]);
+        let worker_or_wait_reason = first_non_empty([&action.worker, &action.waiting]);
         table.row(&[
             &live::title(action, |name| visit.link(&url, name)),
-            &labels::joined(&[live::stage(action).1, place]),
+            &labels::joined(&[live::stage(action).1, worker_or_wait_reason]),
             &live::age(action),
         ]);
     }
@@ -203,7 +207,7 @@ mod tests {
         }
     }
 
-    fn says(actions: &[LiveAction], complete: bool) -> Option<String> {
+    fn sentence(actions: &[LiveAction], complete: bool) -> Option<String> {
         Some(waiting(&LiveActions { actions: actions.into(), complete })?.1.to_string())
     }
 
@@ -211,18 +215,18 @@ mod tests {
     fn says_what_the_build_waits_for() {
         let mut actions = [action("a", LiveStage::Running), action("b", LiveStage::Queued)];
         let end = "//:a, which was requested 0 ms ago and is running on w.";
-        assert_eq!(says(&actions[..1], true), Some(format!("The build waits for {end}")));
+        assert_eq!(sentence(&actions[..1], true), Some(format!("The build waits for {end}")));
         let start = "The build waits for at least 1 running and 1 unstarted action, among them";
-        assert_eq!(says(&actions, false), Some(format!("{start} {end}")));
+        assert_eq!(sentence(&actions, false), Some(format!("{start} {end}")));
         actions[1].has_no_worker = true;
         let stuck = "No worker has the platform for 1 queued action; //:b has waited for 0 ms.";
-        assert_eq!(says(&actions, true).unwrap(), stuck);
+        assert_eq!(sentence(&actions, true).unwrap(), stuck);
     }
 
     #[test]
     fn does_not_take_a_silent_scheduler_for_an_empty_queue() {
-        assert_eq!(says(&[], false), None);
-        assert!(says(&[], true).is_some());
+        assert_eq!(sentence(&[], false), None);
+        assert!(sentence(&[], true).is_some());
     }
 
     #[test]

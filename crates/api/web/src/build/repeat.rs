@@ -1,4 +1,4 @@
-//! The shell command that repeats a build.
+//! Composes the `bazel` command line that repeats a build or some of its targets, for readers to copy.
 
 use std::borrow::Cow;
 
@@ -10,14 +10,14 @@ use serde::Serialize;
 const IDENTIFYING: [&str; 2] = ["--invocation_id=", "--build_request_id="];
 
 #[derive(Debug, Serialize)]
-pub(super) struct Repeat {
+pub(super) struct RepeatCommand {
     /// The command for a POSIX shell.
     pub(super) command: String,
     /// The options that the command lacks, because their values were not stored.
     pub(super) redacted_options: Vec<String>,
 }
 
-impl Repeat {
+impl RepeatCommand {
     /// The whole build. `None` while the command is not known.
     pub(super) fn of_build(build: &Build) -> Option<Self> {
         let has_file = build.explicit_options.iter().any(|option| names_patterns(option));
@@ -56,7 +56,7 @@ impl Repeat {
     }
 }
 
-impl Render for Repeat {
+impl Render for RepeatCommand {
     fn render(&self) -> Markup {
         html! {
             (bbb_html::command(&self.command))
@@ -119,7 +119,7 @@ mod tests {
         let explicit_options = options.map(String::from).into();
         let build = Build { explicit_options, ..Build::default() };
         let patterns = ["//a:*".into(), "-//a:b".into()];
-        let repeat = Repeat::of_targets(&build, "test", &patterns).unwrap();
+        let repeat = RepeatCommand::of_targets(&build, "test", &patterns).unwrap();
         assert_eq!(repeat.command, "bazel test '--copt=-DA=a b' -k -- '//a:*' -//a:b");
         assert_eq!(repeat.redacted_options, ["--test_env=KEY=…"]);
     }

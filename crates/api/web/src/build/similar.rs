@@ -1,4 +1,6 @@
-//! How long earlier builds with the same command took.
+//! Tells the reader of a running build how long recent builds with the same command and targets took.
+//!
+//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use bbb_html::{Tone, format};
 use bbb_row_index::BuildFilter;
@@ -91,14 +93,14 @@ mod tests {
             ("//a", "", 10),
             ("//a", "", 12),
         ];
-        let says = |duration_ms| {
+        let sentence = |duration_ms| {
             let build =
                 BuildSummary { pattern: "//a".into(), duration_ms, ..BuildSummary::default() };
             describe(&build, rows.map(row).iter()).unwrap().1.to_string()
         };
         let usual = "The last 3 similar builds that passed took 10.0 s to 30.0 s, typically 12.0 s";
-        assert_eq!(says(30_000), format!("{usual}."));
-        assert_eq!(says(31_000), format!("{usual}; this one has already run longer."));
+        assert_eq!(sentence(30_000), format!("{usual}."));
+        assert_eq!(sentence(31_000), format!("{usual}; this one has already run longer."));
         assert!(describe(&BuildSummary::default(), rows.map(row).iter()).is_none());
     }
 }

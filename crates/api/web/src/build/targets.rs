@@ -1,4 +1,4 @@
-//! The top-level targets of a build, failures first.
+//! The tab Targets of a build: the top-level targets from its build events, failures first.
 
 use bbb_build_events::Target;
 use bbb_html::{Column, Filters, Table, format};
@@ -35,7 +35,7 @@ fn show(visit: &Visit, build: &Invocation) -> Answer {
     let status = choice(visit, "status", &STATUSES)?;
     let mut targets: Vec<_> = build.events.targets.iter().collect();
     targets.retain(|target| {
-        (status.is_empty() || labels::target(target.status).1.eq_ignore_ascii_case(status))
+        (status.is_empty() || labels::target(target.status).text.eq_ignore_ascii_case(status))
             && search.matches(&[&target.label, &target.kind])
     });
     targets.sort_by_key(|target| (labels::target(target.status).urgency(), &target.label));
@@ -72,7 +72,7 @@ fn table(visit: &Visit, build: &Invocation, targets: &[&Target]) -> Table {
                 (visit.link(&urls::target(&target.label), &target.label))
                 span.sub { (labels::joined(&[&target.aspect, &format::clip(&target.failure, 160)])) }
             },
-            &label.1,
+            &label.text,
             &target.kind,
             &configuration.map_or("", |configuration| &configuration.mnemonic),
             &html! { span.links {

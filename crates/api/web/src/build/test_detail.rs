@@ -1,4 +1,5 @@
-//! One test of a build: its shards and attempts, and the cases and log of one attempt.
+//! `/i/ID/test?label=`: one test of a build, with its shards and attempts, and the cases, log and files of one
+//! attempt. A *case* is an entry of the attempt's `test.xml`.
 
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
@@ -10,14 +11,14 @@ use super::files::{self, ListedFile};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::list::{Paged, Window};
-use super::repeat::Repeat;
+use super::repeat::RepeatCommand;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
 use super::{attachment, labels, test_findings};
 use crate::conclusion::{self, Conclusion};
 use crate::error::{Error, Result};
 use crate::excerpt::Excerpt;
 use crate::memo::blocking;
-use crate::parts::first_of;
+use crate::parts::first_non_empty;
 use crate::secrets::Secrets;
 use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
@@ -34,8 +35,8 @@ const CLOCK_MARGIN_MS: i64 = 5000;
 #[derive(Serialize)]
 struct View<'a> {
     test: TestSummary<'a>,
-    repeat: Option<Repeat>,
-    attempts: Paged<Numbered<'a>>,
+    repeat: Option<RepeatCommand>,
+    attempts: Paged<NumberedAttempt<'a>>,
     /// The `number` of the attempt that the following keys describe.
     selected: Option<usize>,
     cases: Paged<TestCase>,
@@ -48,7 +49,7 @@ struct View<'a> {
 }
 
 #[derive(Serialize)]
-struct Numbered<'a> {
+struct NumberedAttempt<'a> {
     number: usize,
     #[serde(flatten)]
     attempt: &'a TestAttempt,
@@ -80,16 +81,16 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     );
     let cases = Window::named(&visit, "cases", PAGE_ROWS)?.cut(report.cases);
     let cases_error = report.error.map(|error| secrets.text(&error));
-    let cases = blocking(move || cases.map(|case| test_case::shown(&case, &secrets))).await?;
+    let cases = blocking(move || cases.map(|case| test_case::redacted(&case, &secrets))).await?;
     let outputs = attempt.map_or(&[][..], |attempt| &attempt.files);
     let outputs = Window::named(&visit, "files", PAGE_ROWS)?.cut(outputs);
     let mut files = outputs.map(|file| ListedFile::new(&build, "", file));
     files::check_presence(&visit.site, &mut files.items).await?;
     let attempts =
-        test.attempts.iter().zip(1..).map(|(attempt, number)| Numbered { number, attempt });
+        test.attempts.iter().zip(1..).map(|(attempt, number)| NumberedAttempt { number, attempt });
     let view = View {
         test: TestSummary::new(&build, test),
-        repeat: Repeat::of_targets(&build.events, &build.events.command, [&test.label]),
+        repeat: RepeatCommand::of_targets(&build.events, &build.events.command, [&test.label]),
         attempts: Window::named(&visit, "attempts", PAGE_ROWS)?.cut(attempts),
         selected,
         cases,
@@ -168,9 +169,9 @@ fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
         Column::number("Duration"),
     ];
     let mut table = Table::new("Attempts", columns);
-    for &Numbered { number, attempt } in &view.attempts.items {
+    for &NumberedAttempt { number, attempt } in &view.attempts.items {
         let label = labels::test(attempt.status);
-        let place = if attempt.cached_locally {
+        let ran_where = if attempt.cached_locally {
             "local cache".to_owned()
         } else if attempt.cached_remotely {
             "remote cache".to_owned()
@@ -185,8 +186,8 @@ fn attempt_table(visit: &Visit, test: &Test, view: &View<'_>) -> Table {
                 @if view.selected == Some(number) && view.attempts.total > 1 { span.muted { " · shown below" } }
                 span.sub { (format::clip(&attempt.details, 300)) }
             },
-            &label.1,
-            &place,
+            &label.text,
+            &ran_where,
             &format::millis(attempt.duration_ms),
         ]);
     }
@@ -223,7 +224,7 @@ fn case_table(visit: &Visit, test: &Test, attempt: &TestAttempt, cases: &[TestCa
         table.row(&[
             &html! {
                 (status_icon(tone, label))
-                (visit.link(&history, format::clip(first_of([&case.name, "(no name)"]), 300)))
+                (visit.link(&history, format::clip(first_non_empty([&case.name, "(no name)"]), 300)))
                 @if !trace.is_empty() { pre.trace { (trace) } }
             },
             &format::clip(&case.suite, 300),

@@ -1,4 +1,7 @@
-//! Answers "is it my change?" for a failed test, from its results in earlier builds.
+//! Answers "is it my change?" for a failed test, from its results in earlier builds. `bbb_trends::failed_test`
+//! computes the findings; this file reads the results for it, and puts each finding into a sentence.
+//!
+//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +9,7 @@ use std::time::Duration;
 use bbb_build_events::{Test, TestStatus};
 use bbb_html::{Tone, Url, format};
 use bbb_rows::Timestamp;
-use bbb_trends::failed_test::{self, FLAKY_DAYS, FailedTest, Finding, Flakes, Verdict};
+use bbb_trends::failed_test::{self, FLAKY_DAYS, FailedTest, Finding, RecentFlakes, Verdict};
 use tokio::time::{Instant, timeout_at};
 
 use super::invocation::Invocation;
@@ -72,7 +75,7 @@ fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
         label: test.label.clone(),
         config: test.configuration.clone(),
         failed_attempts: if any_run_passed { 1 } else { attempts },
-        build: failed_test::Build {
+        build: failed_test::BuildOrigin {
             id: build.id().to_owned(),
             started: Timestamp(build.summary.start_ms.saturating_mul(1000)),
             repo: origin.repo.clone(),
@@ -129,11 +132,11 @@ fn sentence(finding: &Finding, test: &FailedTest) -> Sentence {
         Finding::PassedOnSameInputs(_) => {
             Sentence::new("Flaky: another build passed this test on the same inputs.")
         }
-        Finding::Flaky(Flakes { times, only_on_branch }) => {
+        Finding::Flaky(RecentFlakes { times, only_on_branch }) => {
             let times = if *times == 1 { "once".into() } else { format::plural(*times, "time") };
-            let place = if *only_on_branch { ", only on this branch" } else { "" };
+            let scope = if *only_on_branch { ", only on this branch" } else { "" };
             Sentence::new(format!(
-                "Flaky: {times} in the {FLAKY_DAYS} days before this build{place}."
+                "Flaky: {times} in the {FLAKY_DAYS} days before this build{scope}."
             ))
         }
         Finding::Persistent(times) => Sentence::new(format!(
@@ -201,7 +204,7 @@ mod tests {
 
     #[test]
     fn sentences_name_the_commit_the_time_and_what_differed() {
-        let build = |minute: i64| failed_test::Build {
+        let build = |minute: i64| failed_test::BuildOrigin {
             started: Timestamp(minute * 60_000_000),
             branch: "main".into(),
             commit: "0123456789".into(),

@@ -1,4 +1,4 @@
-//! The tests of a build: failures first, then the slowest.
+//! The tab Tests of a build: the tests from its build events, failures first, then the slowest.
 
 use std::cmp::Reverse;
 
@@ -64,7 +64,7 @@ pub(super) fn url(build: &Invocation, test: &Test) -> Url {
     build.url("test").with("label", &test.label).with("config", format::short(&test.configuration))
 }
 
-/// The index of the attempt that explains the verdict: a failure that no retry mended, or else any
+/// The index of the attempt that explains the verdict: a failure that no retry fixed, or else any
 /// failure, or else the first attempt.
 pub(super) fn decisive_attempt(test: &Test) -> Option<usize> {
     (0..test.attempts.len()).min_by_key(|&index| {
@@ -101,7 +101,7 @@ fn show(visit: &Visit, build: &Invocation) -> Answer {
         "failed" => test.status.is_failure(),
         "failed_to_build" => test.status == TestStatus::FailedToBuild,
         "incomplete" => test.status == TestStatus::Incomplete,
-        other => labels::test(test.status).1.eq_ignore_ascii_case(other),
+        other => labels::test(test.status).text.eq_ignore_ascii_case(other),
     });
     tests.sort_by_key(|test| (labels::test(test.status).urgency(), Reverse(test.duration_ms)));
     let view =
@@ -128,11 +128,11 @@ fn table(tests: &[TestSummary<'_>]) -> Table {
         let mut label = labels::test(test.status);
         if test.status == TestStatus::Incomplete {
             // The word of Bazel's summary.
-            label.1 = "Skipped";
+            label.text = "Skipped";
         }
         table.row(&[
             &html! { (label.icon()) a href=(test.url) { (test.label) } },
-            &html! { (label.1) @if test.cached { span.muted { " · cached" } } },
+            &html! { (label.text) @if test.cached { span.muted { " · cached" } } },
             &labels::or_dash(test.shards.into(), format::count),
             &labels::or_dash(test.attempts as u64, format::count),
             &html! { (labels::or_dash(test.duration_ms, format::millis)) (meter(test.duration_ms, longest)) },

@@ -1,11 +1,12 @@
-//! Tests of what is derived from action rows. The suite `tests/e2e/builds` tests the pages.
+//! Tests of what a build's pages derive from action rows: its list of actions, and its differences from another
+//! build. The suite `tests/e2e/builds` tests the pages themselves.
 
 use bbb_build_events::{Build, Test, TestAttempt};
 use bbb_digest::{Digest, Function};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
 use bbb_timeline::{ActionConverter, ActionSet};
 
-use super::differences::{self, Pair};
+use super::differences::{self, ActionPair};
 use crate::stored::digest_text;
 
 const SECOND: i64 = 1_000_000;
@@ -35,7 +36,7 @@ fn miss(row: ActionRow) -> ActionRow {
     ActionRow { outcome: Outcome::Miss, shape: 0, output: String::new(), exec_us: 0, ..row }
 }
 
-fn set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
+fn action_set<const N: usize>(rows: [ActionRow; N]) -> ActionSet {
     let mut converter = ActionConverter::new(N as u64);
     ActionSet::new(rows.map(|row| converter.convert(row).unwrap()).into())
 }
@@ -49,7 +50,7 @@ fn converts_no_rows_beyond_the_limit() {
 
 #[test]
 fn lists_a_lookup_only_if_nothing_ran_for_it() {
-    let actions = set([miss(ran('a', 0, 1)), ran('a', 0, 1), miss(ran('b', 0, 2))]);
+    let actions = action_set([miss(ran('a', 0, 1)), ran('a', 0, 1), miss(ran('b', 0, 2))]);
     let listed: Vec<_> =
         actions.all.iter().map(|action| (&*action.target, action.outcome)).collect();
     assert_eq!(listed, [("//:a", Outcome::Executed), ("//:b", Outcome::Miss)]);
@@ -59,14 +60,14 @@ fn lists_a_lookup_only_if_nothing_ran_for_it() {
 fn a_local_run_without_times_lasts_from_its_lookup_to_its_upload() {
     let upload = ActionRow { outcome: Outcome::Uploaded, ..ran('a', 7, 7) };
     let lookup = ActionRow { ts: Timestamp(2 * SECOND), ..miss(upload.clone()) };
-    let actions = set([lookup, upload]);
+    let actions = action_set([lookup, upload]);
     assert_eq!((actions.all[0].exec_start_us, actions.all[0].busy_us()), (2 * SECOND, 5_000_000));
 }
 
 #[test]
 fn pairs_each_miss_with_its_counterpart_in_the_other_build() {
-    let before = set([hit('a'), hit('b'), hit('c'), ran('d', 0, 2), ran('e', 0, 50)]);
-    let after = set([
+    let before = action_set([hit('a'), hit('b'), hit('c'), ran('d', 0, 2), ran('e', 0, 50)]);
+    let after = action_set([
         hit('a'),
         ran('b', 0, 1),
         miss(ran('c', 0, 1)),
@@ -76,7 +77,7 @@ fn pairs_each_miss_with_its_counterpart_in_the_other_build() {
     ]);
     let changes = differences::actions(&before, &after);
     let names =
-        |pairs: &[Pair<'_>]| pairs.iter().map(|pair| pair.before.name()).collect::<Vec<_>>();
+        |pairs: &[ActionPair<'_>]| pairs.iter().map(|pair| pair.before.name()).collect::<Vec<_>>();
     assert_eq!(names(&changes.lost_hits), ["//:b", "//:c"]);
     assert_eq!(names(&changes.ran_again), ["//:e", "//:d"]);
     assert_eq!(names(&changes.slower), ["//:d"]);

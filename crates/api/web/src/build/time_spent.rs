@@ -1,12 +1,16 @@
-//! Says where the time of a build went, or what a running build waits for.
+//! Puts into a sentence where the time of a build went, for its overview and timing page. `bbb-timeline` finds the
+//! cause. For a running build, `progress` supplies the sentences.
+//!
+//! A *conclusion* is a one-sentence finding at the top of a page. A *row* is the cluster's record of one request for
+//! an action: a cache lookup, an execution or an upload.
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
-use bbb_timeline::{Action, Delay, Step, TimeCause, TimeSpent, Timeline};
+use bbb_timeline::{Delay, Step, TimeCause, TimeSpent, Timeline};
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
-use super::{attachment, labels, progress, timing};
+use super::{attachment, labels, progress, timeline_loader};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::live;
 use crate::visit::Visit;
@@ -14,7 +18,6 @@ use crate::visit::Visit;
 /// The overview lays out a build only up to these sizes. The timing page has the answer for larger ones.
 const MAX_OVERVIEW_ROWS: u64 = 20_000;
 const MAX_OVERVIEW_PROFILE_BYTES: u64 = 1 << 20;
-const MAX_NAME_CHARS: usize = 120;
 /// A shorter delay is no reason for a warning.
 const NOTABLE_DELAY_US: u64 = 10_000_000;
 
@@ -29,7 +32,7 @@ pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclu
     {
         return of_metrics(build).into_iter().collect();
     }
-    match timeout(live::MAX_WAIT, timing::load(&visit.site, build, &[])).await {
+    match timeout(live::MAX_WAIT, timeline_loader::load(&visit.site, build, &[])).await {
         Ok(Ok(timeline)) => of_timeline(visit, build, &timeline).into_iter().collect(),
         _ => of_metrics(build).into_iter().collect(),
     }
@@ -100,7 +103,7 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
         let took = format!(", took {}.", format::micros(step.duration_us));
         name_step(start.words("; the longest, "), step).words(took)
     };
-    let place = if spent.has_profile { "" } else { " in the cluster" };
+    let scope = if spent.has_profile { "" } else { " in the cluster" };
     match &spent.cause {
         TimeCause::Startup => {
             ("time_startup", went_to("starting Bazel, before it loaded any target."))
@@ -134,7 +137,7 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
         TimeCause::Serial(longest) => (
             "time_serial",
             with_longest(
-                during(&format!("only one action at a time was in progress{place}")),
+                during(&format!("only one action at a time was in progress{scope}")),
                 longest,
             ),
         ),
@@ -145,7 +148,7 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
             ("time_idle", during("no action of this build was in progress in the cluster."))
         }
         TimeCause::Spread(longest) => {
-            let start = Sentence::new(format!("No single action{place} dominates; the longest, "));
+            let start = Sentence::new(format!("No single action{scope} dominates; the longest, "));
             let end = if spent.part_us > duration_us / 2 {
                 format!(", took {share}, beside other actions.")
             } else {
@@ -211,21 +214,9 @@ fn because(cause: QueueCause) -> &'static str {
 
 fn name_step(sentence: Sentence, step: &Step) -> Sentence {
     match &step.action {
-        Some(action) => name_action(sentence, action),
-        None => sentence.name(format::clip(&step.name, MAX_NAME_CHARS)),
+        Some(action) => labels::name_action(sentence, action),
+        None => sentence.name(format::clip(&step.name, labels::MAX_NAME_CHARS)),
     }
-}
-
-/// Appends `main.c` of `//app:app`, or the label alone if the file only repeats it.
-pub(super) fn name_action(sentence: Sentence, action: &Action) -> Sentence {
-    let [name, detail] =
-        [action.name(), action.detail()].map(|it| format::clip(&it, MAX_NAME_CHARS));
-    let repeats_label =
-        action.source.is_empty() && detail.split('.').next() == name.rsplit(':').next();
-    if detail.is_empty() || repeats_label {
-        return sentence.name(name);
-    }
-    sentence.name(detail).words(" of ").name(name)
 }
 
 #[cfg(test)]

@@ -1,40 +1,32 @@
-//! Where a build's time went: the timeline, and the same content as tables.
+//! The tab Timing of a build: the frame of the Gantt chart, which `timeline.js` draws in the browser, the chart's
+//! data, and the same content as tables.
 
-use std::collections::HashMap;
 use std::io::Read;
-use std::sync::Arc;
 
 use axum::response::IntoResponse;
-use bbb_build_events::{Profile, Redaction};
 use bbb_html::{
     Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section,
     section_with,
 };
-use bbb_rows::Timestamp;
 use bbb_timeline::{RunTotals, Step, Timeline, WorkerTotals};
-use bbb_tracker::LiveAction;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::attachment::{self, Unreadable};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
 use super::labels::{self, or_dash};
 use super::list::{Paged, Window};
-use super::{progress, time_spent};
+use super::{progress, time_spent, timeline_loader};
 use crate::conclusion::{self, Conclusion};
-use crate::error::{Error, Result};
-use crate::memo::{Version, blocking};
+use crate::error::Error;
+use crate::memo::blocking;
 use crate::parts::quiet_link;
-use crate::site::Site;
 use crate::visit::{Answer, Visit};
 
 pub(super) const SCRIPT: Asset = asset!("timeline.js");
 pub(super) const CANVAS_SCRIPT: Asset = asset!("timeline-canvas.js");
 
-/// The largest profile that is read, as stored.
-const MAX_PROFILE_BYTES: u64 = 64 << 20;
 const PAGE_ROWS: usize = 15;
 
 #[derive(Serialize)]
@@ -50,7 +42,7 @@ struct View<'a> {
 
 pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
     let unfinished = progress::read(&visit.site, &build).await;
-    let timeline = load(&visit.site, &build, &unfinished.actions).await?;
+    let timeline = timeline_loader::load(&visit.site, &build, &unfinished.actions).await?;
     let conclusions = if build.is_running() || !unfinished.actions.is_empty() {
         progress::conclusions(&visit, &build, &unfinished).await
     } else {
@@ -83,12 +75,13 @@ pub(super) async fn page(visit: Visit, build: Invocation) -> Answer {
 }
 
 /// The data of the chart.
-pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
+pub(super) async fn chart_data(visit: Visit, build: Invocation) -> Answer {
     if visit.wants_json {
         return visit.redirect(&build.url("timing"));
     }
     let unfinished = progress::read(&visit.site, &build).await;
-    let gzip = load(&visit.site, &build, &unfinished.actions).await?.chart_gzip.clone();
+    let gzip =
+        timeline_loader::load(&visit.site, &build, &unfinished.actions).await?.chart_gzip.clone();
     let accepted = visit.headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(|encodings| encodings.contains("gzip")) {
         return Ok(([(CONTENT_ENCODING, "gzip")], gzip).into_response());
@@ -99,71 +92,6 @@ pub(super) async fn columns(visit: Visit, build: Invocation) -> Answer {
         Ok(plain.into_response())
     })
     .await?
-}
-
-/// The timeline of the recorded actions and of those that are `unfinished`.
-pub(super) async fn load(
-    site: &Site,
-    build: &Invocation,
-    unfinished: &[LiveAction],
-) -> Result<Arc<Timeline>> {
-    let actions = build.actions(site).await?;
-    let file = build.events.profile();
-    // Each term only grows, so the sum changes whenever one of them does.
-    let facts = [
-        file.is_some(),
-        !build.is_running(),
-        build.events.metrics.is_some(),
-        build.events.complete,
-    ];
-    let mut version = build.version(actions.rows + facts.map(u64::from).iter().sum::<u64>());
-    if !unfinished.is_empty() {
-        // The bars of unfinished actions grow. The time in microseconds exceeds every count of rows.
-        version = Version { number: Timestamp::now().0.unsigned_abs(), growing: true };
-    }
-    let lay_out = async {
-        let mut note = None;
-        let mut bytes = None;
-        if let Some(file) = file {
-            match attachment::read(site, file, MAX_PROFILE_BYTES).await {
-                Ok(read) => bytes = Some(read),
-                Err(Unreadable::Fault(fault)) => return Err(fault.into()),
-                Err(error) => note = Some(error.sentence(file)),
-            }
-        } else if build.events.complete {
-            note = Some("Bazel sent no profile. Add --profile=/tmp/bazel.profile.gz to see its phases and threads.".into());
-        }
-        let summary = build.summary.clone();
-        let redaction = Arc::clone(&site.redaction);
-        let unfinished = progress::as_actions(unfinished);
-        let analysis_ms = build.events.metrics.as_ref().map_or(0, |metrics| metrics.analysis_ms);
-        blocking(move || {
-            let actions = if unfinished.is_empty() {
-                actions
-            } else {
-                Arc::new(actions.with_unfinished(&unfinished))
-            };
-            let mut profile = bytes.map(|bytes| Profile::read(&*bytes)).unwrap_or_default();
-            redact(&mut profile, &redaction);
-            let mut timeline = Timeline::new(&summary, &actions, &profile, analysis_ms)
-                .map_err(Error::unavailable)?;
-            timeline.notes.extend(note);
-            Ok(timeline)
-        })
-        .await?
-    };
-    site.build_memos.timelines.get(build.id(), version, lay_out).await
-}
-
-/// Spans quote the commands and addresses of repository rules. Most names occur many times.
-fn redact(profile: &mut Profile, redaction: &Arc<Redaction>) {
-    let mut known = HashMap::new();
-    for span in profile.spans.iter_mut().chain(&mut profile.critical_path) {
-        let redacted = known.entry(span.name.clone()).or_insert_with(|| redaction.text(&span.name));
-        if let Some(redacted) = redacted {
-            span.name.clone_from(redacted);
-        }
-    }
 }
 
 fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
@@ -283,7 +211,7 @@ fn path_table(visit: &Visit, build: &Invocation, steps: &[&Step]) -> Table {
                 Some(action) => visit.link(&labels::action_url(build.id(), action), &step.name),
                 None => html! { (step.name) },
             },
-            &action.map_or("", |action| labels::action(action).1),
+            &action.map_or("", |action| labels::action(action).text),
             &format::micros(step.start_us),
             &or_dash(action.map_or(0, |action| action.queue_us), format::micros),
             &or_dash(action.map_or(0, |action| action.exec_us), format::micros),
@@ -327,24 +255,4 @@ fn worker_table(build: &Invocation, workers: &[&WorkerTotals]) -> Table {
         table.row(&[&html! { a href=(url) { (totals.name) } }, slots, &count, &time]);
     }
     table
-}
-
-#[cfg(test)]
-mod tests {
-    use bbb_build_events::Span;
-
-    use super::*;
-
-    #[test]
-    fn a_password_in_a_profile_is_not_shown() {
-        let span = Span {
-            name: "local: git clone https://ci:hunter2@git.example/a".into(),
-            ..Span::default()
-        };
-        let mut profile = Profile { spans: vec![span; 2], ..Profile::default() };
-        redact(&mut profile, &Arc::default());
-        assert!(
-            profile.spans.iter().all(|span| span.name == "local: git clone https://git.example/a")
-        );
-    }
 }

@@ -1,4 +1,9 @@
-//! Why the actions of a build ran, grouped by root cause.
+//! Shows why the actions of a build ran instead of coming from the cache, for its overview, its tab Cache and
+//! comparisons.
+//!
+//! `bbb-misses` analyses the build in the background, so pages wait for it only briefly. It forms *groups* of
+//! actions with the same *root causes*: the changed files or variables to which their misses were traced. A *guest*
+//! is a reader who came by a share link, and may see only that build.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +14,8 @@ use bbb_misses::{Finding, Group, Misses, Piece, Wording};
 use bbb_timeline::ActionSet;
 use maud::html;
 
-use super::action_list::reason_key;
 use super::invocation::Invocation;
-use super::labels::or_dash;
+use super::labels::{or_dash, reason_key};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Result;
 use crate::memo::{Version, blocking};
@@ -19,27 +23,27 @@ use crate::site::Site;
 use crate::visit::Visit;
 use crate::{diff, urls};
 
-/// How long a program waits for the analysis of misses, and a page that cannot do without it.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a JSON request waits for the analysis of misses, and a page that cannot do without it.
+pub(super) const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(5);
 /// How long a browser waits. Its page then refreshes until the answer is there.
-const BROWSER_PATIENCE: Duration = Duration::from_millis(250);
+const BROWSER_WAIT: Duration = Duration::from_millis(250);
 /// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
 const MAX_AWAITED_ROWS: u64 = 5000;
-const READY_PATIENCE: Duration = Duration::from_millis(10);
+const LARGE_BUILD_BROWSER_WAIT: Duration = Duration::from_millis(10);
 const PENDING: &str = "why_pending";
 /// How many causes of a group its row names.
 const LISTED_CAUSES: usize = 5;
 
 /// The actions of a build with the reasons that all nodes agree on.
-pub(super) struct Explained {
+pub(super) struct ExplainedActions {
     pub(super) actions: Arc<ActionSet>,
     /// `None` while the analysis runs. The reasons are then those that the recording nodes gave.
     pub(super) misses: Option<Arc<Misses>>,
 }
 
-impl Explained {
-    pub(super) async fn load(site: &Site, build: &Invocation, patience: Duration) -> Result<Self> {
-        let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, patience));
+impl ExplainedActions {
+    pub(super) async fn load(site: &Site, build: &Invocation, max_wait: Duration) -> Result<Self> {
+        let (actions, misses) = tokio::join!(build.actions(site), build.misses(site, max_wait));
         let mut actions = actions?;
         if let Some(misses) = misses.clone().filter(|misses| misses.corrections() > 0) {
             let number = build.version(actions.rows).number ^ misses.corrections().rotate_left(24);
@@ -54,13 +58,14 @@ impl Explained {
     }
 }
 
-pub(super) fn patience(visit: &Visit, build: &Invocation) -> Duration {
+/// How long this request waits for the analysis of the build's misses.
+pub(super) fn max_wait(visit: &Visit, build: &Invocation) -> Duration {
     if !visit.wants_html() {
-        PATIENCE
+        MAX_ANALYSIS_WAIT
     } else if build.summary.action_rows() > MAX_AWAITED_ROWS {
-        READY_PATIENCE
+        LARGE_BUILD_BROWSER_WAIT
     } else {
-        BROWSER_PATIENCE
+        BROWSER_WAIT
     }
 }
 
@@ -71,11 +76,11 @@ pub(super) fn is_pending(conclusions: &[Conclusion]) -> bool {
 
 /// The conclusions for the overview.
 pub(super) async fn conclusions(visit: &Visit, build: &Invocation) -> Vec<Conclusion> {
-    let misses = build.misses(&visit.site, patience(visit, build)).await;
+    let misses = build.misses(&visit.site, max_wait(visit, build)).await;
     conclude(visit, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
 }
 
-/// One sentence for each of the largest groups. Causes tell of other builds, which a guest must not see.
+/// One sentence for each of the largest groups. Causes reveal other builds, which a guest must not see.
 pub(super) fn conclude(
     visit: &Visit,
     misses: Option<&Misses>,

@@ -1,4 +1,5 @@
-//! The list of nodes, and the page of one.
+//! `/nodes` and `/nodes/NAME`: the list of nodes, and the page of one. A *finding* is a health problem that a node
+//! reports.
 
 use bbb_html::{
     Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,
@@ -9,9 +10,9 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::answers;
-use super::attention::{self, MIN_BUCKET_FAULTS};
-use super::state::State;
+use super::conclusions;
+use super::notices::{self, health};
+use super::state::ClusterState;
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
 use crate::parts::quiet_link;
@@ -22,7 +23,7 @@ use crate::{live, urls};
 #[derive(Serialize)]
 struct ListView {
     #[serde(flatten)]
-    state: State,
+    state: ClusterState,
     conclusions: Vec<Conclusion>,
 }
 
@@ -35,10 +36,10 @@ struct NodeView {
 }
 
 pub(super) async fn list(visit: Visit) -> Answer {
-    let state = State::read(&visit.site).await;
-    let view = ListView { conclusions: vec![answers::of_nodes(&state)], state };
+    let state = ClusterState::read(&visit.site).await;
+    let view = ListView { conclusions: vec![conclusions::of_nodes(&state)], state };
     visit.answer(&view, |ListView { state, conclusions }| {
-        let notices = attention::of_nodes(&state.nodes, &state.findings);
+        let notices = notices::of_nodes(&state.nodes, &state.findings);
         state
             .page("/nodes")
             .findings(conclusion::draw(&visit, conclusions))
@@ -49,7 +50,7 @@ pub(super) async fn list(visit: Visit) -> Answer {
 
 pub(super) async fn page(visit: Visit) -> Answer {
     let name = visit.param("name");
-    let State { nodes, findings, .. } = State::read(&visit.site).await;
+    let ClusterState { nodes, findings, .. } = ClusterState::read(&visit.site).await;
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
         let detail =
             format!("{name} has left the cluster or was never in it. /nodes lists the members.");
@@ -122,22 +123,9 @@ fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
         .crumb("Nodes", &Url::new("/nodes"))
         .meta(status(tone, &label))
         .meta(if node.schedules { "Runs the scheduler" } else { "" })
-        .body(html! { div.stack { @for notice in attention::of_nodes(std::slice::from_ref(node), findings) { (notice) } } })
+        .body(html! { div.stack { @for notice in notices::of_nodes(std::slice::from_ref(node), findings) { (notice) } } })
         .body(figures)
         .body(section("Details", details))
         .body(section("In progress", live::table(actions).or(html! { p.muted { (idle) } })))
         .live(true)
-}
-
-pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
-    if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
-        let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
-        return (attention::tone(finding), initial.to_uppercase() + rest);
-    }
-    let (tone, label) = match node {
-        Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
-        Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
-        _ => (Tone::Good, "Healthy"),
-    };
-    (tone, label.to_owned())
 }

@@ -1,4 +1,5 @@
-//! The front page: what needs attention, what runs, the builds of the last hour, and the nodes.
+//! `/`, the front page: what needs attention, what runs, the builds of the last hour, the nodes, and how to connect
+//! a first build.
 
 use std::sync::Arc;
 
@@ -10,9 +11,9 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::refusals::Refusals;
-use super::state::{MAX_WAIT, State};
-use super::{answers, attention, nodes};
+use super::refusals::RefusalMemo;
+use super::state::{ClusterState, MAX_WAIT};
+use super::{conclusions, nodes, notices};
 use crate::conclusion::{self, Conclusion};
 use crate::parts::{BuildListEntry, builds_table, quiet_link};
 use crate::site::{Notice, Site};
@@ -26,27 +27,27 @@ const MAX_COUNTED: usize = 1000;
 const HOUR_US: i64 = 3_600_000_000;
 
 #[derive(Serialize)]
-struct Overview {
+struct OverviewView {
     attention: Vec<Notice>,
     notices: Vec<Notice>,
     #[serde(flatten)]
-    state: State,
+    state: ClusterState,
     actions: Vec<LiveAction>,
     /// Null while the index does not answer.
-    history: Option<History>,
+    history: Option<RecentBuilds>,
     has_bucket: bool,
     bazelrc: String,
     conclusions: Vec<Conclusion>,
 }
 
 #[derive(Serialize)]
-struct History {
-    last_hour: Totals,
+struct RecentBuilds {
+    last_hour: LastHourTotals,
     latest: Vec<BuildListEntry>,
 }
 
 #[derive(Default, Serialize)]
-struct Totals {
+struct LastHourTotals {
     builds: u64,
     failed: u64,
     cache_hits: u64,
@@ -54,18 +55,18 @@ struct Totals {
     truncated: bool,
 }
 
-pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
+pub(super) async fn page(visit: Visit, refusals: Arc<RefusalMemo>) -> Answer {
     let site = &visit.site;
     let (state, actions, history, refused) = tokio::join!(
-        State::read(site),
+        ClusterState::read(site),
         live::list(site, MAX_ROWS),
         timeout(MAX_WAIT, history(site)),
         timeout(MAX_WAIT, refusals.notice(&site.index))
     );
-    let overview = Overview {
-        attention: attention::of_cluster(&state, refused.unwrap_or_default()),
+    let overview = OverviewView {
+        attention: notices::of_cluster(&state, refused.unwrap_or_default()),
         notices: site.notices(),
-        conclusions: vec![answers::of_cluster(&state)],
+        conclusions: vec![conclusions::of_cluster(&state)],
         state,
         actions,
         history: history.ok().and_then(Result::ok),
@@ -75,11 +76,12 @@ pub(super) async fn page(visit: Visit, refusals: Arc<Refusals>) -> Answer {
     visit.answer(&overview, |view| draw(view).findings(conclusion::draw(&visit, &view.conclusions)))
 }
 
-async fn history(site: &Site) -> Result<History, bbb_row_index::Error> {
+async fn history(site: &Site) -> Result<RecentBuilds, bbb_row_index::Error> {
     let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
     let filter = BuildFilter { since, ..BuildFilter::default() };
     let recent = site.index.builds(&filter, None, MAX_COUNTED).await?;
-    let mut last_hour = Totals { truncated: recent.next.is_some(), ..Totals::default() };
+    let mut last_hour =
+        LastHourTotals { truncated: recent.next.is_some(), ..LastHourTotals::default() };
     for build in &recent.builds {
         last_hour.builds += 1;
         last_hour.failed += u64::from(build.row.status == BuildStatus::Failed);
@@ -87,10 +89,10 @@ async fn history(site: &Site) -> Result<History, bbb_row_index::Error> {
         last_hour.cache_misses += build.totals.misses();
     }
     let latest = site.index.builds(&BuildFilter::default(), None, MAX_ROWS).await?.builds;
-    Ok(History { last_hour, latest: latest.into_iter().map(Into::into).collect() })
+    Ok(RecentBuilds { last_hour, latest: latest.into_iter().map(Into::into).collect() })
 }
 
-fn draw(view: &Overview) -> Page {
+fn draw(view: &OverviewView) -> Page {
     let state = &view.state;
     let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
     let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
@@ -114,12 +116,12 @@ fn draw(view: &Overview) -> Page {
     })
 }
 
-fn figures(view: &Overview) -> Figures {
+fn figures(view: &OverviewView) -> Figures {
     let state = &view.state;
     let busy = state.total(|node| node.busy_slots.into());
     let slots = format::plural(state.total(|node| node.slots.into()), "slot");
-    let ahead = state.running.saturating_sub(busy);
-    let slots = html! { "on " (quiet_link(&Url::new("/nodes"), slots)) @if ahead > 0 { ", " (format::count(ahead)) " more preparing" } };
+    let preparing = state.running.saturating_sub(busy);
+    let slots = html! { "on " (quiet_link(&Url::new("/nodes"), slots)) @if preparing > 0 { ", " (format::count(preparing)) " more preparing" } };
     let wait = match state.pools.iter().map(|pool| pool.oldest_wait_ms).max() {
         Some(ms) if state.queued > 0 => format!("for up to {}", format::millis(ms)),
         _ if state.scheduler_answers => "no wait".to_owned(),
@@ -134,7 +136,7 @@ fn figures(view: &Overview) -> Figures {
         count("queued", state.queued),
         wait,
     );
-    let Some(History { last_hour: hour, .. }) = &view.history else { return figures };
+    let Some(RecentBuilds { last_hour: hour, .. }) = &view.history else { return figures };
     let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
     let failed = format!("{} failed", format::count(hour.failed));
     let lookups = hour.cache_hits + hour.cache_misses;
@@ -154,14 +156,14 @@ fn figures(view: &Overview) -> Figures {
         )
 }
 
-fn latest(view: &Overview) -> Markup {
+fn latest(view: &OverviewView) -> Markup {
     match &view.history {
         Some(history) => html! { (builds_table(&history.latest)) },
         None => empty("The list of builds is not ready", "It appears here when the index answers."),
     }
 }
 
-fn first_build(view: &Overview) -> Markup {
+fn first_build(view: &OverviewView) -> Markup {
     html! {
         p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
         (command(&view.bazelrc))
@@ -172,7 +174,7 @@ fn first_build(view: &Overview) -> Markup {
     }
 }
 
-fn more_nodes(view: &Overview) -> Markup {
+fn more_nodes(view: &OverviewView) -> Markup {
     html! {
         @if view.has_bucket {
             p.muted { "Nodes that share a bucket form a cluster. Start each of them like this:" }

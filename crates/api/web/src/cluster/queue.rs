@@ -1,4 +1,5 @@
-//! What runs, what waits, and why.
+//! `/queue`: the actions that run or wait now, and why they wait. A *pool* here is the set of actions that request
+//! the same kind of worker.
 
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};
@@ -6,11 +7,11 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::state::{Pool, State};
-use super::{answers, attention};
+use super::state::{ClusterState, QueuePool};
+use super::{conclusions, notices};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
-use crate::parts::{first_of, quiet_link};
+use crate::parts::{first_non_empty, quiet_link};
 use crate::visit::{Answer, Visit};
 use crate::{live, urls};
 
@@ -21,9 +22,9 @@ const STAGES: [(&str, &str); 3] = [("", "All"), ("running", "On workers"), ("que
 const DEFAULT_POOL: &str = "default";
 
 #[derive(Serialize)]
-struct Queue {
+struct QueueView {
     #[serde(flatten)]
-    state: State,
+    state: ClusterState,
     actions: Vec<LiveAction>,
     conclusions: Vec<Conclusion>,
 }
@@ -35,25 +36,25 @@ pub(super) async fn page(visit: Visit) -> Answer {
     }
     let pool = visit.url.get("pool");
     let wanted = |operation: &OperationState| {
-        let has_pool = first_of([&operation.description.pool, DEFAULT_POOL]);
+        let has_pool = first_non_empty([&operation.description.pool, DEFAULT_POOL]);
         (stage.is_empty() || (stage == "queued") == matches!(operation.stage, Stage::Queued(_)))
             && pool.is_none_or(|pool| pool.eq_ignore_ascii_case(has_pool))
     };
     let (state, found) =
-        tokio::join!(State::read(&visit.site), live::search(&visit.site, wanted, MAX_ROWS));
-    let conclusions = answers::of_queue(&state).into_iter().collect();
-    visit.answer(&Queue { state, actions: found.actions, conclusions }, |view| {
+        tokio::join!(ClusterState::read(&visit.site), live::search(&visit.site, wanted, MAX_ROWS));
+    let conclusions = conclusions::of_queue(&state).into_iter().collect();
+    visit.answer(&QueueView { state, actions: found.actions, conclusions }, |view| {
         draw(&visit, view, &stage)
     })
 }
 
-fn draw(visit: &Visit, Queue { state, actions, conclusions }: &Queue, stage: &str) -> Page {
+fn draw(visit: &Visit, QueueView { state, actions, conclusions }: &QueueView, stage: &str) -> Page {
     let title = visit
         .url
         .get("pool")
         .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
     let page = state.page("/queue").findings(conclusion::draw(visit, conclusions));
-    page.findings(html! { @for notice in attention::of_queue(state) { (notice) } }).body(html! {
+    page.findings(html! { @for notice in notices::of_queue(state) { (notice) } }).body(html! {
         @if state.running + state.queued > 0 {
             (section("Pools", pools_table(&state.pools)))
             (section_with(&title, stage_switch(stage), html! {
@@ -75,12 +76,12 @@ fn stage_switch(current: &str) -> Markup {
 }
 
 /// The actions in a stage that name the same pool. They may differ in other properties.
-fn actions_of(pool: &Pool, stage: &str) -> Url {
+fn actions_of(pool: &QueuePool, stage: &str) -> Url {
     let properties = pool.asks_for.iter().filter_map(|property| property.split_once('='));
     urls::queue(stage).with("pool", bbb_tracker::pools(properties).next().unwrap_or(DEFAULT_POOL))
 }
 
-fn pools_table(pools: &[Pool]) -> Table {
+fn pools_table(pools: &[QueuePool]) -> Table {
     let columns = [
         Column::main("Asks for"),
         Column::number("Slots").wide_only(),

@@ -1,6 +1,8 @@
-//! Finds recent builds that asked for a worker which the cluster does not have.
+//! Finds recent builds that requested a kind of worker which the cluster does not have, for a notice on the front
+//! page.
 //!
-//! The scheduler refuses such actions within seconds, so the queue rarely shows them.
+//! The scheduler refuses such actions within seconds, so the queue rarely shows them. They are read from the
+//! recorded rows instead.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,7 +12,7 @@ use bbb_row_index::{Build, BuildFilter, Index};
 use bbb_rows::Timestamp;
 use bbb_sync::lock;
 
-use crate::parts::{first_of, found_no_worker};
+use crate::parts::{first_non_empty, found_no_worker};
 use crate::site::Notice;
 
 const WINDOW_US: i64 = 30 * 60 * 1_000_000;
@@ -22,9 +24,9 @@ const MAX_ACTIONS: u64 = 20_000;
 /// The pool of a refused action, by build id and number of failed actions. It saves reading the
 /// same rows on every refresh.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<HashMap<(String, u64), Option<String>>>);
+pub(super) struct RefusalMemo(Mutex<HashMap<(String, u64), Option<String>>>);
 
-impl Refusals {
+impl RefusalMemo {
     /// A notice for the newest such build.
     pub(super) async fn notice(&self, index: &Index) -> Option<Notice> {
         let since = Some(Timestamp(Timestamp::now().0 - WINDOW_US));
@@ -44,7 +46,7 @@ impl Refusals {
             };
             lock(&self.0).insert(key.clone(), pool.clone());
             if let Some(pool) = pool {
-                return Some(refused(&key.0, &pool));
+                return Some(refusal_notice(&key.0, &pool));
             }
         }
         None
@@ -56,8 +58,8 @@ fn key(Build { row, totals, .. }: Build) -> Option<(String, u64)> {
         .then_some((row.invocation, totals.failed))
 }
 
-fn refused(build: &str, pool: &str) -> Notice {
-    let pool = first_of([pool, "default"]);
+fn refusal_notice(build: &str, pool: &str) -> Notice {
+    let pool = first_non_empty([pool, "default"]);
     Notice {
         kind: "refused_actions",
         tone: Tone::Warn,

@@ -1,4 +1,5 @@
-//! What the cluster's pages share: the nodes, the scheduler's counts, and the heading.
+//! Reads what all of the cluster's pages show: the nodes, their health findings, and the scheduler's counts. It also
+//! draws their heading.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,22 +17,24 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
 /// How many pools are shown: first those without workers, then the longest queues.
 const MAX_POOLS: usize = 100;
 
+/// The nodes and the queue at one moment.
 #[derive(Default, Serialize)]
-pub(super) struct State {
+pub(super) struct ClusterState {
     pub(super) nodes: Vec<Node>,
     /// The overview has them under `attention`.
     #[serde(skip)]
     pub(super) findings: Vec<Finding>,
+    /// If false, the following counts are not known.
     pub(super) scheduler_answers: bool,
     /// Actions that workers have, including those that they prepare ahead of a free slot.
     pub(super) running: u64,
     pub(super) queued: u64,
-    pub(super) pools: Vec<Pool>,
+    pub(super) pools: Vec<QueuePool>,
 }
 
 /// The unfinished actions that ask for the same kind of worker.
 #[derive(Default, Serialize)]
-pub(super) struct Pool {
+pub(super) struct QueuePool {
     pub(super) asks_for: Vec<String>,
     pub(super) running: u64,
     pub(super) queued: u64,
@@ -39,7 +42,7 @@ pub(super) struct Pool {
     pub(super) oldest_wait_ms: u64,
 }
 
-impl State {
+impl ClusterState {
     pub(super) async fn read(site: &Site) -> Self {
         let mut nodes = site.cluster.nodes();
         nodes.sort_by(|left, right| left.name.cmp(&right.name));
@@ -53,7 +56,7 @@ impl State {
         for node in &mut nodes {
             node.busy_slots = busy.get(&node.name).map_or(0, |&busy| busy.min(node.slots));
         }
-        let mut pools: Vec<_> = snapshot.pools.iter().map(Pool::from).collect();
+        let mut pools: Vec<_> = snapshot.pools.iter().map(QueuePool::from).collect();
         pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
         pools.truncate(MAX_POOLS);
         Self {
@@ -84,13 +87,13 @@ impl State {
     }
 }
 
-impl Pool {
+impl QueuePool {
     pub(super) fn name(&self) -> String {
         if self.asks_for.is_empty() { "any worker".to_owned() } else { self.asks_for.join(", ") }
     }
 }
 
-impl From<&PoolState> for Pool {
+impl From<&PoolState> for QueuePool {
     fn from(pool: &PoolState) -> Self {
         let properties = pool.requirement.redacted();
         let mut asks_for: Vec<_> =

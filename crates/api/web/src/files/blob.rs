@@ -1,19 +1,19 @@
-//! One file: as text, as an image, or as a download.
+//! `/blob/…` and `/raw/…`: one file of the CAS, as pages of text, as an image, or as a download.
 
 use bbb_html::{Nav, Page, Url, ansi, copy_button, empty, format, paging};
 use maud::html;
 use serde::Serialize;
 
 use crate::error::Error;
-use crate::parts::{file_name, first_of};
-use crate::stored::{Stored, digest_text};
+use crate::parts::{file_name, first_non_empty};
+use crate::stored::{AddressedBlob, digest_text};
 use crate::visit::{Answer, Visit};
 use crate::{raw, urls};
 
 const PAGE_BYTES: u64 = 128 << 10;
 
 #[derive(Serialize)]
-struct File<'a> {
+struct FileView<'a> {
     name: &'a str,
     digest: String,
     size_bytes: u64,
@@ -26,12 +26,12 @@ struct File<'a> {
 }
 
 pub(super) async fn download(visit: Visit) -> Answer {
-    let Stored { stores, digest, .. } = Stored::of(&visit)?;
+    let AddressedBlob { stores, digest, .. } = AddressedBlob::of(&visit)?;
     raw::blob(&stores, &digest, visit.url.get("name").unwrap_or(visit.param("hash"))).await
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let stored = Stored::of(&visit)?;
+    let stored = AddressedBlob::of(&visit)?;
     let size_bytes = stored.digest.size_bytes();
     let offset = visit.parsed("offset")?.unwrap_or(0);
     if offset > size_bytes {
@@ -44,7 +44,7 @@ pub(super) async fn page(visit: Visit) -> Answer {
     }
     let name = visit.url.get("name").unwrap_or_default();
     let text = (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned());
-    let file = File {
+    let file = FileView {
         name,
         digest: digest_text(&stored.digest),
         size_bytes,
@@ -63,8 +63,8 @@ fn page_end(bytes: &[u8]) -> usize {
     after_line.or(before_char).filter(|&end| end > 0).unwrap_or(bytes.len())
 }
 
-fn draw(url: &Url, file: &File<'_>) -> Page {
-    let page = Page::new(Nav::Builds, first_of([file_name(file.name), "File"]))
+fn draw(url: &Url, file: &FileView<'_>) -> Page {
+    let page = Page::new(Nav::Builds, first_non_empty([file_name(file.name), "File"]))
         .meta(format::bytes(file.size_bytes))
         .meta(html! { @if file.name.contains('/') { code { (file.name) } } })
         .action(copy_button("Copy digest", &file.digest))

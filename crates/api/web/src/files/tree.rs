@@ -1,4 +1,5 @@
-//! A directory with as many of its descendants as fit on a page. Deeper directories are links.
+//! `/tree/…`, and the inputs of an action: lists a directory of the CAS with as many of its descendants as fit on a
+//! page. Deeper directories are links.
 
 use std::ops::Range;
 
@@ -13,8 +14,8 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 use crate::memo::blocking;
-use crate::parts::{file_name, first_of};
-use crate::stored::{Stored, digest_text};
+use crate::parts::{file_name, first_non_empty};
+use crate::stored::{AddressedBlob, digest_text};
 use crate::urls;
 use crate::visit::{Answer, Visit};
 
@@ -30,7 +31,7 @@ const MAX_OPEN_ENTRIES: usize = 40;
 #[derive(Serialize)]
 pub(crate) struct Listing {
     /// Breadth first.
-    entries: Vec<Entry>,
+    entries: Vec<ListedEntry>,
     /// The number of entries directly in the directory.
     total: usize,
     offset: usize,
@@ -39,7 +40,7 @@ pub(crate) struct Listing {
 }
 
 #[derive(Serialize)]
-struct Entry {
+struct ListedEntry {
     path: String,
     #[serde(flatten)]
     node: TreeNode,
@@ -50,17 +51,17 @@ struct Entry {
 }
 
 /// Where directories are read: in the CAS, or in one `Tree` message, which `packed` names.
-struct Source<'a> {
-    stored: &'a Stored,
+struct DirectorySource<'a> {
+    stored: &'a AddressedBlob,
     packed: Option<(Digest, Tree)>,
 }
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let stored = Stored::of(&visit)?;
+    let stored = AddressedBlob::of(&visit)?;
     let listing = Listing::read(&visit, &stored, stored.digest).await?;
     visit.answer(&listing, |listing| {
         let path = visit.url.get("name").unwrap_or_default();
-        Page::new(Nav::Builds, first_of([file_name(path), "Directory"]))
+        Page::new(Nav::Builds, first_non_empty([file_name(path), "Directory"]))
             .meta(html! { @if path.contains('/') { code { (path) } } })
             .action(copy_button("Copy digest", &digest_text(&stored.digest)))
             .body(listing.draw(&visit.url))
@@ -68,8 +69,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
 }
 
 impl Listing {
-    pub(crate) async fn read(visit: &Visit, stored: &Stored, root: Digest) -> Result<Self> {
-        let source = Source::open(stored, visit.url.get("packed")).await?;
+    pub(crate) async fn read(visit: &Visit, stored: &AddressedBlob, root: Digest) -> Result<Self> {
+        let source = DirectorySource::open(stored, visit.url.get("packed")).await?;
         let offset: usize = visit.parsed("offset")?.unwrap_or(0);
         let parent = visit.url.get("name").unwrap_or_default();
         let top = source.list(root).await?;
@@ -83,7 +84,7 @@ impl Listing {
     }
 
     /// Adds descendants. A directory that cannot be read stays a link, whose page gives the cause.
-    async fn expand(&mut self, source: &Source<'_>) {
+    async fn expand(&mut self, source: &DirectorySource<'_>) {
         let mut visited = 0;
         for _ in 0..MAX_ROUNDS {
             let unvisited = self.entries.iter().enumerate().skip(visited);
@@ -121,7 +122,7 @@ impl Listing {
     }
 
     /// Follows directories that hold only one directory, so that they share a line.
-    fn end_of_chain<'a>(&'a self, entry: &'a Entry) -> &'a Entry {
+    fn end_of_chain<'a>(&'a self, entry: &'a ListedEntry) -> &'a ListedEntry {
         match entry.children.clone().map(|children| &self.entries[children]) {
             Some([only]) if only.children.is_some() => self.end_of_chain(only),
             _ => entry,
@@ -153,15 +154,15 @@ impl Listing {
     }
 }
 
-impl Entry {
+impl ListedEntry {
     fn small_directory(&self) -> Option<Digest> {
         let TreeNode::Directory { digest } = self.node else { return None };
         (digest.size_bytes() <= MAX_SUBDIRECTORY_BYTES).then_some(digest)
     }
 }
 
-impl<'a> Source<'a> {
-    async fn open(stored: &'a Stored, packed: Option<&str>) -> Result<Self> {
+impl<'a> DirectorySource<'a> {
+    async fn open(stored: &'a AddressedBlob, packed: Option<&str>) -> Result<Self> {
         let Some(packed) = packed else { return Ok(Self { stored, packed: None }) };
         let function = stored.digest.function();
         let digest = bbb_action_diff::parse_digest(function.name(), packed)
@@ -181,12 +182,12 @@ impl<'a> Source<'a> {
         directory.map(bbb_action_diff::entries).ok_or(bbb_action_diff::Error::Missing(digest))
     }
 
-    fn entry(&self, parent: &str, TreeEntry { name, node }: TreeEntry) -> Entry {
+    fn entry(&self, parent: &str, TreeEntry { name, node }: TreeEntry) -> ListedEntry {
         let path = if parent.is_empty() { name } else { format!("{parent}/{name}") };
         let mut url = urls::entry(&self.stored.instance, &node, &path);
         if let (Some((packed, _)), TreeNode::Directory { .. }) = (&self.packed, &node) {
             url = url.map(|url| url.with("packed", digest_text(packed)));
         }
-        Entry { path, node, url, children: None }
+        ListedEntry { path, node, url, children: None }
     }
 }

@@ -1,4 +1,5 @@
-//! Recognises what people paste into the search box.
+//! Classifies the text that people paste into the search box or pass to `buildbuildbuild why`: a link, a digest, an
+//! operation's name, or other text.
 
 use bbb_digest::{Digest, Function};
 use bbb_html::Url;
@@ -7,7 +8,7 @@ use bbb_html::Url;
 const OWN_PATHS: [&str; 6] = ["/i/", "/invocation/", "/a/", "/tree/", "/blob/", "/t?"];
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Query {
+pub(crate) enum SearchQuery {
     /// A link to these pages, maybe on a node that is gone.
     Page(Url),
     /// `hash/size`, or a resource name or `bytestream://` URI, which also has the instance.
@@ -18,7 +19,7 @@ pub(crate) enum Query {
     Text(String),
 }
 
-impl Query {
+impl SearchQuery {
     pub(crate) fn parse(typed: &str) -> Self {
         let text =
             typed.trim_matches(|char: char| char.is_whitespace() || "\"'`<>,".contains(char));
@@ -78,24 +79,27 @@ mod tests {
             format!("sha256-{hash}-3"),
             format!("hash: \"{hash}\" size_bytes: 3"),
         ] {
-            assert_eq!(Query::parse(&typed), Query::Digest(digest, None), "{typed}");
+            assert_eq!(SearchQuery::parse(&typed), SearchQuery::Digest(digest, None), "{typed}");
         }
         let uri = format!("bytestream://node:1/a/b/blobs/{hash}/3");
-        assert_eq!(Query::parse(&uri), Query::Digest(digest, Some("a/b".to_owned())));
+        assert_eq!(SearchQuery::parse(&uri), SearchQuery::Digest(digest, Some("a/b".to_owned())));
     }
 
     #[test]
     fn reads_lines_of_bazel_output() {
         let id = "0f8fad5b-d9cb-469f-a165-70867728950e";
         let line = format!("INFO: Streaming build results to: http://gone:1/i/{id}");
-        assert_eq!(Query::parse(&line), Query::Page(Url::new("/i").join(id)));
-        assert_eq!(Query::parse(&format!("INFO: Invocation ID: {id}")), Query::Text(id.to_owned()));
+        assert_eq!(SearchQuery::parse(&line), SearchQuery::Page(Url::new("/i").join(id)));
+        assert_eq!(
+            SearchQuery::parse(&format!("INFO: Invocation ID: {id}")),
+            SearchQuery::Text(id.to_owned())
+        );
     }
 
     proptest::proptest! {
         #[test]
         fn never_leads_to_another_host(typed in r"(http://|/i/|/|\\|operations/|blobs|[0-9a-f]{32}|\PC){0,9}") {
-            if let Query::Page(url) = Query::parse(&typed) {
+            if let SearchQuery::Page(url) = SearchQuery::parse(&typed) {
                 assert!(url.to_string().as_bytes()[1].is_ascii_lowercase());
             }
         }

@@ -1,7 +1,7 @@
-//! The history of one test case, from the `test.xml` of each build that ran its test.
+//! `/t/case`: the history of one test case, from the *report* (`test.xml`) of each build that ran its test.
 //!
-//! Cases have no rows: a large test has thousands in every run. Reports are blobs, so every node
-//! can read them, for as long as the events of their build are kept.
+//! The cluster records no rows for cases, because a large test has thousands in every run. Reports are blobs, so
+//! every node can read them until the events of their build expire.
 
 use bbb_build_events::{CaseStatus, REDACTED, TestCase, TestReport};
 use bbb_html::{Column, Nav, Page, Table, chart, empty, format, paging, status};
@@ -10,13 +10,13 @@ use futures::{StreamExt as _, stream};
 use maud::html;
 use serde::Serialize;
 
-use super::runs::{self, Outcome, Run};
+use super::runs::{self, Run, RunOutcome};
 use crate::conclusion::{self, Conclusion};
 use crate::error::Error;
 use crate::memo::blocking;
-use crate::parts::{AllColumns, Rows, build_link, when};
+use crate::parts::{AllColumns, RowPage, build_link, time_ago};
 use crate::secrets::Secrets;
-use crate::stored::Stored;
+use crate::stored::AddressedBlob;
 use crate::visit::{Answer, Visit};
 use crate::{test_case, urls};
 
@@ -57,7 +57,10 @@ struct BuildReports {
 }
 
 /// The reports and bytes that a page may still read.
-struct Budget(usize, u64);
+struct ReadBudget {
+    reports: usize,
+    bytes: u64,
+}
 
 #[derive(Clone)]
 struct WantedCase {
@@ -75,8 +78,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let shard = visit.parsed("shard")?.unwrap_or(1);
     let before = visit.parsed("before")?.map(Timestamp);
     let rows = visit.site.index.test_history(&label, before, MAX_ROWS).await?;
-    let mut budget = Budget(MAX_REPORTS, MAX_BYTES);
-    let (mut builds, next) = choose_builds(Rows::new(rows, MAX_ROWS, |row| row.ts), shard);
+    let mut budget = ReadBudget { reports: MAX_REPORTS, bytes: MAX_BYTES };
+    let (mut builds, next) = choose_builds(RowPage::new(rows, MAX_ROWS, |row| row.ts), shard);
     let wanted = WantedCase { suite, name, secrets: Secrets::of(&visit.site) };
     // A case usually stays in its shard.
     read(&visit, &wanted, &mut builds, &mut budget, |row| row.shard == shard).await;
@@ -95,8 +98,8 @@ pub(super) async fn page(visit: Visit) -> Answer {
 }
 
 /// The latest builds whose reports of `shard` fit into the budget, and where the next page begins.
-fn choose_builds(rows: Rows<TestRow>, shard: u64) -> (Vec<BuildReports>, Option<Timestamp>) {
-    let mut budget = Budget(MAX_REPORTS, MAX_BYTES);
+fn choose_builds(rows: RowPage<TestRow>, shard: u64) -> (Vec<BuildReports>, Option<Timestamp>) {
+    let mut budget = ReadBudget { reports: MAX_REPORTS, bytes: MAX_BYTES };
     let mut ran: Vec<_> =
         rows.rows.into_iter().map(|AllColumns(row)| row).filter(|row| !row.cached).collect();
     ran.sort_by(|a, b| (b.ts, &b.invocation, &b.config).cmp(&(a.ts, &a.invocation, &a.config)));
@@ -118,7 +121,7 @@ async fn read(
     visit: &Visit,
     wanted: &WantedCase,
     builds: &mut [BuildReports],
-    budget: &mut Budget,
+    budget: &mut ReadBudget,
     is_chosen: impl Fn(&TestRow) -> bool,
 ) {
     let mut reads = Vec::new();
@@ -139,11 +142,11 @@ async fn read(
     stream::iter(reads).buffer_unordered(CONCURRENT_READS).collect::<()>().await;
 }
 
-impl Budget {
+impl ReadBudget {
     fn take(&mut self, row: &TestRow) -> bool {
         let bytes = report_digest(row).map_or(0, |digest| digest.size_bytes());
-        let left = self.0.checked_sub(1).zip(self.1.checked_sub(bytes));
-        left.map(|(reports, bytes)| *self = Self(reports, bytes)).is_some()
+        let left = self.reports.checked_sub(1).zip(self.bytes.checked_sub(bytes));
+        left.map(|(reports, bytes)| *self = Self { reports, bytes }).is_some()
     }
 }
 
@@ -155,7 +158,7 @@ impl WantedCase {
     /// The results and milliseconds of the case in one report; `None` if that cannot be read.
     async fn in_report(&self, visit: &Visit, row: &TestRow) -> Option<Vec<(CaseStatus, u64)>> {
         let digest = report_digest(row)?;
-        let stored = Stored {
+        let stored = AddressedBlob {
             instance: row.instance.clone(),
             digest,
             stores: visit.stores(&row.instance).ok()?,
@@ -163,14 +166,15 @@ impl WantedCase {
         let xml = stored.read(digest, 0, digest.size_bytes()).await.ok()?;
         let wanted = self.clone();
         let find = move || {
-            let cases = TestReport::read(&xml).cases.into_iter().filter(|case| wanted.is(case));
+            let cases =
+                TestReport::read(&xml).cases.into_iter().filter(|case| wanted.matches(case));
             cases.map(|case| (case.status, case.duration_ms)).collect()
         };
         blocking(find).await.ok()
     }
 
     /// Links have the names as pages show them.
-    fn is(&self, case: &TestCase) -> bool {
+    fn matches(&self, case: &TestCase) -> bool {
         let same = |wanted: &str, text: &str| {
             wanted == text.trim()
                 || wanted.contains(REDACTED) && wanted == self.secrets.text(text).trim()
@@ -186,11 +190,11 @@ impl BuildReports {
         let duration_ms = ran.iter().map(|found| found.1).max()?;
         let all = |status| ran.iter().all(|found| found.0 == status);
         let outcome = if all(CaseStatus::Passed) {
-            Outcome::Passed
+            RunOutcome::Passed
         } else if all(CaseStatus::Failed) {
-            Outcome::Failed
+            RunOutcome::Failed
         } else {
-            Outcome::Flaky
+            RunOutcome::Flaky
         };
         let row = &self.row;
         let url = urls::test(&row.invocation, &row.target, &row.config);
@@ -209,7 +213,7 @@ fn draw(visit: &Visit, view: &View) -> Page {
         "Cases are read from the test.xml that Bazel uploads with --remote_cache or --remote_executor. Cached results do not count.",
     );
     let next = view.next.map(|before| visit.url.with("before", before.0));
-    Page::new(Nav::Builds, crate::parts::first_of([&view.name, "Test case"]))
+    Page::new(Nav::Builds, crate::parts::first_non_empty([&view.name, "Test case"]))
         .crumb("Builds", &urls::history())
         .crumb(&format::clip(&view.label, 100), &urls::target(&view.label))
         .meta(format::clip(&view.suite, 200))
@@ -235,16 +239,16 @@ fn table(runs: &[CaseRun]) -> Table {
     let mut table = Table::new("Runs of the case", columns);
     for CaseRun { run, invocation, branch, commit } in runs {
         let (tone, label) = test_case::label(match run.outcome {
-            Outcome::Passed => CaseStatus::Passed,
-            Outcome::Flaky => CaseStatus::Flaky,
-            Outcome::Failed => CaseStatus::Failed,
+            RunOutcome::Passed => CaseStatus::Passed,
+            RunOutcome::Flaky => CaseStatus::Flaky,
+            RunOutcome::Failed => CaseStatus::Failed,
         });
         table.row(&[
             &html! { a href=(run.url) { (status(tone, label)) } },
             &build_link(invocation),
             &html! { (branch) " " code.muted { (format::short(commit)) } },
             &format::micros(run.duration_us),
-            &when(run.ts),
+            &time_ago(run.ts),
         ]);
     }
     table
@@ -265,7 +269,7 @@ mod tests {
             xml: format!("{}/{}", "ab".repeat(32), MAX_BYTES / 3),
             ..TestRow::default()
         };
-        let rows = Rows::new((1..10).rev().map(row).collect(), MAX_ROWS, |row| row.ts);
+        let rows = RowPage::new((1..10).rev().map(row).collect(), MAX_ROWS, |row| row.ts);
         let (builds, next) = choose_builds(rows, 1);
         assert_eq!(builds.iter().map(|build| build.row.ts.0).collect::<Vec<_>>(), [9, 7, 6]);
         assert_eq!(next, Some(Timestamp(6)));

@@ -1,4 +1,5 @@
-//! The duration and the result of runs over time: a sentence, and a bar for each run.
+//! Summarises the runs of a target or a test case for its history page: a sentence, and a chart with a bar for each
+//! run's duration and result.
 
 use bbb_html::chart::{Chart, Mark, Unit};
 use bbb_html::{Tone, Url, format, section};
@@ -11,17 +12,17 @@ use crate::conclusion::{Conclusion, Sentence};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
+pub(super) enum RunOutcome {
     Passed,
     Flaky,
     Failed,
 }
 
-/// One bar.
+/// One run of a test or an action, and one bar of the chart.
 #[derive(Debug, Serialize)]
 pub(super) struct Run {
     pub(super) ts: Timestamp,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: RunOutcome,
     pub(super) duration_us: u64,
     pub(super) url: Url,
 }
@@ -39,7 +40,8 @@ pub(super) fn conclusion<'a>(
     };
     let of =
         |count| if runs.clone().count() == 1 { all.clone() } else { format!("{count} of {all}") };
-    let (tone, mut text) = match (with(Outcome::Failed).count(), with(Outcome::Flaky).count()) {
+    let (tone, mut text) = match (with(RunOutcome::Failed).count(), with(RunOutcome::Flaky).count())
+    {
         (0, 0) => (Tone::Good, format!("Passed in {all}.")),
         (0, flaky) => (Tone::Warn, format!("Flaky in {}.", of(flaky))),
         (failed, 0) => (Tone::Bad, format!("Failed in {}.", of(failed))),
@@ -47,7 +49,7 @@ pub(super) fn conclusion<'a>(
             (Tone::Bad, format!("Failed in {}, and was flaky in {flaky}.", of(failed)))
         }
     };
-    let mut times: Vec<_> = with(Outcome::Passed).map(|run| run.duration_us).collect();
+    let mut times: Vec<_> = with(RunOutcome::Passed).map(|run| run.duration_us).collect();
     times.sort_unstable();
     if let Some(&median) = times.get(times.len() / 2).filter(|&&median| median > 0) {
         text += &format!(" The median pass took {}.", format::micros(median));
@@ -65,9 +67,9 @@ pub(super) fn chart<'a>(title: &str, runs: impl DoubleEndedIterator<Item = &'a R
     let labels = runs.iter().map(|run| time(run).format(pattern).to_string()).collect();
     let mut chart = Chart::new(title, Unit::Micros, "Ended (UTC)", labels);
     for (name, colour, outcome) in [
-        ("Passed", 1, Outcome::Passed),
-        ("Flaky", 5, Outcome::Flaky),
-        ("Failed", 6, Outcome::Failed),
+        ("Passed", 1, RunOutcome::Passed),
+        ("Flaky", 5, RunOutcome::Flaky),
+        ("Failed", 6, RunOutcome::Failed),
     ] {
         if runs.iter().any(|run| run.outcome == outcome) {
             let values =
@@ -85,7 +87,7 @@ mod tests {
 
     #[test]
     fn counts_failures_and_takes_the_median_of_passes_only() {
-        use Outcome::{Failed, Flaky, Passed};
+        use RunOutcome::{Failed, Flaky, Passed};
         let run = |(outcome, seconds): (_, u64)| Run {
             ts: Timestamp(0),
             outcome,

@@ -182,7 +182,7 @@ fn without_cause(mut plan: SimulatedBuild, cause: &TimeCause) -> SimulatedBuild 
             plan.jobs.iter_mut().filter(|job| job.is_local).for_each(|job| job.run = 0);
         }
         TimeCause::Step(step, Some((delay, _))) => {
-            without_delay(&mut plan.jobs[job_of(step)], *delay)
+            without_delay(&mut plan.jobs[job_of(step)], *delay);
         }
         TimeCause::Step(step, None) => plan.jobs[job_of(step)].run = 0,
         TimeCause::Parallel(..) => {

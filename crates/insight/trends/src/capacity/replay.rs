@@ -1,4 +1,5 @@
-//! Replays recorded executions on a number of slots, first come, first served.
+//! For the capacity report: simulates a first-come, first-served queue with the recorded executions, and searches
+//! for the fewest slots that keep the waits acceptable.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -44,13 +45,13 @@ impl Replay {
         }
         let mut too_few = 0;
         let mut enough = (guess >> self.halvings).clamp(1, self.len());
-        while !self.suffice(enough, wait) {
+        while !self.is_enough(enough, wait) {
             too_few = enough;
             enough *= 2;
         }
         while too_few + 1 < enough {
             let slots = enough.midpoint(too_few);
-            if self.suffice(slots, wait) {
+            if self.is_enough(slots, wait) {
                 enough = slots;
             } else {
                 too_few = slots;
@@ -60,7 +61,7 @@ impl Replay {
     }
 
     /// An action holds one slot from its start to its end, however many others are free.
-    fn suffice(&self, slots: u64, Wait(wait_us): Wait) -> bool {
+    fn is_enough(&self, slots: u64, Wait(wait_us): Wait) -> bool {
         let mut free_at = BinaryHeap::from(vec![Reverse(0); slots as usize]);
         let mut late = 0;
         for &(arrival, run) in &self.actions {

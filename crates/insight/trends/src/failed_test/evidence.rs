@@ -1,4 +1,5 @@
-//! Reads the earlier results and the flakes of a test, within the repository of a build.
+//! Reads from the row index what `failed_test` judges by: a test's earlier results and its *flakes* (failures on
+//! inputs on which it also passed), within the repository of a build.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,18 +15,18 @@ pub const FLAKY_DAYS: i64 = 30;
 
 /// Who built which sources, and when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Build {
+pub struct BuildOrigin {
     /// The invocation id.
     pub id: String,
-    /// When it began.
+    /// When the client began the build.
     pub started: Timestamp,
-    /// The repository; empty if not known, like the next three.
+    /// The repository's URL; empty if not known.
     pub repo: String,
-    /// The branch.
+    /// The branch's name; empty if not known.
     pub branch: String,
-    /// The commit.
+    /// The commit's hash; empty if not known.
     pub commit: String,
-    /// The user.
+    /// The user's name; empty if not known.
     pub user: String,
     /// Whether its role is CI, so that it has no changes beyond the commit.
     pub is_ci: bool,
@@ -34,8 +35,8 @@ pub struct Build {
 /// The result of a test in one build, over all its runs, shards and attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// The build.
-    pub build: Build,
+    /// The build that ran the test, or took its result from a cache.
+    pub build: BuildOrigin,
     /// The id of the configuration.
     pub config: String,
     /// Whether it passed in the end.
@@ -46,14 +47,14 @@ pub struct Verdict {
 
 /// The failed runs of a test on inputs on which it also passed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flakes {
+pub struct RecentFlakes {
     /// Their number in [`FLAKY_DAYS`].
     pub times: u64,
     /// Whether all were on the branch of the failed build, and that is not a default branch.
     pub only_on_branch: bool,
 }
 
-impl Build {
+impl BuildOrigin {
     /// Whether CI built a default branch.
     pub fn is_default_ci(&self) -> bool {
         self.is_ci && is_default_branch(&self.branch)
@@ -82,7 +83,7 @@ impl Build {
 /// The verdicts of the builds that began before `this`, oldest first.
 pub(super) fn earlier_verdicts(
     db: &Connection,
-    this: &Build,
+    this: &BuildOrigin,
     rows: &[TestRow],
 ) -> Result<Vec<Verdict>> {
     let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -93,7 +94,8 @@ pub(super) fn earlier_verdicts(
     for ((id, config), rows) in by_build {
         // An interrupted build may lack the shard that fails, or the retry that passes.
         if let Some(passed) = passed(&rows)
-            && let Some((build, BuildStatus::Passed | BuildStatus::Failed)) = Build::read(db, id)?
+            && let Some((build, BuildStatus::Passed | BuildStatus::Failed)) =
+                BuildOrigin::read(db, id)?
             && build.repo.eq_ignore_ascii_case(&this.repo)
             && build.started < this.started
         {
@@ -122,7 +124,7 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
 }
 
 /// The flakes before the build of `test`, and a build that passed on the inputs of its own failure.
-pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(Flakes, Option<String>)> {
+pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(RecentFlakes, Option<String>)> {
     let this = &test.build;
     let day = this.started.0.div_euclid(DAY_US);
     // Several kinds of proof can cover one failure.
@@ -138,9 +140,9 @@ pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(Flakes, Opti
         }
     })?;
     let has_own_branch = !this.branch.is_empty() && !is_default_branch(&this.branch);
-    let mut flakes = Flakes { times: 0, only_on_branch: has_own_branch };
+    let mut flakes = RecentFlakes { times: 0, only_on_branch: has_own_branch };
     for (id, counts) in by_build {
-        if let Some((build, _)) = Build::read(db, &id)?
+        if let Some((build, _)) = BuildOrigin::read(db, &id)?
             && build.repo.eq_ignore_ascii_case(&this.repo)
             && build.started < this.started
         {

@@ -1,4 +1,4 @@
-//! Holds the findings against simulated teams, in which the cause of each failure is known.
+//! Tests the findings about failed tests against simulated teams, in which the true cause of each failure is known.
 
 use std::collections::BTreeMap;
 
@@ -27,16 +27,16 @@ enum Cause {
 /// The sources and the setting of one build.
 #[derive(Clone)]
 struct Checkout {
-    build: Build,
+    build: BuildOrigin,
     config: &'static str,
-    /// An index of `World::main`.
+    /// An index of `SimulatedTeam::main`.
     base: usize,
     /// The test that changes beyond the base break.
     breaks: Option<usize>,
 }
 
 /// A repository with its builds.
-struct World {
+struct SimulatedTeam {
     random: StdRng,
     now_us: i64,
     attempts: u64,
@@ -52,7 +52,7 @@ struct World {
     heads: BTreeMap<String, usize>,
 }
 
-impl World {
+impl SimulatedTeam {
     fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let mut flakiness = [0.0; TESTS];
@@ -64,13 +64,13 @@ impl World {
     }
 
     fn checkout(&self, branch: &str, user: &str, base: usize) -> Checkout {
-        let build = Build {
+        let build = BuildOrigin {
             repo: REPO.into(),
             branch: branch.into(),
             commit: format!("c{base}"),
             user: user.into(),
             is_ci: user == "ci",
-            ..Build::default()
+            ..BuildOrigin::default()
         };
         Checkout { config: if build.is_ci { "ci" } else { "local" }, build, base, breaks: None }
     }
@@ -141,7 +141,7 @@ impl World {
         let id = format!("build-{}", self.heads.len());
         self.heads.insert(id.clone(), self.main.len() - 1);
         self.now_us += MINUTE_US;
-        checkout.build = Build { id, started: Timestamp(self.now_us), ..checkout.build };
+        checkout.build = BuildOrigin { id, started: Timestamp(self.now_us), ..checkout.build };
         let ts = Timestamp(self.now_us + self.random.random_range(1..15) * MINUTE_US);
         let causes: Vec<_> = (0..TESTS).filter_map(|test| self.run(&checkout, test, ts)).collect();
         let build = checkout.build.clone();
@@ -265,14 +265,13 @@ async fn search_for_false_findings() {
     let seed: u64 = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut total, mut hits, mut refuted) = (0, 0, Vec::new());
     let mut missed = BTreeMap::new();
-    for team in 0..teams {
-        let mut world = World::new(seed.wrapping_mul(1000).wrapping_add(team));
-        world.simulate(300);
-        for (findings, (failed, test, cause, _)) in
-            world.findings().await.iter().zip(&world.failures)
+    for team_number in 0..teams {
+        let mut team = SimulatedTeam::new(seed.wrapping_mul(1000).wrapping_add(team_number));
+        team.simulate(300);
+        for (findings, (failed, test, cause, _)) in team.findings().await.iter().zip(&team.failures)
         {
             total += 1;
-            refuted.extend(findings.iter().filter(|it| world.refutes(it, *test, *cause)).cloned());
+            refuted.extend(findings.iter().filter(|it| team.refutes(it, *test, *cause)).cloned());
             let suggested = suggested(findings, failed);
             if suggested.contains(cause) {
                 hits += 1;
@@ -288,22 +287,22 @@ async fn search_for_false_findings() {
 }
 
 /// The findings for a failure of test 1 on a branch, after `prepare` has run other builds.
-async fn findings_after(prepare: impl FnOnce(&mut World)) -> Vec<Finding> {
-    let mut world = World { attempts: 1, flakiness: [0.0; TESTS], ..World::new(0) };
-    world.main.extend([1, 1, 2].map(|broken| std::array::from_fn(|test| test == broken)));
-    prepare(&mut world);
-    world.now_us += 60 * MINUTE_US;
-    world.build(Checkout { breaks: Some(1), ..world.checkout("topic", "user", 0) });
-    world.findings().await.pop().unwrap()
+async fn findings_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<Finding> {
+    let mut team = SimulatedTeam { attempts: 1, flakiness: [0.0; TESTS], ..SimulatedTeam::new(0) };
+    team.main.extend([1, 1, 2].map(|broken| std::array::from_fn(|test| test == broken)));
+    prepare(&mut team);
+    team.now_us += 60 * MINUTE_US;
+    team.build(Checkout { breaks: Some(1), ..team.checkout("topic", "user", 0) });
+    team.findings().await.pop().unwrap()
 }
 
-fn build_main(world: &mut World, commits: &[usize]) {
-    commits.iter().for_each(|&commit| world.build(world.checkout("main", "ci", commit)));
+fn build_main(team: &mut SimulatedTeam, commits: &[usize]) {
+    commits.iter().for_each(|&commit| team.build(team.checkout("main", "ci", commit)));
 }
 
 #[tokio::test]
 async fn names_the_first_failing_commit_despite_a_rerun_of_an_older_one() {
-    let findings = findings_after(|world| build_main(world, &[0, 1, 2, 0])).await;
+    let findings = findings_after(|team| build_main(team, &[0, 1, 2, 0])).await;
     assert!(
         matches!(&findings[..], [Finding::Failing { since: Some(since), .. }] if since == "c1")
     );
@@ -311,24 +310,24 @@ async fn names_the_first_failing_commit_despite_a_rerun_of_an_older_one() {
 
 #[tokio::test]
 async fn names_no_commit_without_an_earlier_pass() {
-    let findings = findings_after(|world| build_main(world, &[1, 2])).await;
+    let findings = findings_after(|team| build_main(team, &[1, 2])).await;
     assert!(matches!(findings[..], [Finding::Failing { since: None, .. }]));
     assert!(needs_older_rows(&findings));
 }
 
 #[tokio::test]
 async fn local_changes_on_main_are_no_baseline() {
-    let findings = findings_after(|world| world.build(world.checkout("main", "other", 1))).await;
+    let findings = findings_after(|team| team.build(team.checkout("main", "other", 1))).await;
     assert_eq!(findings, [Finding::NoBaseline]);
 }
 
 #[tokio::test]
 async fn mentions_a_fix_only_while_it_is_recent() {
-    let recent = findings_after(|world| build_main(world, &[2, 3])).await;
+    let recent = findings_after(|team| build_main(team, &[2, 3])).await;
     assert!(matches!(&recent[..], [Finding::Fixed { passed, .. }] if passed.build.commit == "c3"));
-    let old = findings_after(|world| {
-        build_main(world, &[2, 3]);
-        world.now_us += RECENT_FIX_US;
+    let old = findings_after(|team| {
+        build_main(team, &[2, 3]);
+        team.now_us += RECENT_FIX_US;
     });
     assert!(matches!(old.await[..], [Finding::Passed(_)]));
 }
@@ -336,9 +335,9 @@ async fn mentions_a_fix_only_while_it_is_recent() {
 #[tokio::test]
 async fn prefers_the_same_configuration_and_says_when_others_disagree() {
     for (passing, is_same) in [("local", true), ("release", false)] {
-        let findings = findings_after(|world| {
-            world.build(Checkout { config: passing, ..world.checkout("main", "ci", 0) });
-            world.build(Checkout { breaks: Some(1), ..world.checkout("main", "ci", 0) });
+        let findings = findings_after(|team| {
+            team.build(Checkout { config: passing, ..team.checkout("main", "ci", 0) });
+            team.build(Checkout { breaks: Some(1), ..team.checkout("main", "ci", 0) });
         });
         match &findings.await[..] {
             [Finding::Passed(_)] => assert!(is_same),

@@ -1,18 +1,18 @@
-//! Which builds download every output.
+//! For the savings report: finds the builds that download every output, judged by their flags and Bazel version.
 
 use rusqlite::{Connection, Result};
 
-use crate::builds::{self, Purpose};
+use crate::builds::{self, ScanPurpose};
 use crate::period::Period;
 
 /// From this release on, Bazel downloads only the outputs of top-level targets by default.
 const FIRST_TOPLEVEL_RELEASE: u32 = 7;
 
 /// The builds that are known to download every output: their number, and the bytes that they downloaded.
-pub(super) fn of_everything(db: &Connection, period: Period) -> Result<(u64, u64)> {
+pub(super) fn of_full_downloads(db: &Connection, period: Period) -> Result<(u64, u64)> {
     let mut count = 0;
     let mut bytes: u64 = 0;
-    builds::scan(db, period.range(), Purpose::Causes, |build| {
+    builds::scan(db, period.range(), ScanPurpose::Causes, |build| {
         // Without build events there is no command, and the flags are not known.
         if !build.command.is_empty() && downloads_everything(build.tool_version, build.flags) {
             count += 1;

@@ -1,4 +1,4 @@
-//! One thing that changed when builds became slower.
+//! The types that describe a likely cause of a slowdown. They are part of the JSON of `/trends` and `/summary`.
 
 use serde::Serialize;
 
@@ -69,7 +69,7 @@ impl CauseKind {
         matches!(self, Self::Node | Self::Slots)
     }
 
-    pub(super) fn shown_by(
+    pub(super) fn with_measurement(
         self,
         name: &str,
         measure: &'static str,

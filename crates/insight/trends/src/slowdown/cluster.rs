@@ -1,31 +1,37 @@
-//! Causes that show in actions: a worker, a pool, a target, the cache, a phase.
+//! Finds the causes of a slowdown that show in the cluster's actions: a worker, a pool, a target, the cache, or a
+//! phase such as fetching.
 //!
-//! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all
-//! builds, because the selected builds share them with the others.
+//! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all builds, because
+//! the selected builds share them with the others. Pairs are `[before, after]`, the two *sides* of the slowdown.
 
 use bbb_row_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
 use bbb_rows::MissReason;
 use rusqlite::{Connection, Result};
 
 use super::cause::{Cause, CauseKind, Unit};
-use super::detect::Window;
-use super::evidence::Evidence;
+use super::detect::ComparedDays;
+use super::evidence::ComparedBuilds;
 use super::statistics::{shift, slowdown};
-use super::workers::{SLOW_WORKER, SlowWorker, slow_workers};
-use crate::top::{Top, scaled};
+use super::workers::{SLOW_WORKER_PERCENT, SlowWorker, slow_workers};
+use crate::arithmetic::scaled;
+use crate::ranking::TopN;
 
 /// The percentage of the added time that a phase or the cache must account for.
 const MIN_SHARE: u64 = 40;
 /// Likewise for a worker or a target. These must also stand out from their peers.
 const MIN_OUTLIER_SHARE: u64 = 25;
 /// A target stands out if it grew by this percentage of the factor by which the others grew.
-const OUTGROWS: u64 = 150;
+const MIN_RELATIVE_GROWTH_PERCENT: u64 = 150;
 /// The fewest runs by which a target is judged.
 const MIN_TARGET_RUNS: u64 = 5;
 /// The standard deviations by which the runs of a target must exceed their expected number.
 const MIN_Z: f64 = 5.0;
 
-pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> Result<Vec<Cause>> {
+pub(super) fn causes(
+    db: &Connection,
+    window: &ComparedDays,
+    evidence: &ComparedBuilds,
+) -> Result<Vec<Cause>> {
     let mut causes = Vec::new();
     let wall_us = evidence.per_build(evidence.wall_us.each_ref().map(Histogram::sum));
     let phases = {
@@ -35,7 +41,7 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     for (part, kind) in phases.into_iter().enumerate() {
         let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
         if accounts_for(waited_us, wall_us, MIN_SHARE) {
-            let cause = kind.shown_by("", "Wait per build", Unit::Us, waited_us);
+            let cause = kind.with_measurement("", "Wait per build", Unit::Us, waited_us);
             causes.push(if kind == CauseKind::Queue {
                 name_pool(db, window, cause)?
             } else {
@@ -56,13 +62,13 @@ pub(super) fn causes(db: &Connection, window: &Window, evidence: &Evidence) -> R
     Ok(causes)
 }
 
-fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cause>> {
+fn workers(db: &Connection, window: &ComparedDays, all: &[Usage; 2]) -> Result<Vec<Cause>> {
     let slow_before = slow_workers(db, window[0].clone())?;
     let slowness = |worker: &SlowWorker| scaled(100, worker.work_us[1], worker.work_us[0]);
     let mut slow = slow_workers(db, window[1].clone())?;
     slow.retain(|worker| {
         let before = slow_before.iter().find(|it| it.name == worker.name).map_or(100, slowness);
-        slowness(worker) >= scaled(before, SLOW_WORKER, 100)
+        slowness(worker) >= scaled(before, SLOW_WORKER_PERCENT, 100)
     });
     let excess_us = slow.iter().map(|worker| growth(worker.work_us)).sum();
     let work_us = at_equal_load(all, all.each_ref().map(Usage::work_us));
@@ -71,13 +77,18 @@ fn workers(db: &Connection, window: &Window, all: &[Usage; 2]) -> Result<Vec<Cau
     }
     let measure = "Mean action on other workers and on this one";
     let cause = |it: &SlowWorker| {
-        CauseKind::Node.shown_by(&it.name, measure, Unit::Us, it.work_us.map(|us| us / it.actions))
+        CauseKind::Node.with_measurement(
+            &it.name,
+            measure,
+            Unit::Us,
+            it.work_us.map(|us| us / it.actions),
+        )
     };
     Ok(slow.iter().map(cause).collect())
 }
 
 /// Completes a longer wait in the queue with the pool, or replaces it by that pool's loss of slots.
-fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
+fn name_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cause> {
     // For each side, the waits of the actions and the slots that they found.
     let add = |sides: &mut [[Tally; 2]; 2], day, load: PoolLoad| {
         let Some(side) = side_of(window, day) else { return };
@@ -90,7 +101,7 @@ fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
             }
         }
     };
-    let mut worst = Top::new(1);
+    let mut worst = TopN::new(1);
     POOLS.fold(db, window[0].start..window[1].end, add, |name, sides| {
         let waits = sides.map(|side| side[0]);
         let added_ms = growth(waits.map(Tally::mean)) * waits[1].count;
@@ -98,7 +109,7 @@ fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
     })?;
     let (name, slots) = worst.into_vec().pop().unwrap_or_default();
     if slots[1] > 0 && slots[1] * 10 < slots[0] * 9 {
-        return Ok(CauseKind::Slots.shown_by(&name, "Slots", Unit::Count, slots));
+        return Ok(CauseKind::Slots.with_measurement(&name, "Slots", Unit::Count, slots));
     }
     Ok(Cause { name, ..cause })
 }
@@ -106,12 +117,12 @@ fn name_pool(db: &Connection, window: &Window, cause: Cause) -> Result<Cause> {
 /// One long action delays a build even if it is a small part of all work.
 fn longest_target(
     db: &Connection,
-    window: &Window,
+    window: &ComparedDays,
     all: &[Usage; 2],
-    evidence: &Evidence,
+    evidence: &ComparedBuilds,
     wall_us: [u64; 2],
 ) -> Result<Option<Cause>> {
-    let mut best = Top::new(1);
+    let mut best = TopN::new(1);
     for (name, sums) in evidence.longest_us.iter().filter(|it| !it.0.is_empty()) {
         let own_us = evidence.per_build(*sums);
         if accounts_for(own_us, wall_us, MIN_OUTLIER_SHARE) {
@@ -122,7 +133,7 @@ fn longest_target(
             if stands_out(&usage, all) {
                 let measure = "Time per build as the longest action";
                 best.offer(growth(own_us), name, || {
-                    CauseKind::Target.shown_by(name, measure, Unit::Us, own_us)
+                    CauseKind::Target.with_measurement(name, measure, Unit::Us, own_us)
                 });
             }
         }
@@ -133,9 +144,9 @@ fn longest_target(
 /// Many short actions of one target.
 fn busiest_target(
     db: &Connection,
-    window: &Window,
+    window: &ComparedDays,
     all: &[Usage; 2],
-    evidence: &Evidence,
+    evidence: &ComparedBuilds,
 ) -> Result<Option<Cause>> {
     let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
     if growth(selected_us) * 10 <= selected_us[0] {
@@ -147,7 +158,7 @@ fn busiest_target(
         }
     };
     let run_us = at_equal_load(all, all.each_ref().map(|usage| usage.exec_us));
-    let mut best = Top::new(1);
+    let mut best = TopN::new(1);
     TARGETS.fold(db, window[0].start..window[1].end, add, |name, usage| {
         let sums = usage.each_ref().map(|side| side.exec_us);
         let own_us = at_equal_load(all, sums);
@@ -158,7 +169,7 @@ fn busiest_target(
             let daily_us =
                 [0, 1].map(|side| sums[side] / window[side].end.abs_diff(window[side].start));
             best.offer(growth(own_us), &name, || {
-                CauseKind::Target.shown_by(&name, "Run time per day", Unit::Us, daily_us)
+                CauseKind::Target.with_measurement(&name, "Run time per day", Unit::Us, daily_us)
             });
         }
     })?;
@@ -174,7 +185,8 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
         sum: all[side].exec_us.saturating_sub(own[side].sum),
     });
     let expected = |of: fn(Tally) -> u64| scaled(of(own[0]), of(rest[1]), of(rest[0]));
-    let outgrows = |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), OUTGROWS, 100);
+    let outgrows =
+        |of: fn(Tally) -> u64| of(own[1]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100);
     let expected_runs = expected(|runs| runs.count) as f64;
     let noise = (expected_runs + expected_runs * expected_runs / own[0].count.max(1) as f64).sqrt();
     let runs_more =
@@ -182,7 +194,7 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
     own[1].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
 }
 
-fn misses(evidence: &Evidence) -> Option<Cause> {
+fn misses(evidence: &ComparedBuilds) -> Option<Cause> {
     let usage = evidence.usage.each_ref();
     let count = |of: &dyn Fn(&Usage) -> u64| at_equal_load(&evidence.usage, usage.map(of));
     let hit_rates = usage.map(|side| scaled(100, side.hits, side.actions()));
@@ -195,11 +207,16 @@ fn misses(evidence: &Evidence) -> Option<Cause> {
     let reasons = MissReason::ALL.iter().chain([&MissReason::Unknown]);
     let reason =
         reasons.max_by_key(|&&reason| growth(count(&|side| side.missed_for(&[reason]).count)))?;
-    Some(CauseKind::CacheMisses.shown_by(reason.as_str(), "Hit rate", Unit::Percent, hit_rates))
+    Some(CauseKind::CacheMisses.with_measurement(
+        reason.as_str(),
+        "Hit rate",
+        Unit::Percent,
+        hit_rates,
+    ))
 }
 
 /// The sides of a gradual change have days between them.
-fn side_of(window: &Window, day: i64) -> Option<usize> {
+fn side_of(window: &ComparedDays, day: i64) -> Option<usize> {
     window.iter().position(|days| days.contains(&day))
 }
 

@@ -1,11 +1,13 @@
-//! The commit from which builds are slow.
+//! Finds the commit from which builds are slow, as a cause of a slowdown.
 //!
-//! Every slowdown has a first slow commit, so one is named only if nothing speaks against it.
+//! Every slowdown has a first slow commit, so one is named only if nothing speaks against it. A *split* divides a
+//! branch's builds into those before a commit and the rest; its *fit* is the sum of squares that it explains. Pairs
+//! are `[before, after]`.
 
 use super::cause::{Cause, CauseKind, Unit};
-use super::evidence::{Evidence, Members};
+use super::evidence::{BuildIndices, ComparedBuilds};
 use super::statistics::{Moments, separation, shift, shift_error};
-use crate::top::{Groups, Top};
+use crate::ranking::{BoundedGroups, TopN};
 
 /// A commit is a candidate if its split explains at most so many variances less than the best split.
 const CANDIDATE_VARIANCES: f64 = 18.0;
@@ -24,8 +26,8 @@ pub(super) fn can_explain(causes: &[Cause]) -> bool {
 }
 
 /// The first slow commit on the branch that shows it most clearly.
-pub(super) fn first_slow(evidence: &Evidence) -> Option<Cause> {
-    let mut best = Top::new(1);
+pub(super) fn first_slow(evidence: &ComparedBuilds) -> Option<Cause> {
+    let mut best = TopN::new(1);
     for (repo, branches) in evidence.commits.iter() {
         let in_repo: [Moments; 2] =
             sum(branches.iter().flat_map(|it| it.1.iter()).map(|it| evidence.times_of(it.1)));
@@ -47,7 +49,7 @@ fn is_confined(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
 }
 
 /// The commit that best divides the builds of a branch, and how well. Commits are ordered by their first build.
-fn split(evidence: &Evidence, commits: &Groups<Members>) -> Option<(f64, Cause)> {
+fn split(evidence: &ComparedBuilds, commits: &BoundedGroups<BuildIndices>) -> Option<(f64, Cause)> {
     let mut commits: Vec<_> = commits.iter().filter(|commit| !commit.0.is_empty()).collect();
     commits.sort_unstable_by_key(|commit| commit.1.first());
     let times: Vec<_> = commits.iter().map(|commit| evidence.times_of(commit.1)).collect();
@@ -65,9 +67,10 @@ fn split(evidence: &Evidence, commits: &Groups<Members>) -> Option<(f64, Cause)>
     splits.retain(|other| other.0 >= fit - CANDIDATE_VARIANCES * variance);
     let range = [splits.first()?.1, splits.last()?.1].map(str::to_owned);
     let measure = "Typical build of earlier and of later commits";
-    let cause = CauseKind::Commit.shown_by(name, measure, Unit::Us, split.map(Moments::typical_us));
+    let cause =
+        CauseKind::Commit.with_measurement(name, measure, Unit::Us, split.map(Moments::typical_us));
     let range = (range[0] != range[1]).then_some(range);
-    super::inputs::rivals(fit, by_date, variance).then_some((fit, Cause { range, ..cause }))
+    super::inputs::fits_as_well(fit, by_date, variance).then_some((fit, Cause { range, ..cause }))
 }
 
 fn sum(times: impl Iterator<Item = [Moments; 2]>) -> [Moments; 2] {

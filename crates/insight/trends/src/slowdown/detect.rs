@@ -1,15 +1,20 @@
-//! Finds the steps up and the gradual rise in build times, and whether each has ended.
+//! Detects slowdowns (*rises*) in daily build times: sudden steps up and a gradual rise, and whether each has ended.
+//!
+//! All times are logarithms of build durations. `fit` gives each day a *level*, its time without noise. A *position*
+//! is an index among the days that had builds. A *kind* of build is a set of builds with the same repository,
+//! command and targets. Times are adjusted for the kind, so that a rise is *like for like* and not a change in the
+//! mix of kinds.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use bbb_row_index::rollup::{Histogram, Merge};
 
-use super::Shape;
+use super::ChangeShape;
 use super::fit::{self, Level};
 use super::split::{Sample, Split, line_error};
-use super::statistics::{Baseline, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
-use crate::builds::Build;
+use super::statistics::{KindOffsets, MIN_BUILDS, MIN_SHIFT, Moments, log_time, median};
+use crate::builds::ScannedBuild;
 
 /// The most days with builds on each side of a comparison.
 const MAX_SIDE_DAYS: usize = 7;
@@ -33,15 +38,15 @@ const QUIET_SHARE: f64 = 0.5;
 const SAME_LEVEL: f64 = 0.0001;
 
 /// The days before and after a change.
-pub(super) type Window = [Range<i64>; 2];
+pub(super) type ComparedDays = [Range<i64>; 2];
 
-/// A slowdown.
+/// A slowdown, before its causes are known. Days are counted from 1970; see `TimeChange` for the fields.
 #[derive(Debug)]
 pub(super) struct Rise {
-    pub(super) shape: Shape,
+    pub(super) shape: ChangeShape,
     pub(super) day: i64,
     pub(super) possible_days: [i64; 2],
-    pub(super) window: Window,
+    pub(super) window: ComparedDays,
     /// The logarithm of the factor.
     pub(super) size: f64,
     pub(super) like_for_like: bool,
@@ -50,7 +55,7 @@ pub(super) struct Rise {
 
 /// Collects the times of builds by day and kind.
 #[derive(Default)]
-pub(crate) struct Detector {
+pub(crate) struct SlowdownDetector {
     days: BTreeMap<i64, DayTimes>,
 }
 
@@ -60,8 +65,8 @@ struct DayTimes {
     by_kind: HashMap<u64, Moments>,
 }
 
-impl Detector {
-    pub(crate) fn add(&mut self, build: &Build<'_>) {
+impl SlowdownDetector {
+    pub(crate) fn add(&mut self, build: &ScannedBuild<'_>) {
         let day = self.days.entry(build.day).or_default();
         let kind = build.kind();
         let has_space = day.by_kind.len() < MAX_KINDS_PER_DAY || day.by_kind.contains_key(&kind);
@@ -77,15 +82,15 @@ impl Detector {
         self.days.len() > MIN_SIDE_DAYS
     }
 
-    /// Those that last by size, then those that ended, the latest first.
+    /// The slowdowns: first those that still last, the largest first; then those that ended, the latest first.
     pub(super) fn rises(&self) -> Vec<Rise> {
         let cells =
             self.days.values().map(|day| day.by_kind.iter().map(|(kind, times)| (*kind, *times)));
-        let baseline = Baseline::of(cells);
-        let adjusted = self.course(|kind| baseline.offset(kind));
+        let baseline = KindOffsets::of(cells);
+        let adjusted = self.fit_series(|kind| baseline.offset(kind));
         let mut rises = adjusted.rises();
         // A rise of all builds together is a change of their mix, unless comparable builds account for it.
-        let mut of_mix = self.course(|_| 0.0).rises();
+        let mut of_mix = self.fit_series(|_| 0.0).rises();
         of_mix.retain(|mix| {
             let overlaps = |rise: &Rise| {
                 rise.window[0].end <= mix.window[1].end
@@ -102,7 +107,7 @@ impl Detector {
         rises
     }
 
-    pub(super) fn times(&self, window: &Window) -> [Histogram; 2] {
+    pub(super) fn times(&self, window: &ComparedDays) -> [Histogram; 2] {
         window.clone().map(|days| {
             let mut times = Histogram::default();
             self.days.range(days).for_each(|(_, day)| times.merge(&day.wall_us));
@@ -111,17 +116,17 @@ impl Detector {
     }
 
     /// `offset` is what to subtract from the times of a kind.
-    fn course(&self, offset: impl Fn(u64) -> f64) -> Course {
+    fn fit_series(&self, offset: impl Fn(u64) -> f64) -> FittedSeries {
         let sum = |day: &DayTimes| {
             day.by_kind.iter().map(|(kind, times)| times.shifted(-offset(*kind))).sum()
         };
         let days: Vec<_> = self.days.iter().map(|(number, day)| (*number, sum(day))).collect();
-        Course { levels: fit::levels(&days), days }
+        FittedSeries { levels: fit::levels(&days), days }
     }
 }
 
 /// The days with builds, and the level of each. Positions are indices into both.
-struct Course {
+struct FittedSeries {
     days: Vec<(i64, Moments)>,
     levels: Vec<Level>,
 }
@@ -133,7 +138,7 @@ struct Jump {
     to: usize,
 }
 
-impl Course {
+impl FittedSeries {
     fn rises(&self) -> Vec<Rise> {
         let jumps = self.jumps();
         let step = |at: usize| {
@@ -162,7 +167,8 @@ impl Course {
         jumps
     }
 
-    /// `between` are the positions between the neighbouring jumps.
+    /// The slowdown at a jump, if that goes up and is significant. `between` are the positions between the
+    /// neighbouring jumps.
     fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Rise> {
         let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
         // The return from a few fast days is no slowdown.
@@ -176,22 +182,27 @@ impl Course {
         {
             after.end += 1;
         }
-        let near = before.start..between.end.min(from + 1 + MAX_SIDE_DAYS);
-        let samples = self.samples(near.clone());
+        let surrounding = before.start..between.end.min(from + 1 + MAX_SIDE_DAYS);
+        let samples = self.samples(surrounding.clone());
         let is_clear = size >= MIN_SHIFT
             && week.len() >= MIN_SIDE_DAYS
             && self.builds(&after) >= MIN_BUILDS
             && Split::at(&samples, before.len()).z >= MIN_Z;
         let split = Split::best(&samples).filter(|_| is_clear)?;
         let mut possible = [
-            (near.start + split.plausible.start()).min(from + 1),
-            (near.start + split.plausible.end()).max(to),
+            (surrounding.start + split.plausible.start()).min(from + 1),
+            (surrounding.start + split.plausible.end()).max(to),
         ];
         if line_error(&samples) < split.error + MIN_STEP_EVIDENCE {
-            possible = self.widened(possible, &near);
+            possible = self.widened(possible, &surrounding);
         }
-        let rise =
-            self.rise(Shape::Step, from + 1, [before, after], size, self.end(to, usual, size));
+        let rise = self.rise(
+            ChangeShape::Step,
+            from + 1,
+            [before, after],
+            size,
+            self.end(to, usual, size),
+        );
         Some(Rise { possible_days: self.days_between(possible), ..rise })
     }
 
@@ -234,7 +245,7 @@ impl Course {
         }
         let side = (span.len() / 3).clamp(1, MAX_SIDE_DAYS);
         let sides = [first..first + side, span.end - side..span.end];
-        Some(self.rise(Shape::Gradual, first, sides, size, end))
+        Some(self.rise(ChangeShape::Gradual, first, sides, size, end))
     }
 
     /// A rise within `span` that one step explains as well as a slope does.
@@ -249,7 +260,7 @@ impl Course {
         let before = span.start.max(first.saturating_sub(MAX_SIDE_DAYS))..first;
         let after = last..span.end.min(last + MAX_SIDE_DAYS);
         let size = split.levels[1] - split.levels[0];
-        let rise = self.rise(Shape::Step, span.start + split.at, [before, after], size, end);
+        let rise = self.rise(ChangeShape::Step, span.start + split.at, [before, after], size, end);
         let possible_days = self.days_between(self.widened([first, last], &span));
         (size >= MIN_SHIFT).then_some(Rise { possible_days, ..rise })
     }
@@ -262,7 +273,7 @@ impl Course {
 
     fn rise(
         &self,
-        shape: Shape,
+        shape: ChangeShape,
         first: usize,
         sides: [Range<usize>; 2],
         size: f64,
@@ -302,7 +313,7 @@ impl Course {
     }
 
     /// How much slower the later builds of `window` are.
-    fn shift(&self, window: &Window) -> f64 {
+    fn shift(&self, window: &ComparedDays) -> f64 {
         let times = |days: &Range<i64>| {
             self.days.iter().filter(|day| days.contains(&day.0)).map(|day| day.1).sum::<Moments>()
         };

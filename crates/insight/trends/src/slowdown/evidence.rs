@@ -1,30 +1,36 @@
-//! What the builds around a change have in common. Pairs are `[before, after]`.
+//! Reads the builds before and after a slowdown, and groups them by flag, version, branch, user and commit. The
+//! other modules of `slowdown` look for causes in these groups.
+//!
+//! Pairs are `[before, after]`, the two *sides*. [`Moments`] hold logarithms of build durations. A *kind* of build
+//! is a set of builds whose times can be compared.
 
 use std::collections::HashMap;
 
 use bbb_row_index::rollup::{Histogram, Merge, Usage};
 use rusqlite::{Connection, Result};
 
-use super::detect::Window;
-use super::statistics::{Baseline, Moments, log_time};
-use crate::builds::{self, Build, Purpose, Selection, Waits};
-use crate::top::Groups;
+use super::detect::ComparedDays;
+use super::statistics::{KindOffsets, Moments, log_time};
+use crate::builds::{self, ScanPurpose, ScannedBuild, Selection, Waits};
+use crate::ranking::BoundedGroups;
 
 /// Bounds the memory for the builds that have each flag: 4 bytes for each of these.
 const MAX_FLAG_USES: usize = 4_000_000;
 
 /// The builds that share a property, as indices into the samples.
-pub(super) type Members = Vec<u32>;
+pub(super) type BuildIndices = Vec<u32>;
 
-struct Sample {
+/// One build: its side (0 before, 1 after), its kind, and the logarithm of its duration.
+struct BuildSample {
     side: usize,
     kind: u64,
     time: f64,
 }
 
+/// The selected builds on both sides of a slowdown.
 #[derive(Default)]
-pub(super) struct Evidence {
-    samples: Vec<Sample>,
+pub(super) struct ComparedBuilds {
+    samples: Vec<BuildSample>,
     by_kind: [HashMap<u64, Moments>; 2],
     flag_uses: usize,
     pub(super) overall: [Moments; 2],
@@ -36,33 +42,38 @@ pub(super) struct Evidence {
     /// The logarithm of each build's miss rate.
     pub(super) miss_rates: [Moments; 2],
     /// The run time of each build's longest action, by its target.
-    pub(super) longest_us: Groups<[u64; 2]>,
+    pub(super) longest_us: BoundedGroups<[u64; 2]>,
     /// By command and pattern.
-    pub(super) workloads: Groups<[Moments; 2]>,
-    pub(super) flags: Groups<Members>,
-    pub(super) versions: Groups<Members>,
-    pub(super) branches: Groups<Members>,
-    pub(super) users: Groups<Members>,
+    pub(super) workloads: BoundedGroups<[Moments; 2]>,
+    pub(super) flags: BoundedGroups<BuildIndices>,
+    pub(super) versions: BoundedGroups<BuildIndices>,
+    pub(super) branches: BoundedGroups<BuildIndices>,
+    pub(super) users: BoundedGroups<BuildIndices>,
     /// By repository, branch and commit.
-    pub(super) commits: Groups<Groups<Groups<Members>>>,
+    pub(super) commits: BoundedGroups<BoundedGroups<BoundedGroups<BuildIndices>>>,
 }
 
-impl Evidence {
-    pub(super) fn gather(db: &Connection, selection: &Selection, window: &Window) -> Result<Self> {
+impl ComparedBuilds {
+    pub(super) fn gather(
+        db: &Connection,
+        selection: &Selection,
+        window: &ComparedDays,
+    ) -> Result<Self> {
         let mut evidence = Self::default();
         for (side, days) in window.iter().enumerate() {
-            builds::scan(db, days.clone(), Purpose::Causes, |build| {
-                if selection.admits(build) {
+            builds::scan(db, days.clone(), ScanPurpose::Causes, |build| {
+                if selection.includes(build) {
                     evidence.add(side, build);
                 }
             })?;
         }
         if evidence.flag_uses > MAX_FLAG_USES {
             // Incomplete lists would make every flag look removed.
-            evidence.flags = Groups::default();
+            evidence.flags = BoundedGroups::default();
         }
-        let baseline =
-            Baseline::of(std::mem::take(&mut evidence.by_kind).into_iter().map(HashMap::into_iter));
+        let baseline = KindOffsets::of(
+            std::mem::take(&mut evidence.by_kind).into_iter().map(HashMap::into_iter),
+        );
         for sample in &mut evidence.samples {
             sample.time -= baseline.offset(sample.kind);
             evidence.adjusted[sample.side].add(sample.time);
@@ -71,7 +82,7 @@ impl Evidence {
     }
 
     /// The adjusted times of some builds.
-    pub(super) fn times_of(&self, members: &Members) -> [Moments; 2] {
+    pub(super) fn times_of(&self, members: &BuildIndices) -> [Moments; 2] {
         let mut times = [Moments::default(); 2];
         for sample in members.iter().map(|&index| &self.samples[index as usize]) {
             times[sample.side].add(sample.time);
@@ -79,20 +90,21 @@ impl Evidence {
         times
     }
 
+    /// Divides each side's sum by its number of builds.
     pub(super) fn per_build(&self, sums: [u64; 2]) -> [u64; 2] {
         [0, 1].map(|side| sums[side] / (self.overall[side].count as u64).max(1))
     }
 
-    fn add(&mut self, side: usize, build: &Build<'_>) {
+    fn add(&mut self, side: usize, build: &ScannedBuild<'_>) {
         let index = self.samples.len() as u32;
-        let join = |members: &mut Members| {
+        let join = |members: &mut BuildIndices| {
             if members.last() != Some(&index) {
                 members.push(index);
             }
         };
         let time = log_time(build.wall_us);
         let kind = build.kind();
-        self.samples.push(Sample { side, kind, time });
+        self.samples.push(BuildSample { side, kind, time });
         self.by_kind[side].entry(kind).or_default().add(time);
         self.overall[side].add(time);
         self.wall_us[side].add(build.wall_us);

@@ -1,6 +1,7 @@
-//! Reduces daily build times to a few constant or linear pieces, without noise and weekly rhythm.
+//! Reduces daily build times to a few constant or linear pieces, without noise and weekly seasonality. `detect`
+//! looks for slowdowns in the result. All times are logarithms of build durations.
 //!
-//! This is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
+//! The method is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
 
 use std::ops::Range;
 
@@ -46,7 +47,7 @@ fn around(at: usize, count: usize) -> Range<usize> {
     at.saturating_sub(3)..count.min(at + 4)
 }
 
-struct Point {
+struct DailyMean {
     day: i64,
     value: f64,
     /// The inverse of the variance of `value`.
@@ -54,16 +55,16 @@ struct Point {
 }
 
 /// The daily means without the weekly rhythm that they have around `usual`.
-fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<Point> {
-    let rhythm = weekday_effects(days, usual);
+fn points(days: &[(i64, Moments)], usual: &[f64]) -> Vec<DailyMean> {
+    let weekly_effects = weekday_effects(days, usual);
     let values: Vec<_> =
-        days.iter().map(|(day, times)| times.mean() - rhythm[weekday(*day)]).collect();
+        days.iter().map(|(day, times)| times.mean() - weekly_effects[weekday(*day)]).collect();
     // A fault that slows only some builds also spreads their times, so the variance is that of the days around.
     let within =
         |at: usize| Moments::pooled_variance(days[around(at, days.len())].iter().map(|day| day.1));
     let sampling: Vec<_> = (0..days.len()).map(|at| within(at) / days[at].1.count).collect();
     let between = variance_between_days(&values, &sampling);
-    let point = |at: usize| Point {
+    let point = |at: usize| DailyMean {
         day: days[at].0,
         value: values[at],
         weight: 1.0 / (sampling[at] + between),
@@ -108,11 +109,11 @@ fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
     (excess / weights / 2.0).max(MIN_DAILY_NOISE.powi(2))
 }
 
-fn partition(points: &[Point]) -> Vec<Level> {
+fn partition(points: &[DailyMean]) -> Vec<Level> {
     // For each number of leading points: the least cost, and the last piece of that solution.
     let mut best = vec![(0.0, 0..0, Line::default())];
     for end in 1..=points.len() {
-        let mut sums = Sums::default();
+        let mut sums = RegressionSums::default();
         let mut least: (f64, Range<usize>, Line) = (f64::INFINITY, 0..end, Line::default());
         for start in (0..end).rev() {
             sums.add(points[start].day - points[end - 1].day, &points[start]);
@@ -152,7 +153,7 @@ struct Line {
 
 /// The weighted sums of a least-squares fit of values `y` to days `x`.
 #[derive(Default)]
-struct Sums {
+struct RegressionSums {
     weight: f64,
     x: f64,
     y: f64,
@@ -161,8 +162,8 @@ struct Sums {
     yy: f64,
 }
 
-impl Sums {
-    fn add(&mut self, day: i64, &Point { value: y, weight, .. }: &Point) {
+impl RegressionSums {
+    fn add(&mut self, day: i64, &DailyMean { value: y, weight, .. }: &DailyMean) {
         let x = day as f64;
         self.weight += weight;
         self.x += weight * x;

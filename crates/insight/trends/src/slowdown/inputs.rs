@@ -1,11 +1,13 @@
-//! Causes in what was built and how: a flag, a version, a branch, a user, the mix of builds.
+//! Finds the causes of a slowdown in what was built and how: a flag, a client version, a branch, a user, or the mix
+//! of builds.
 //!
-//! A setting is a cause if it separates slow from fast builds at least as well as the date does.
+//! A *setting* (a flag or a version) is a cause if it separates slow from fast builds at least as well as the date
+//! does. The *fit* of such a split is the sum of squares that it explains. Pairs are `[before, after]`.
 
 use super::cause::{Cause, CauseKind, Unit};
-use super::evidence::Evidence;
+use super::evidence::ComparedBuilds;
 use super::statistics::{Moments, separation, shift, shift_error, slowdown};
-use crate::top::Top;
+use crate::ranking::TopN;
 
 /// The part of the best separation that a setting must reach.
 const MIN_FIT: f64 = 0.9;
@@ -21,25 +23,25 @@ const MAX_REMAINING: f64 = 0.3;
 const MIN_WORKLOAD_SHARE: f64 = 0.25;
 
 /// Whether a split is about as good as another, or better.
-pub(super) fn rivals(fit: f64, other: f64, variance: f64) -> bool {
+pub(super) fn fits_as_well(fit: f64, other: f64, variance: f64) -> bool {
     fit >= (MIN_FIT * other).max(other - TIE_VARIANCES * variance)
 }
 
 /// If the cluster explains the slowdown, a setting that only shares its date is a coincidence.
-pub(super) fn settings(evidence: &Evidence, is_explained: bool) -> Vec<Cause> {
+pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cause> {
     let [before, after] = evidence.adjusted;
     let Some(by_date) = separation(evidence.adjusted) else { return Vec::new() };
     let variance = Moments::pooled_variance(evidence.adjusted);
     let fits = |fit: &f64| {
         if is_explained {
-            !rivals(by_date, *fit, variance)
+            !fits_as_well(by_date, *fit, variance)
         } else {
-            rivals(*fit, by_date, variance)
+            fits_as_well(*fit, by_date, variance)
         }
     };
     let versions = evidence.versions.iter().map(|it| (CauseKind::ToolVersion, it));
     let flags = evidence.flags.iter().map(|it| (CauseKind::FlagAdded, it));
-    let mut best = Top::new(MAX_SETTINGS);
+    let mut best = TopN::new(MAX_SETTINGS);
     for (kind, (name, members)) in versions.chain(flags).filter(|(_, it)| !it.0.is_empty()) {
         let [early, late] = evidence.times_of(members);
         let adoption = late.count / after.count - early.count / before.count;
@@ -54,20 +56,20 @@ pub(super) fn settings(evidence: &Evidence, is_explained: bool) -> Vec<Cause> {
         };
         if let Some(fit) = separation(split).filter(fits) {
             let values = split.map(Moments::typical_us);
-            best.offer(fit, name, || (fit, kind.shown_by(name, measure, Unit::Us, values)));
+            best.offer(fit, name, || (fit, kind.with_measurement(name, measure, Unit::Us, values)));
         }
     }
     let best = best.into_vec();
     let best_fit = best.first().map_or(0.0, |first| first.0);
-    best.into_iter().filter(|it| rivals(it.0, best_fit, variance)).map(|it| it.1).collect()
+    best.into_iter().filter(|it| fits_as_well(it.0, best_fit, variance)).map(|it| it.1).collect()
 }
 
 /// The branch or user whose builds are slow while all others are as fast as before.
-pub(super) fn scope(evidence: &Evidence) -> Option<Cause> {
+pub(super) fn branch_or_user(evidence: &ComparedBuilds) -> Option<Cause> {
     let whole = shift(evidence.adjusted);
     let branches = evidence.branches.iter().map(|it| (CauseKind::Branch, it));
     let users = evidence.users.iter().map(|it| (CauseKind::User, it));
-    let mut best = Top::new(1);
+    let mut best = TopN::new(1);
     for (kind, (name, members)) in branches.chain(users).filter(|(_, it)| !it.0.is_empty()) {
         let own = evidence.times_of(members);
         let rest = [0, 1].map(|side| evidence.adjusted[side].without(own[side]));
@@ -78,7 +80,7 @@ pub(super) fn scope(evidence: &Evidence) -> Option<Cause> {
             // A user's only branch has the same builds, and stays first.
             let fit = (separation(split), kind == CauseKind::Branch);
             best.offer(fit, name, || {
-                kind.shown_by(name, measure, Unit::Us, split.map(Moments::typical_us))
+                kind.with_measurement(name, measure, Unit::Us, split.map(Moments::typical_us))
             });
         }
     }
@@ -86,16 +88,16 @@ pub(super) fn scope(evidence: &Evidence) -> Option<Cause> {
 }
 
 /// The slow kind of build whose share grew most.
-pub(super) fn workload(evidence: &Evidence) -> Option<Cause> {
+pub(super) fn workload(evidence: &ComparedBuilds) -> Option<Cause> {
     let least = MIN_WORKLOAD_SHARE * shift(evidence.overall);
-    let mut best = Top::new(1);
+    let mut best = TopN::new(1);
     for (name, times) in evidence.workloads.iter().filter(|it| !it.0.is_empty()) {
         let shares = evidence.per_build(times.map(|side| side.count as u64 * 100));
         let slowness = times[1].mean() - evidence.overall[0].mean();
         let effect = shares[1].saturating_sub(shares[0]) as f64 / 100.0 * slowness;
         if effect >= least {
             best.offer(effect, name, || {
-                CauseKind::Workload.shown_by(name, "Share of builds", Unit::Percent, shares)
+                CauseKind::Workload.with_measurement(name, "Share of builds", Unit::Percent, shares)
             });
         }
     }

@@ -1,4 +1,5 @@
-//! Fits one step to some days, and says how certain its day and its height are.
+//! Fits a single step function to a series of daily values by weighted least squares, and says how certain the
+//! step's day and height are. `detect` confirms and dates slowdowns with it.
 
 use std::ops::RangeInclusive;
 
@@ -26,9 +27,10 @@ impl Split {
     pub(super) fn best(samples: &[Sample]) -> Option<Self> {
         let all: Vec<_> = (1..samples.len()).map(|at| Self::at(samples, at)).collect();
         let least = all.iter().map(|split| split.error).min_by(f64::total_cmp)?;
-        let mut near = all.iter().filter(|it| it.error <= least + PLAUSIBLE_ERROR).map(|it| it.at);
-        let first = near.next()?;
-        let plausible = first..=near.next_back().unwrap_or(first);
+        let mut close_to_best =
+            all.iter().filter(|it| it.error <= least + PLAUSIBLE_ERROR).map(|it| it.at);
+        let first = close_to_best.next()?;
+        let plausible = first..=close_to_best.next_back().unwrap_or(first);
         all.into_iter().find(|split| split.error <= least).map(|best| Self { plausible, ..best })
     }
 

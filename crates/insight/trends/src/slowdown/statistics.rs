@@ -1,4 +1,8 @@
-//! Compares build times. They are skewed, so all values here are logarithms.
+//! The statistics with which `slowdown` compares two groups of builds: moments, a t-test, and the adjustment for
+//! kinds of builds.
+//!
+//! Build times are skewed, so all values here are logarithms, and a difference (*shift*) stands for a factor. Pairs
+//! are `[before, after]`.
 
 use std::collections::HashMap;
 use std::iter::Sum;
@@ -18,6 +22,7 @@ pub(super) fn log_time(wall_us: u64) -> f64 {
     (wall_us.max(1000) as f64).ln()
 }
 
+/// The count, sum and sum of squares of some values, from which mean and variance follow.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Moments {
     pub(super) count: f64,
@@ -30,6 +35,7 @@ impl Moments {
         *self = self.with(Self { count: 1.0, sum: value, squares: value * value });
     }
 
+    /// The moments of both sets of values together.
     pub(super) fn with(self, other: Self) -> Self {
         Self {
             count: self.count + other.count,
@@ -38,6 +44,7 @@ impl Moments {
         }
     }
 
+    /// The moments of the values that remain if `part` is taken out.
     pub(super) fn without(self, part: Self) -> Self {
         self.with(Self { count: -part.count, sum: -part.sum, squares: -part.squares })
     }
@@ -75,13 +82,14 @@ impl Sum for Moments {
     }
 }
 
-/// The upper one of an even number of values; 0 of none.
+/// The median. Of an even number of values it is the upper one, and of none it is 0.
 pub(super) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
+/// The difference of the means: the logarithm of the factor by which builds became slower.
 pub(super) fn shift([before, after]: [Moments; 2]) -> f64 {
     after.mean() - before.mean()
 }
@@ -104,13 +112,13 @@ pub(super) fn separation(sides @ [fast, slow]: [Moments; 2]) -> Option<f64> {
 }
 
 /// The differences between kinds of builds, so that a change of their mix is no slowdown.
-pub(super) struct Baseline {
+pub(super) struct KindOffsets {
     /// The position in `offsets`. Rare kinds share position 0.
     positions: HashMap<u64, usize>,
     offsets: Vec<f64>,
 }
 
-impl Baseline {
+impl KindOffsets {
     /// Learns from the times by kind of several periods.
     ///
     /// Kinds are compared within a period, so that a kind that is frequent on slow days does not look slow.

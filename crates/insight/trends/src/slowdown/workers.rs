@@ -1,14 +1,16 @@
-//! Workers that take much longer than the others for the same kinds of actions.
+//! Finds workers that take much longer than the others for the same kinds of actions (pool and mnemonic). They are
+//! causes of slowdowns, and entries of the savings report.
 
 use std::ops::Range;
 
 use bbb_row_index::rollup::{Merge, WORKERS, Work, WorkerTimes};
 use rusqlite::{Connection, Result};
 
-use crate::top::{Top, scaled};
+use crate::arithmetic::scaled;
+use crate::ranking::TopN;
 
 /// A slow worker takes at least this percentage of the time that the others take.
-pub(super) const SLOW_WORKER: u64 = 150;
+pub(super) const SLOW_WORKER_PERCENT: u64 = 150;
 /// The fewest actions by which a worker is judged.
 const MIN_ACTIONS: u64 = 20;
 /// How much longer its typical action must take: ln 1.25. One long action is no evidence.
@@ -27,13 +29,13 @@ pub(crate) struct SlowWorker {
 /// The one that lost the most time first.
 pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<SlowWorker>> {
     let all = WORKERS.total(db, days.clone())?;
-    let mut slow = Top::new(MAX_SLOW_WORKERS);
+    let mut slow = TopN::new(MAX_SLOW_WORKERS);
     WORKERS.by_name(db, days, |name, times| {
         let [expected, own] = compare(&times, &all);
         let actions = own.time.count;
         let shift = (own.log_sum as f64 - expected.log_sum as f64) / 1000.0 / actions as f64;
         if actions >= MIN_ACTIONS
-            && own.time.sum >= scaled(expected.time.sum, SLOW_WORKER, 100)
+            && own.time.sum >= scaled(expected.time.sum, SLOW_WORKER_PERCENT, 100)
             && shift >= MIN_TYPICAL_SHIFT.max(MIN_Z / (actions as f64).sqrt())
         {
             let work_us = [expected.time.sum, own.time.sum];

@@ -1,4 +1,5 @@
-//! Which figures differ between two weeks by enough to matter, and by more than chance.
+//! For the weekly summary: decides which figures differ between two weeks by enough to matter, and by more than
+//! chance.
 
 use serde::Serialize;
 
@@ -24,7 +25,7 @@ pub enum Figure {
     Failed,
     /// The median time of a build.
     Median,
-    /// The 95th percentile.
+    /// The 95th percentile of build times.
     P95,
     /// The hit rate of the action cache.
     HitRate,
@@ -37,12 +38,13 @@ pub enum Figure {
 /// A figure that changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Movement {
-    /// Which.
+    /// The figure that differs between the two weeks.
     pub figure: Figure,
-    /// Whether it rose or fell.
+    /// True if it is higher than in the week before, false if lower.
     pub rose: bool,
 }
 
+/// The figures that changed significantly, the most important first.
 pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
     let weeks = [before, after];
     if weeks.iter().any(|week| week.times.builds < MIN_BUILDS) {

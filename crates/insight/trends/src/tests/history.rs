@@ -1,4 +1,5 @@
-//! Puts a simulated history straight into SQLite, because the journal would take most of the time.
+//! For tests: writes the rows of a simulated history straight into SQLite, because going through the row archive
+//! would take most of the time.
 
 use std::collections::BTreeMap;
 

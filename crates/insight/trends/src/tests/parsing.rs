@@ -1,3 +1,5 @@
+//! Tests of parsing what people type: prices, waits, days and periods.
+
 use proptest::prelude::*;
 
 use crate::capacity::Wait;

@@ -1,4 +1,4 @@
-//! Reports on a few rows in a real index, checked against arithmetic.
+//! Tests each report on a few rows in a real row index, against results that are worked out in the test.
 
 use bbb_lifecycle::TaskGroup;
 use bbb_row_index::Index;
@@ -19,14 +19,14 @@ use crate::{
 const SECOND: u64 = 1_000_000;
 const TODAY: Day = Day(20_000);
 
-async fn ask<T: Send + 'static>(
+async fn query_index<T: Send + 'static>(
     rows: Vec<Fact>,
-    question: fn(&Connection, Period) -> Result<T>,
+    report: fn(&Connection, Period) -> Result<T>,
 ) -> T {
     let folder = tempfile::tempdir().unwrap();
     let tasks = TaskGroup::new("test");
     let index = Index::with_rows(folder.path(), rows, &tasks).await.unwrap();
-    index.read(move |db| question(db, Period::new(TODAY, 2))).await.unwrap()
+    index.read(move |db| report(db, Period::new(TODAY, 2))).await.unwrap()
 }
 
 /// Seconds after today's midnight.
@@ -79,7 +79,7 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
         InvocationRow { status: BuildStatus::Cancelled, ..build("b", "dev1", 1) }.into(),
         build("c", "ci", 1).into(),
     ];
-    let report = ask(rows, |db, period| {
+    let report = query_index(rows, |db, period| {
         let selection = Selection(vec![(Dimension::User, "DEV1".into())]);
         times::report(db, period.last(1), &selection, Dimension::User, None)
     })
@@ -113,7 +113,7 @@ async fn a_test_is_flaky_only_on_equal_inputs() {
         let ts = at(if id == "a" { -10 } else { 10 });
         rows.push(TestRow { ts, shard, attempt, ..tested(id, target, status) }.into());
     }
-    let tests = ask(rows, |db, period| flaky::report(db, period, "")).await.tests;
+    let tests = query_index(rows, |db, period| flaky::report(db, period, "")).await.tests;
     let found: Vec<_> = tests
         .iter()
         .map(|it| (it.target.as_str(), it.flakes, it.broken_builds, it.lost_us / SECOND))
@@ -147,7 +147,7 @@ async fn a_flake_breaks_its_build_unless_its_own_run_is_retried() {
             );
         }
     }
-    let flakes = ask(rows, |db, period| flaky::flakes(db, period, "//:t")).await.unwrap();
+    let flakes = query_index(rows, |db, period| flaky::flakes(db, period, "//:t")).await.unwrap();
     let broken: Vec<_> =
         flakes.builds.iter().filter(|it| it.broken).map(|it| &it.invocation).collect();
     assert_eq!(broken, ["two runs", "two shards"]);
@@ -177,7 +177,7 @@ async fn advises_smaller_downloads_only_for_builds_that_download_everything() {
         };
         rows.extend([row.into(), read.into()]);
     }
-    let saved = ask(rows, |db, period| savings::report(db, period, None)).await.savings;
+    let saved = query_index(rows, |db, period| savings::report(db, period, None)).await.savings;
     let saved: Vec<_> =
         saved.iter().map(|it| (it.kind, it.estimate.used.downloaded_bytes)).collect();
     assert_eq!(saved, [("downloads", 2 << 30)]);
@@ -196,9 +196,9 @@ async fn a_worker_is_not_slow_for_one_long_action_or_for_its_pool() {
         let row = ActionRow { worker: worker.into(), pool: pool.into(), ..ran("", "", seconds) };
         rows.extend(vec![Fact::from(row); count]);
     }
-    let saved = ask(rows, |db, period| savings::report(db, period, None)).await.savings;
+    let saved = query_index(rows, |db, period| savings::report(db, period, None)).await.savings;
     let subjects: Vec<_> = saved.into_iter().map(|it| it.subject).collect();
-    assert_eq!(subjects, [savings::Subject::Node("slow".into())]);
+    assert_eq!(subjects, [savings::SavingSubject::Node("slow".into())]);
 }
 
 #[tokio::test]
@@ -210,9 +210,10 @@ async fn ranks_tests_by_failures_time_and_timeout() {
         TestRow { duration_us: 50 * SECOND, timeout_us: 60 * SECOND, ..passed("//:slow") }.into(),
     );
     rows.push(TestRow { ts: at(-1), ..tested("b", "//:broken", TestStatus::Failed) }.into());
-    let report = ask(rows, |db, period| test_history::report(db, period, "")).await;
-    let labels =
-        |tests: &[test_history::Test]| tests.iter().map(|it| it.target.clone()).collect::<Vec<_>>();
+    let report = query_index(rows, |db, period| test_history::report(db, period, "")).await;
+    let labels = |tests: &[test_history::TestTimes]| {
+        tests.iter().map(|it| it.target.clone()).collect::<Vec<_>>()
+    };
     assert_eq!(labels(&report.slowest), ["//:slow", "//:broken", "//:steady"]);
     assert_eq!(labels(&report.near_timeout), ["//:slow"]);
     assert_eq!(labels(&report.never_failed), ["//:steady"]);
@@ -244,7 +245,7 @@ async fn counts_a_miss_once_and_prices_evictions_in_run_time() {
         }
         .into(),
     ];
-    let report = ask(rows, |db, period| cache::report(db, period, Some(":X"))).await;
+    let report = query_index(rows, |db, period| cache::report(db, period, Some(":X"))).await;
     assert_eq!((report.targets[0].hits, report.targets[0].misses), (1, 1));
     assert_eq!(report.rerun_after_eviction.run_us, 9 * SECOND);
     assert_eq!((report.evictions[0].bytes, report.evictions[0].unread_bytes), (14, 7));
@@ -275,7 +276,7 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
         transfer(Peer::Client, "read"),
         transfer(Peer::Bucket, "put"),
     ];
-    let (costs, saved) = ask(rows, |db, period| {
+    let (costs, saved) = query_index(rows, |db, period| {
         let prices: Prices = "slot_hour=100,gib_out=20,1k_writes=1".parse().unwrap();
         let costs =
             [(Grouping::User, None), (Grouping::Target, None), (Grouping::Target, Some("//:x"))]
@@ -304,7 +305,7 @@ async fn an_action_holds_its_slot_until_it_ends() {
     // Spread evenly, this work would fit into 9 slots. The twelfth action cannot share one.
     let burst =
         |number: i64| vec![Fact::from(ActionRow { ts: at(number * 1800), ..ran("", "", 30) }); 12];
-    let needed = ask((0..20).flat_map(burst).collect(), |db, period| {
+    let needed = query_index((0..20).flat_map(burst).collect(), |db, period| {
         let needed = |wait| capacity::report(db, period, Wait(wait * SECOND), None).unwrap();
         Ok([10, 30, 60].map(|wait| needed(wait).pools[0].load.slots_needed))
     })
@@ -326,7 +327,7 @@ async fn the_summary_separates_weeks_and_bounds_what_clients_report() {
         InvocationRow { wall_us: u64::MAX, analysis_us: u64::MAX, ..build("a", "ci", 0) }.into(),
         InvocationRow { ts: at(-6 * 86_400 - 1), ..build("b", "ci", 3) }.into(),
     ];
-    let report = ask(rows, |db, _| {
+    let report = query_index(rows, |db, _| {
         summary::advice(db, TODAY, None)?;
         summary::weeks(db, TODAY, None)
     })
@@ -346,7 +347,7 @@ async fn selects_and_groups_by_role_and_pattern() {
         row("c", "", "//a"),
         row("d", "", "//a"),
     ];
-    let report = ask(rows, |db, period| {
+    let report = query_index(rows, |db, period| {
         let selection = Selection(vec![(Dimension::Pattern, "//a".into())]);
         times::report(db, period, &selection, Dimension::Role, None)
     })

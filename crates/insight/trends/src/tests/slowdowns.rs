@@ -1,10 +1,11 @@
-//! Simulated histories in which the cause of a slowdown is known. `BBB_HISTORIES=N` tries N seeds.
+//! Tests that `/trends` names the right cause for a slowdown. Each case changes one condition of a simulated history
+//! from a fixed day on. `BBB_HISTORIES=N` tries N seeds.
 
 use bbb_rows::MissReason;
 
 use super::history::record;
 use super::simulation::{Conditions, Simulation, commit_at};
-use crate::slowdown::{CauseKind, Change};
+use crate::slowdown::{CauseKind, TimeChange};
 use crate::{Day, Dimension, Period, Selection, times};
 
 /// A Wednesday.
@@ -58,7 +59,7 @@ histories! {
 
 fn check(change: fn(&mut Conditions), expected: Option<(CauseKind, &str)>) {
     let seeds = std::env::var("BBB_HISTORIES").map_or(1, |count| count.parse().unwrap());
-    let is_right = |found: &Option<Change>| {
+    let is_right = |found: &Option<TimeChange>| {
         let named = found
             .as_ref()
             .map(|it| (it.day, it.causes.first().map(|it| (it.kind, it.name.as_str()))));
@@ -69,7 +70,7 @@ fn check(change: fn(&mut Conditions), expected: Option<(CauseKind, &str)>) {
     assert!(wrong.is_empty(), "{} of {seeds} seeds: {wrong:?}", wrong.len());
 }
 
-fn found(seed: u64, change: fn(&mut Conditions)) -> Option<Change> {
+fn found(seed: u64, change: fn(&mut Conditions)) -> Option<TimeChange> {
     let period = Period::new(Day(CHANGED + 3), 12);
     let conditions = |day, conditions: &mut Conditions| {
         if day >= CHANGED {

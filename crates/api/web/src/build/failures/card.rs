@@ -1,4 +1,5 @@
-//! Draws each failure as a card: the cause, what earlier builds say, then the evidence.
+//! Draws each failure of a build as a card on its overview: the reason, what earlier builds say about it, then its
+//! output and command.
 
 use bbb_html::{Tone, command, copy_button, format, status_icon};
 use maud::{Markup, html};

@@ -1,4 +1,5 @@
-//! Finds Bazel's error messages in a build's console output, and the action that one is about.
+//! Finds Bazel's `ERROR:` messages in a build's console output, and the one that is about a given failed action.
+//! `failures` uses them for what build events lack, such as a command's exit code.
 
 use std::ops::Range;
 
@@ -7,7 +8,7 @@ use bbb_html::ansi::Screen;
 
 /// How many errors are looked at.
 const MAX_ERRORS: usize = 1000;
-const ERROR: &str = "ERROR: ";
+const ERROR_PREFIX: &str = "ERROR: ";
 /// Errors that only say that there were others.
 const SUMMARIES: [&str; 2] = ["Build did NOT complete", "command succeeded, but"];
 /// How Bazel's other messages begin.
@@ -23,36 +24,37 @@ const OTHER_MESSAGES: [&str; 8] = [
 ];
 
 /// One of Bazel's errors.
-pub(super) struct Message<'a> {
-    /// The first line, without `ERROR: `.
+pub(super) struct BazelError<'a> {
+    /// The first line, without `ERROR_PREFIX: `.
     text: &'a str,
     /// That line and those up to Bazel's next message.
     pub(super) lines: Range<usize>,
 }
 
 /// The errors of a log, in order.
-pub(super) struct Errors<'a>(Vec<Message<'a>>);
+pub(super) struct BazelErrors<'a>(Vec<BazelError<'a>>);
 
-impl<'a> Errors<'a> {
+impl<'a> BazelErrors<'a> {
     pub(super) fn of(log: &'a Screen) -> Self {
         let mut errors = Vec::new();
-        let mut open: Option<Message<'a>> = None;
+        let mut current: Option<BazelError<'a>> = None;
         for (index, line) in log.lines().map(|line| line.text()).enumerate() {
             // The output of an action can have lines that look like Bazel's errors.
-            let in_output = open.as_ref().is_some_and(Message::is_of_action);
-            let error =
-                line.strip_prefix(ERROR).map(|text| Message { text, lines: index..index + 1 });
-            let error = error.filter(|it| !in_output || it.place().is_some() || it.is_summary());
+            let in_output = current.as_ref().is_some_and(BazelError::is_of_action);
+            let error = line
+                .strip_prefix(ERROR_PREFIX)
+                .map(|text| BazelError { text, lines: index..index + 1 });
+            let error = error.filter(|it| !in_output || it.location().is_some() || it.is_summary());
             if error.is_some() || is_other_message(line) {
-                errors.extend(std::mem::replace(&mut open, error));
-            } else if let Some(message) = open.as_mut().filter(|_| !line.is_empty()) {
+                errors.extend(std::mem::replace(&mut current, error));
+            } else if let Some(message) = current.as_mut().filter(|_| !line.is_empty()) {
                 message.lines.end = index + 1;
             }
             if errors.len() == MAX_ERRORS {
                 break;
             }
         }
-        errors.extend(open);
+        errors.extend(current);
         errors.retain(|error| !error.is_summary());
         Self(errors)
     }
@@ -62,13 +64,14 @@ impl<'a> Errors<'a> {
         &self,
         action: &FailedAction,
         all: &[FailedAction],
-    ) -> Option<&Message<'a>> {
+    ) -> Option<&BazelError<'a>> {
         let output = short_path(&action.primary_output);
         let names_output = |text: &str| !output.is_empty() && text.contains(output);
         let names_label = |text: &str| {
             let is_end = |rest: &str| rest.starts_with([')', ' ']);
-            let mut places = text.match_indices(&*action.label);
-            !action.label.is_empty() && places.any(|(at, label)| is_end(&text[at + label.len()..]))
+            let mut occurrences = text.match_indices(&*action.label);
+            !action.label.is_empty()
+                && occurrences.any(|(at, label)| is_end(&text[at + label.len()..]))
         };
         let failures =
             self.0.iter().filter(|error| error.is_of_action() && error.text.contains(" failed: "));
@@ -76,7 +79,7 @@ impl<'a> Errors<'a> {
             failures.filter(|it| names_label(it.text) || names_output(it.text)).collect();
         // `Compiling lib/a.cc failed` is about `_objs/lib/a.pic.o`.
         let stem = output.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or("");
-        let names_source = |it: &&Message<'_>| {
+        let names_source = |it: &&BazelError<'_>| {
             let subject = it.text.split(" failed: ").next().unwrap_or("");
             subject.rsplit(['/', ' ']).next().and_then(|name| name.split('.').next()) == Some(stem)
         };
@@ -88,11 +91,11 @@ impl<'a> Errors<'a> {
     }
 
     /// What Bazel says about the outputs of the action that `failure` is about.
-    pub(super) fn about_outputs(&self, failure: &Message<'_>) -> Vec<&'a str> {
+    pub(super) fn about_outputs(&self, failure: &BazelError<'_>) -> Vec<&'a str> {
         let earlier = self.0.iter().rev().skip_while(|it| it.lines.start >= failure.lines.start);
         let same_rule = earlier
-            .filter_map(Message::place)
-            .filter(|it| Some(it.0) == failure.place().map(|it| it.0));
+            .filter_map(BazelError::location)
+            .filter(|it| Some(it.0) == failure.location().map(|it| it.0));
         let mut texts: Vec<_> =
             same_rule.map(|it| it.1).take_while(|text| is_about_output(text)).collect();
         texts.reverse();
@@ -100,7 +103,7 @@ impl<'a> Errors<'a> {
     }
 
     /// The errors of loading, of analysis and of Bazel itself, or else all errors.
-    pub(super) fn outside_of_actions(&self) -> Vec<&Message<'a>> {
+    pub(super) fn outside_of_actions(&self) -> Vec<&BazelError<'a>> {
         let others: Vec<_> = self.0.iter().filter(|error| !error.is_of_action()).collect();
         if others.is_empty() { self.0.iter().collect() } else { others }
     }
@@ -109,12 +112,12 @@ impl<'a> Errors<'a> {
     pub(super) fn has_missing_input(&self) -> bool {
         self.0
             .iter()
-            .filter_map(Message::place)
+            .filter_map(BazelError::location)
             .any(|(_, text)| text.contains("missing input file"))
     }
 }
 
-impl<'a> Message<'a> {
+impl<'a> BazelError<'a> {
     /// How the command ended, such as `Exit 2` or `Killed`.
     pub(super) fn termination(&self) -> Option<&'a str> {
         let (status, rest) = self.reason()?.strip_prefix('(')?.split_once("): ")?;
@@ -126,11 +129,11 @@ impl<'a> Message<'a> {
     }
 
     /// `/src/BUILD:3:8`, and the text after it.
-    fn place(&self) -> Option<(&'a str, &'a str)> {
-        let (place, rest) = self.text.split_once(' ')?;
-        let place = place.trim_end_matches(':');
-        let numbers = place.rsplit(':').take(2).filter(|part| part.parse::<u32>().is_ok());
-        (numbers.count() == 2).then_some((place, rest))
+    fn location(&self) -> Option<(&'a str, &'a str)> {
+        let (location, rest) = self.text.split_once(' ')?;
+        let location = location.trim_end_matches(':');
+        let numbers = location.rsplit(':').take(2).filter(|part| part.parse::<u32>().is_ok());
+        (numbers.count() == 2).then_some((location, rest))
     }
 
     fn is_summary(&self) -> bool {
@@ -140,7 +143,7 @@ impl<'a> Message<'a> {
     fn is_of_action(&self) -> bool {
         let ran = |reason: &str| reason.starts_with('(') || reason.starts_with("not all outputs");
         self.reason().is_some_and(ran)
-            || self.place().is_some_and(|(_, text)| is_about_output(text))
+            || self.location().is_some_and(|(_, text)| is_about_output(text))
     }
 }
 
@@ -192,7 +195,7 @@ ERROR: Build did NOT complete successfully";
     #[test]
     fn tells_the_errors_of_several_actions_apart() {
         let log = ansi::parse(LOG.as_bytes());
-        let errors = Errors::of(&log);
+        let errors = BazelErrors::of(&log);
         let found = |label, output| {
             let error = errors.of_action(
                 &action(label, output),
@@ -218,7 +221,7 @@ ERROR: Build did NOT complete successfully";
             pieces in prop::collection::vec(prop::sample::select(LOG.split_inclusive([' ', '\n']).collect::<Vec<_>>()), 0..60),
         ) {
             let log = ansi::parse(pieces.concat().replace("ERROR", "\nERROR").as_bytes());
-            let errors = Errors::of(&log);
+            let errors = BazelErrors::of(&log);
             if let Some(error) = errors.of_action(&action("//f:lib", "é"), &[]) {
                 prop_assert!(errors.about_outputs(error).len() <= error.lines.start);
             }

@@ -1,14 +1,18 @@
-//! A slowdown and its causes in words.
+//! Describes a slowdown of builds and its causes, as a sentence and as a table, for `/trends` and `/summary`.
+//!
+//! `bbb_trends::slowdown` finds each [`TimeChange`]. Its pairs of values are `[before, after]`, the two *sides* of the
+//! change.
 
 use bbb_html::format::{self, count, micros};
 use bbb_html::{Column, Table, Tone, Url, section};
 use bbb_rows::MissReason;
 use bbb_trends::Day;
-use bbb_trends::slowdown::{Cause, CauseKind, Change, Shape, Unit};
+use bbb_trends::slowdown::{Cause, CauseKind, ChangeShape, TimeChange, Unit};
 use maud::{Markup, html};
 
-use super::answer::{also_opens, conclude, opens, with_name};
-use super::layout::pool_name;
+use super::cells::pool_name;
+use super::links::{self, number_link, secondary_number_link};
+use super::response::{conclude, with_name};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::{parts, urls};
 
@@ -16,29 +20,29 @@ use crate::{parts, urls};
 const MAX_NAMED: usize = 2;
 
 /// `last_day` ends the period. `is_first` tells whether the causes of an ended slowdown were looked for.
-pub(super) fn conclusion(change: &Change, last_day: Day, is_first: bool) -> Conclusion {
+pub(super) fn conclusion(change: &TimeChange, last_day: Day, is_first: bool) -> Conclusion {
     let (kind, tone) = match change {
-        Change { slower: false, .. } => ("no_slowdown", Tone::Info),
-        Change { shape: Shape::Day, .. } => ("slow_day", Tone::Warn),
-        Change { ended: Some(_), .. } => ("past_slowdown", Tone::Info),
-        Change { like_for_like: false, .. } => ("changed_mix", Tone::Info),
+        TimeChange { slower: false, .. } => ("no_slowdown", Tone::Info),
+        TimeChange { shape: ChangeShape::Day, .. } => ("slow_day", Tone::Warn),
+        TimeChange { ended: Some(_), .. } => ("past_slowdown", Tone::Info),
+        TimeChange { like_for_like: false, .. } => ("changed_mix", Tone::Info),
         _ => ("slowdown", Tone::Warn),
     };
     let mut text = Sentence::new(what_happened(change, last_day));
     if change.slower && (is_first || change.ended.is_none()) {
-        text = why(text, change);
+        text = with_causes(text, change);
     }
     conclude(kind, tone, text.words("."), None)
 }
 
 /// The measurements on both sides of a change. `builds` is the list of the selected builds.
-pub(super) fn evidence(change: &Change, builds: &Url) -> Markup {
+pub(super) fn evidence(change: &TimeChange, builds: &Url) -> Markup {
     let title = match change.shape {
-        Shape::Step if is_on_one_day(change) => {
+        ChangeShape::Step if is_on_one_day(change) => {
             format!("What changed around {}", change.day.short())
         }
-        Shape::Step | Shape::Gradual => "What changed".to_owned(),
-        Shape::Day => format!("{} beside the week before", change.day.short()),
+        ChangeShape::Step | ChangeShape::Gradual => "What changed".to_owned(),
+        ChangeShape::Day => format!("{} beside the week before", change.day.short()),
     };
     let sides = change.days.map(|[from, to]| builds.with("from", from).with("to", to));
     let days = change.days.map(|[from, to]| {
@@ -55,7 +59,8 @@ pub(super) fn evidence(change: &Change, builds: &Url) -> Markup {
             a href=(sides[1]) { (count(change.builds[1])) } " of " (days[1])
         }
     };
-    let [before, after] = [0, 1].map(|side| also_opens(&sides[side], micros(change.p50_us[side])));
+    let [before, after] =
+        [0, 1].map(|side| secondary_number_link(&sides[side], micros(change.p50_us[side])));
     table.row(&[&compared, &before, &after]);
     for cause in &change.causes {
         let page = page_of(cause, change);
@@ -64,14 +69,14 @@ pub(super) fn evidence(change: &Change, builds: &Url) -> Markup {
             @if let Some(url) = &page { a href=(url) { (name) } } @else { (name) }
             span.sub { (cause.measure) }
         };
-        let [before, after] =
-            [0, 1].map(|side| opens(page.as_ref().unwrap_or(&sides[side]), value(cause, side)));
+        let [before, after] = [0, 1]
+            .map(|side| number_link(page.as_ref().unwrap_or(&sides[side]), value(cause, side)));
         table.row(&[&what, &before, &after]);
     }
     html! { @if !change.builds.contains(&0) { (section(&title, table)) } }
 }
 
-fn what_happened(change: &Change, last_day: Day) -> String {
+fn what_happened(change: &TimeChange, last_day: Day) -> String {
     let day = change.day.with_weekday();
     let slower = format!("{}% slower", count(change.percent));
     let [became, were] = if change.like_for_like {
@@ -82,39 +87,42 @@ fn what_happened(change: &Change, last_day: Day) -> String {
     let recovered = change.ended.map(|day| format!(", and recovered around {}", day.short()));
     let recovered = recovered.unwrap_or_default();
     match (change.shape, change.ended) {
-        (Shape::Day, _) if change.builds[1] == 0 => format!("No builds ended on {day}"),
-        (Shape::Day, _) if change.builds[0] == 0 => {
+        (ChangeShape::Day, _) if change.builds[1] == 0 => format!("No builds ended on {day}"),
+        (ChangeShape::Day, _) if change.builds[0] == 0 => {
             format!("The week before {day} has no builds to compare with")
         }
-        (Shape::Day, _) if !change.slower => {
+        (ChangeShape::Day, _) if !change.slower => {
             format!("Builds were not clearly slower on {day} than in the week before")
         }
-        (Shape::Day, _) => format!("{were} {slower} on {day} than in the week before"),
-        (Shape::Gradual, _) => {
+        (ChangeShape::Day, _) => format!("{were} {slower} on {day} than in the week before"),
+        (ChangeShape::Gradual, _) => {
             let [from, to] = [change.day, change.days[1][1]].map(Day::short);
             format!("{became} {slower} between {from} and {to}{recovered}")
         }
-        (Shape::Step, _) if !is_on_one_day(change) => {
+        (ChangeShape::Step, _) if !is_on_one_day(change) => {
             let [from, to] = change.possible_days.map(Day::short);
             format!("{became} {slower} around {from} to {to}{recovered}")
         }
-        (Shape::Step, Some(ended)) if ended.0 == change.day.0 + 1 => {
+        (ChangeShape::Step, Some(ended)) if ended.0 == change.day.0 + 1 => {
             format!("{were} {slower} on {day} only")
         }
-        (Shape::Step, Some(ended)) => {
+        (ChangeShape::Step, Some(ended)) => {
             format!("{were} {slower} from about {day} to {}", Day(ended.0 - 1).with_weekday())
         }
-        (Shape::Step, None) if change.day == last_day => format!("{became} {slower} on {day}"),
-        (Shape::Step, None) => format!("{became} {slower} around {day} and stayed slower"),
+        (ChangeShape::Step, None) if change.day == last_day => {
+            format!("{became} {slower} on {day}")
+        }
+        (ChangeShape::Step, None) => format!("{became} {slower} around {day} and stayed slower"),
     }
 }
 
-fn is_on_one_day(change: &Change) -> bool {
+fn is_on_one_day(change: &TimeChange) -> bool {
     change.possible_days[0] == change.possible_days[1]
 }
 
-fn why(sentence: Sentence, change: &Change) -> Sentence {
-    let is_over = change.ended.is_some() || change.shape == Shape::Day;
+/// Appends the most likely causes of the slowdown.
+fn with_causes(sentence: Sentence, change: &TimeChange) -> Sentence {
+    let is_over = change.ended.is_some() || change.shape == ChangeShape::Day;
     let is = if is_over { "was" } else { "is" };
     let specific: Vec<_> =
         change.causes.iter().filter(|cause| !cause.kind.is_unspecific()).collect();
@@ -138,7 +146,8 @@ fn why(sentence: Sentence, change: &Change) -> Sentence {
     }
 }
 
-/// Appends a noun phrase for the kinds before `Branch`, and a clause for the others.
+/// Appends a noun phrase for the kinds that precede `Branch` in [`CauseKind`], and a clause for the others. `begins`
+/// capitalises it.
 fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
     let name = cause.name.as_str();
     let (words, name) = match cause.kind {
@@ -180,11 +189,11 @@ fn describe(sentence: Sentence, cause: &Cause, begins: bool) -> Sentence {
 }
 
 /// The page about what a cause names, for the days around the change.
-fn page_of(cause: &Cause, change: &Change) -> Option<Url> {
+fn page_of(cause: &Cause, change: &TimeChange) -> Option<Url> {
     let name = &cause.name;
     let [[from, _], [_, to]] = change.days;
     let around = |path| Url::new(path).with("days", to.0 + 1 - from.0).with("to", to);
-    let builds = |filter| super::answer::builds(from, to).with(filter, name);
+    let builds = |filter| links::builds(from, to).with(filter, name);
     match cause.kind {
         CauseKind::Node => Some(urls::node(name)),
         CauseKind::Slots | CauseKind::Queue => {
@@ -216,7 +225,7 @@ mod tests {
     /// A Wednesday.
     const DAY: Day = Day(20_005);
 
-    fn text(shape: Shape, ended: Option<i64>, causes: &[(CauseKind, &str)]) -> String {
+    fn text(shape: ChangeShape, ended: Option<i64>, causes: &[(CauseKind, &str)]) -> String {
         let cause = |&(kind, name): &(CauseKind, &str)| Cause {
             kind,
             name: name.into(),
@@ -225,7 +234,7 @@ mod tests {
             values: [1, 2],
             range: None,
         };
-        let change = Change {
+        let change = TimeChange {
             day: DAY,
             possible_days: [DAY; 2],
             shape,
@@ -245,19 +254,19 @@ mod tests {
     fn says_when_builds_slowed_whether_they_recovered_and_why() {
         use CauseKind::{Commit, Node, Running, Target, Workload};
         assert_eq!(
-            text(Shape::Step, None, &[(Node, "w"), (Target, "//:t"), (Running, "")]),
+            text(ChangeShape::Step, None, &[(Node, "w"), (Target, "//:t"), (Running, "")]),
             "Builds became 45% slower around Wed, Oct 9 and stayed slower; the likely causes are the slow worker w and the target //:t."
         );
         assert_eq!(
-            text(Shape::Step, Some(2), &[(Commit, "0123456789"), (Running, "")]),
+            text(ChangeShape::Step, Some(2), &[(Commit, "0123456789"), (Running, "")]),
             "Builds were 45% slower from about Wed, Oct 9 to Thu, Oct 10; the first slow commit is 01234567."
         );
         assert_eq!(
-            text(Shape::Gradual, None, &[(Running, "")]),
+            text(ChangeShape::Gradual, None, &[(Running, "")]),
             "Builds became 45% slower between Oct 9 and Oct 18; no single cause stands out."
         );
         assert_eq!(
-            text(Shape::Step, Some(1), &[(Workload, "test //...")]),
+            text(ChangeShape::Step, Some(1), &[(Workload, "test //...")]),
             "The typical build was 45% slower on Wed, Oct 9 only, because the mix of builds changed; a larger share of the builds ran test //...."
         );
     }

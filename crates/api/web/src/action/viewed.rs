@@ -1,4 +1,7 @@
-//! The action that an address names, the request for it that is shown, and their heading.
+//! Loads the action that a URL names, and draws the heading and tabs that all of its pages share.
+//!
+//! An action can be requested many times, and the cluster records a row, here called a *run*, for each request. The
+//! parameters `at` and `build` select the run that is shown.
 
 use std::sync::Arc;
 
@@ -10,16 +13,18 @@ use bbb_tracker::LiveAction;
 use maud::html;
 
 use crate::error::Result;
-use crate::parts::{action_status, first_of};
-use crate::stored::{Stored, digest_text};
+use crate::parts::{action_status, first_non_empty};
+use crate::stored::{AddressedBlob, digest_text};
 use crate::visit::Visit;
 use crate::{live, urls};
 
 /// How many requests for the action are read at once.
 pub(super) const MAX_RUNS: usize = 200;
 
-pub(super) struct Subject {
-    pub(super) stored: Stored,
+/// The action that a page is about, with everything that the cluster knows of it.
+pub(super) struct ViewedAction {
+    /// The action's digest and instance name, from the URL.
+    pub(super) stored: AddressedBlob,
     /// The address of the overview, with the parameters that select the request.
     pub(super) url: Url,
     /// `None` if the action or its command is not in the CAS.
@@ -31,9 +36,9 @@ pub(super) struct Subject {
     pub(super) live: Option<LiveAction>,
 }
 
-impl Subject {
+impl ViewedAction {
     pub(super) async fn read(visit: &Visit) -> Result<Self> {
-        let stored = Stored::of(visit)?;
+        let stored = AddressedBlob::of(visit)?;
         let at: Option<i64> = visit.parsed("at")?;
         let build = visit.url.get("build");
         let action = match bbb_action_diff::load_action(
@@ -90,26 +95,29 @@ impl Subject {
         let source =
             self.live.as_ref().map(|it| &*it.source).or(self.run.as_ref().map(|it| &*it.source));
         let name = bbb_timeline::action_name(source.unwrap_or(""), output.map_or("", |path| path));
-        let name = first_of([&name, format::short(&digest)]);
+        let name = first_non_empty([&name, format::short(&digest)]);
         let mut tabs = Tabs::new().tab("Overview", &self.url, current.is_empty());
         for (label, segment) in [("Inputs", "inputs"), ("Why not cached", "why"), ("Runs", "runs")]
         {
             tabs = tabs.tab(label, &self.url.join(segment), segment == current);
         }
-        let page = Page::new(Nav::Builds, format!("{} {name}", first_of([mnemonic, "Action"])))
-            .crumb("Builds", &urls::history())
-            .meta(status(tone, state))
-            .meta(html! { @if !target.is_empty() { a href=(urls::target(target)) { (target) } } })
-            .meta(html! { @if let Some(run) = &self.run { (format::time(run.ts.0 / 1000)) } })
-            .action(copy_button("Copy digest", &digest))
-            .tabs(tabs);
+        let page =
+            Page::new(Nav::Builds, format!("{} {name}", first_non_empty([mnemonic, "Action"])))
+                .crumb("Builds", &urls::history())
+                .meta(status(tone, state))
+                .meta(
+                    html! { @if !target.is_empty() { a href=(urls::target(target)) { (target) } } },
+                )
+                .meta(html! { @if let Some(run) = &self.run { (format::time(run.ts.0 / 1000)) } })
+                .action(copy_button("Copy digest", &digest))
+                .tabs(tabs);
         if build.is_empty() { page } else { page.crumb(format::short(build), &urls::build(build)) }
     }
 }
 
 async fn selected_run(
     visit: &Visit,
-    stored: &Stored,
+    stored: &AddressedBlob,
     at: Option<i64>,
     build: Option<&str>,
 ) -> Result<Option<ActionRow>> {

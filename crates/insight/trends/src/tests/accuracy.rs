@@ -1,26 +1,27 @@
-//! The search for false statements: holds the reports against histories whose truth is known.
+//! Measures how often the reports are right, on simulated histories whose truth is known.
 //!
-//! A *hit* is a truth that a report states. A *false accusation* is a statement that is not true.
-//! `BBB_HISTORIES` sets the number of histories, and `BBB_SEED` selects others.
+//! A *hit* is a truth that a report states. A statement of a report is *wrong* if it is not true. A *scenario* lists
+//! the *episodes* of a history, each an injected fault during some days. `BBB_HISTORIES` sets the number of
+//! histories, and `BBB_SEED` selects others.
 
-mod plot;
+mod scenario;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use rusqlite::Connection;
 
+use super::ground_truth::GroundTruth;
 use super::history::record;
-use super::ledger::Ledger;
 use super::simulation::{Simulation, commit_at};
 use crate::capacity::Wait;
 use crate::cost::Grouping;
 use crate::period::DAY_US;
-use crate::savings::Subject;
-use crate::slowdown::{Cause, CauseKind, Change, Shape, slow_workers};
+use crate::savings::SavingSubject;
+use crate::slowdown::{Cause, CauseKind, ChangeShape, TimeChange, slow_workers};
 use crate::summary::Figure;
 use crate::{Dimension, Selection, capacity, cost, flaky, savings, summary, test_history, times};
-use plot::{Episode, Plot};
+use scenario::{Episode, Scenario};
 
 /// The misses or false statements that a few histories can have by chance.
 const CHANCE: u64 = 2;
@@ -33,16 +34,20 @@ fn reports_state_the_truth_and_nothing_else() {
     let mut score = Score::default();
     for seed in first..first + count {
         score.seed = seed;
-        let plot = Plot::new(seed);
-        let mut ledger = Ledger::default();
-        let simulation = Simulation::new(seed, plot.builds_per_day, 10);
-        let db =
-            record(simulation, plot.period, |day, it| plot.apply(day, it), |row| ledger.add(row));
-        judge_trends(&db, &plot, &mut score);
-        judge_summary(&db, &plot, &ledger, &mut score);
-        judge_tests(&db, &plot, &ledger, &mut score);
-        judge_cost(&db, &plot, &ledger, &mut score);
-        judge_capacity(&db, &plot, &mut ledger, &mut score);
+        let scenario = Scenario::new(seed);
+        let mut ground_truth = GroundTruth::default();
+        let simulation = Simulation::new(seed, scenario.builds_per_day, 10);
+        let db = record(
+            simulation,
+            scenario.period,
+            |day, it| scenario.apply(day, it),
+            |row| ground_truth.add(row),
+        );
+        score_trends(&db, &scenario, &mut score);
+        score_summary(&db, &scenario, &ground_truth, &mut score);
+        score_tests(&db, &scenario, &ground_truth, &mut score);
+        score_cost(&db, &scenario, &ground_truth, &mut score);
+        score_capacity(&db, &scenario, &mut ground_truth, &mut score);
     }
     for (page, Counts { truths, hits, statements, wrong }) in &score.pages {
         println!(
@@ -95,66 +100,69 @@ impl Score {
     }
 }
 
-fn judge_trends(db: &Connection, plot: &Plot, score: &mut Score) {
+fn score_trends(db: &Connection, scenario: &Scenario, score: &mut Score) {
     let report =
-        times::report(db, plot.period, &Selection::default(), Dimension::Command, None).unwrap();
+        times::report(db, scenario.period, &Selection::default(), Dimension::Command, None)
+            .unwrap();
     let changes: Vec<_> = report.change.iter().chain(&report.other_changes).collect();
-    for episode in &plot.episodes {
-        let is_named = |change: &Change| match episode.fault.cause {
+    for episode in &scenario.episodes {
+        let is_named = |change: &TimeChange| match episode.fault.cause {
             // Only the first slowdown is explained if it has ended.
             Some(_) if change.ended.is_some() => true,
             Some(_) => change.causes.iter().any(|cause| is_cause(cause, episode)),
-            None => !change.causes.iter().any(is_accusation),
+            None => !change.causes.iter().any(is_specific_cause),
         };
         let is_found =
-            changes.iter().any(|change| is_about(change, episode, plot) && is_named(change));
+            changes.iter().any(|change| is_about(change, episode, scenario) && is_named(change));
         score.truth("/trends", is_found, (episode, &changes));
     }
-    if plot.episodes.is_empty() {
+    if scenario.episodes.is_empty() {
         score.equal("/trends", changes.len(), 0);
     }
     if let Some(first) = changes.first().filter(|_| changes.iter().any(|it| it.ended.is_none())) {
         assert_eq!(first.ended, None, "a slowdown that lasts comes first");
     }
-    changes.into_iter().for_each(|change| judge_change("/trends", change, plot, score));
+    changes.into_iter().for_each(|change| score_change("/trends", change, scenario, score));
 }
 
-/// Its date, its shape and its end are one statement, and each accusation is another.
-fn judge_change(page: &'static str, change: &Change, plot: &Plot, score: &mut Score) {
-    let episode = plot.episodes.iter().find(|episode| is_about(change, episode, plot));
-    score.statement(page, episode.is_some(), (change, &plot.episodes));
-    for cause in change.causes.iter().filter(|cause| is_accusation(cause)) {
+/// The date, shape and end of a slowdown are one statement, and each specific cause is another.
+fn score_change(page: &'static str, change: &TimeChange, scenario: &Scenario, score: &mut Score) {
+    let episode = scenario.episodes.iter().find(|episode| is_about(change, episode, scenario));
+    score.statement(page, episode.is_some(), (change, &scenario.episodes));
+    for cause in change.causes.iter().filter(|cause| is_specific_cause(cause)) {
         let is_at_work = |it: &&Episode| match (change.shape, it.shape) {
-            (Shape::Step, Shape::Step) => is_about(change, it, plot),
+            (ChangeShape::Step, ChangeShape::Step) => is_about(change, it, scenario),
             _ => true,
         };
         let is_true =
-            plot.episodes.iter().filter(is_at_work).any(|episode| is_cause(cause, episode));
-        score.statement(page, is_true, (change.day, cause, &plot.episodes));
+            scenario.episodes.iter().filter(is_at_work).any(|episode| is_cause(cause, episode));
+        score.statement(page, is_true, (change.day, cause, &scenario.episodes));
     }
 }
 
 /// Whether the page's sentence about the time of `change` is true of `episode`.
-fn is_about(change: &Change, episode: &Episode, plot: &Plot) -> bool {
+fn is_about(change: &TimeChange, episode: &Episode, scenario: &Scenario) -> bool {
     let ends_right = match change.ended {
-        Some(day) => episode.days.end <= plot.period.to.0 && day.0.abs_diff(episode.days.end) <= 1,
-        None => episode.days.end > plot.period.to.0,
+        Some(day) => {
+            episode.days.end <= scenario.period.to.0 && day.0.abs_diff(episode.days.end) <= 1
+        }
+        None => episode.days.end > scenario.period.to.0,
     };
     let is_mix = matches!(episode.fault.cause, Some((CauseKind::Workload, _)));
     let [first, last] = change.possible_days.map(|day| day.0);
     let begins_right = match (change.shape, episode.shape) {
-        (Shape::Gradual, Shape::Gradual) => true,
-        (Shape::Gradual, _) => (first..=change.days[1][1].0).contains(&episode.days.start),
+        (ChangeShape::Gradual, ChangeShape::Gradual) => true,
+        (ChangeShape::Gradual, _) => (first..=change.days[1][1].0).contains(&episode.days.start),
         // "Slower after these days than before them" is true of a steady rise, but one day is not.
-        (_, Shape::Gradual) => last - first >= 2 && last >= episode.days.start,
+        (_, ChangeShape::Gradual) => last - first >= 2 && last >= episode.days.start,
         // The page says "around".
         _ => (first - 1..=last + 1).contains(&episode.days.start),
     };
     begins_right && ends_right && change.like_for_like != is_mix
 }
 
-/// The other causes only report in which phase the time was measured.
-fn is_accusation(cause: &Cause) -> bool {
+/// Whether the cause names what changed. The others only say in which phase the time was measured.
+fn is_specific_cause(cause: &Cause) -> bool {
     use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
     ![Queue, Fetching, Running, Uploading, Analysis, Client].contains(&cause.kind)
 }
@@ -180,11 +188,18 @@ fn is_cause(cause: &Cause, episode: &Episode) -> bool {
     }
 }
 
-fn judge_summary(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Score) {
-    let weeks = summary::weeks(db, plot.period.to, None).unwrap();
+fn score_summary(
+    db: &Connection,
+    scenario: &Scenario,
+    ground_truth: &GroundTruth,
+    score: &mut Score,
+) {
+    let weeks = summary::weeks(db, scenario.period.to, None).unwrap();
     let [before, after] = [&weeks.previous, &weeks.week].map(|week| {
-        let builds =
-            ledger.builds.iter().filter(|build| week.period.range().contains(&(build.0 / DAY_US)));
+        let builds = ground_truth
+            .builds
+            .iter()
+            .filter(|build| week.period.range().contains(&(build.0 / DAY_US)));
         let failed = builds.clone().filter(|build| build.2).count() as u64;
         let mut times: Vec<_> = builds.map(|build| build.1).collect();
         score.equal(
@@ -195,11 +210,11 @@ fn judge_summary(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Scor
         times.sort_unstable();
         times[times.len() / 2]
     });
-    let is_steady = plot.episodes.iter().all(|it| {
-        it.shape == Shape::Step
+    let is_steady = scenario.episodes.iter().all(|it| {
+        it.shape == ChangeShape::Step
             && [it.days.start, it.days.end]
                 .iter()
-                .all(|day| *day <= weeks.previous.period.from.0 || *day > plot.period.to.0)
+                .all(|day| *day <= weeks.previous.period.from.0 || *day > scenario.period.to.0)
     });
     for movement in &weeks.moved {
         let is_true =
@@ -214,13 +229,18 @@ fn judge_summary(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Scor
         );
     }
     for change in weeks.change.iter().chain(&weeks.other_changes) {
-        judge_change("/summary", change, plot, score);
+        score_change("/summary", change, scenario, score);
     }
 }
 
-fn judge_tests(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Score) {
-    let report = test_history::report(db, plot.period, "").unwrap();
-    let failures = || ledger.results.values().map(|results| results[1]);
+fn score_tests(
+    db: &Connection,
+    scenario: &Scenario,
+    ground_truth: &GroundTruth,
+    score: &mut Score,
+) {
+    let report = test_history::report(db, scenario.period, "").unwrap();
+    let failures = || ground_truth.results.values().map(|results| results[1]);
     let truth = (failures().filter(|count| *count > 0).count() as u64, failures().sum());
     score.equal("/tests", (report.failing, report.total.failed), truth);
     score.equal(
@@ -229,30 +249,32 @@ fn judge_tests(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Score)
         failures().max(),
     );
     for test in &report.never_failed {
-        score.statement("/tests", ledger.results[&test.target] == [test.runs, 0], test);
+        score.statement("/tests", ground_truth.results[&test.target] == [test.runs, 0], test);
     }
-    let report = flaky::report(db, plot.period, "").unwrap();
+    let report = flaky::report(db, scenario.period, "").unwrap();
     let flakes: BTreeMap<_, _> =
         report.tests.iter().map(|test| (test.target.clone(), test.flakes)).collect();
-    score.equal("/tests/flaky", &flakes, &ledger.flakes);
-    score.equal("/tests/flaky", report.broken_builds, ledger.broken_builds.len() as u64);
+    score.equal("/tests/flaky", &flakes, &ground_truth.flakes);
+    score.equal("/tests/flaky", report.broken_builds, ground_truth.broken_builds.len() as u64);
 }
 
-fn judge_cost(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Score) {
-    let report = cost::report(db, plot.period, None, Grouping::Target, None).unwrap();
-    score.equal("/cost", report.total.used.slot_us, ledger.slot_us.values().sum());
+fn score_cost(db: &Connection, scenario: &Scenario, ground_truth: &GroundTruth, score: &mut Score) {
+    let report = cost::report(db, scenario.period, None, Grouping::Target, None).unwrap();
+    score.equal("/cost", report.total.used.slot_us, ground_truth.slot_us.values().sum());
     let largest = (&report.groups[0].name, &report.groups[0].spending.used.slot_us);
-    score.equal("/cost", Some(largest), ledger.slot_us.iter().max_by_key(|target| target.1));
-    let last_week = plot.period.last(7).range();
-    let slow_worker = plot.episodes.iter().find(|it| {
+    score.equal("/cost", Some(largest), ground_truth.slot_us.iter().max_by_key(|target| target.1));
+    let last_week = scenario.period.last(7).range();
+    let slow_worker = scenario.episodes.iter().find(|it| {
         matches!(it.fault.cause, Some((CauseKind::Node, _))) && it.days.end > last_week.start
     });
-    let savings = savings::of_tests_and_cluster(db, plot.period, None).unwrap();
+    let savings = savings::of_tests_and_cluster(db, scenario.period, None).unwrap();
     for saving in &savings {
         let is_true = match (saving.kind, &saving.subject) {
-            ("slow_worker", Subject::Node(name)) => slow_worker.is_some() && name == "worker-1",
-            ("flaky_test", Subject::Target(name)) => ledger.flakes.contains_key(name),
-            ("stable_test", Subject::Target(name)) => ledger.results[name][1] == 0,
+            ("slow_worker", SavingSubject::Node(name)) => {
+                slow_worker.is_some() && name == "worker-1"
+            }
+            ("flaky_test", SavingSubject::Target(name)) => ground_truth.flakes.contains_key(name),
+            ("stable_test", SavingSubject::Target(name)) => ground_truth.results[name][1] == 0,
             ("downloads", _) => false,
             _ => true,
         };
@@ -265,13 +287,18 @@ fn judge_cost(db: &Connection, plot: &Plot, ledger: &Ledger, score: &mut Score) 
     }
 }
 
-fn judge_capacity(db: &Connection, plot: &Plot, ledger: &mut Ledger, score: &mut Score) {
+fn score_capacity(
+    db: &Connection,
+    scenario: &Scenario,
+    ground_truth: &mut GroundTruth,
+    score: &mut Score,
+) {
     let wait_ms = [0, 2000, 10_000][score.seed as usize % 3];
     let slots =
-        capacity::pools(db, plot.period, Wait(wait_ms * 1000), 1).unwrap()[0].load.slots_needed;
+        capacity::pools(db, scenario.period, Wait(wait_ms * 1000), 1).unwrap()[0].load.slots_needed;
     score.equal(
         "/capacity",
-        [slots - 1, slots].map(|slots| ledger.suffice(slots, wait_ms)),
+        [slots - 1, slots].map(|slots| ground_truth.is_enough(slots, wait_ms)),
         [false, true],
     );
 }

@@ -1,22 +1,28 @@
-//! `/trends`: build times.
+//! `/trends`: build times over a period, what builds waited for, and slowdowns. It draws the report of
+//! `bbb_trends::times`.
+//!
+//! A *dimension* is a property of builds, such as the branch, by which the reader filters and groups them. A
+//! *conclusion* is a one-sentence finding at the top of a page.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{count, micros, percent, plural};
 use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, section_with};
-use bbb_trends::slowdown::{Change, Shape};
+use bbb_trends::slowdown::{ChangeShape, TimeChange};
 use bbb_trends::times::{self, Report, Times};
 use bbb_trends::{Day, Dimension, Selection};
 use maud::{Markup, html};
 
-use super::answer::{self, also_opens, conclude, opens};
-use super::change;
-use super::layout::{self, Choice, hours};
+use super::cells::{self, hours};
+use super::links::{self, number_link, secondary_number_link};
+use super::parameters::{self, GroupingChoice};
+use super::response::{self, conclude};
+use super::{layout, slowdown};
 use crate::conclusion::{Conclusion, Sentence};
 use crate::error::Error;
 use crate::visit::{Answer, Visit};
 
 /// The words are also the filters of the list of builds.
-const DIMENSIONS: [Choice<Dimension>; 6] = [
+const DIMENSIONS: [GroupingChoice<Dimension>; 6] = [
     ("command", "Command", Dimension::Command),
     ("pattern", "Pattern", Dimension::Pattern),
     ("role", "CI or local", Dimension::Role),
@@ -29,8 +35,8 @@ const ROLES: [(&str, &str); 3] = [("", "Both"), ("ci", "CI"), ("local", "Local")
 const WAITS: [&str; 6] = ["Queue", "Fetching", "Running", "Uploading", "Analysis", "Other"];
 
 pub(super) async fn page(visit: Visit) -> Answer {
-    let period = layout::period(&visit)?;
-    let by = layout::grouping(&visit, DIMENSIONS)?;
+    let period = parameters::period(&visit)?;
+    let by = parameters::grouping(&visit, DIMENSIONS)?;
     let day = visit.parsed("day")?;
     if let Some(role) =
         visit.url.get("role").filter(|role| !ROLES.iter().any(|it| it.0.eq_ignore_ascii_case(role)))
@@ -42,24 +48,25 @@ pub(super) async fn page(visit: Visit) -> Answer {
     let filtered = !selection.0.is_empty();
     let report =
         visit.site.index.read(move |db| times::report(db, period, &selection, by.2, day)).await?;
-    let select =
-        |url: Url, (word, ..): Choice<_>| url.with(word, visit.url.get(word).unwrap_or_default());
-    let builds = DIMENSIONS.into_iter().fold(answer::builds_of(period), select);
+    let select = |url: Url, (word, ..): GroupingChoice<_>| {
+        url.with(word, visit.url.get(word).unwrap_or_default())
+    };
+    let builds = DIMENSIONS.into_iter().fold(links::builds_of(period), select);
     let page = layout::page(&visit, Nav::Trends, period);
-    answer::send(&visit, page, &conclusions(&report), &report, || match report.total.builds {
+    response::send(&visit, page, &conclusions(&report), &report, || match report.total.builds {
         0 if filtered => html! { (filters(&visit)) (layout::no_match("builds")) },
         0 => layout::nothing_recorded(&visit, "builds"),
         _ => html! {
             (filters(&visit))
-            (figures(&report.total, &builds, &layout::same_period(&visit, "/capacity")))
+            (figures(&report.total, &builds, &parameters::same_period(&visit, "/capacity")))
             (charts(&visit, &report, &builds))
-            div.columns { @for change in changes(&report) { (change::evidence(change, &builds)) } }
+            div.columns { @for change in changes(&report) { (slowdown::evidence(change, &builds)) } }
             (groups(&visit, &report, by, &builds))
         },
     })
 }
 
-fn changes(report: &Report) -> impl Iterator<Item = &Change> {
+fn changes(report: &Report) -> impl Iterator<Item = &TimeChange> {
     report.change.iter().chain(&report.other_changes)
 }
 
@@ -86,7 +93,7 @@ fn conclusions(report: &Report) -> Vec<Conclusion> {
     found.extend(
         changes(report)
             .enumerate()
-            .map(|(rank, it)| change::conclusion(it, report.period.to, rank == 0)),
+            .map(|(rank, it)| slowdown::conclusion(it, report.period.to, rank == 0)),
     );
     found
 }
@@ -105,15 +112,15 @@ fn figures(total: &Times, builds: &Url, capacity: &Url) -> Figures {
     Figures::new()
         .figure(
             "Builds",
-            opens(builds, count(total.builds)),
-            opens(&builds.with("status", "failed"), failed),
+            number_link(builds, count(total.builds)),
+            number_link(&builds.with("status", "failed"), failed),
         )
-        .figure("Median", also_opens(builds, micros(total.p50_us)), "")
-        .figure("95th percentile", also_opens(builds, micros(total.p95_us)), "")
+        .figure("Median", secondary_number_link(builds, micros(total.p50_us)), "")
+        .figure("95th percentile", secondary_number_link(builds, micros(total.p95_us)), "")
         .figure(
             "Total time",
-            also_opens(builds, hours(total.total_us)),
-            opens(capacity, format!("{queued} in the queue")),
+            secondary_number_link(builds, hours(total.total_us)),
+            number_link(capacity, format!("{queued} in the queue")),
         )
 }
 
@@ -129,7 +136,8 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
         }
     };
     let builds_of = |day: Day| builds.with("from", day).with("to", period.end_of_step(day));
-    let steps = || changes(report).filter(|it| it.shape != Shape::Gradual && it.day <= period.to);
+    let steps =
+        || changes(report).filter(|it| it.shape != ChangeShape::Gradual && it.day <= period.to);
     let chart = |title, link: &dyn Fn(Day) -> Url| {
         layout::over_time(title, Unit::Micros, *period, series.iter().map(|point| point.day))
             .links(series.iter().map(|point| link(point.day)).collect())
@@ -163,7 +171,7 @@ fn charts(visit: &Visit, report: &Report, builds: &Url) -> Markup {
 fn groups(
     visit: &Visit,
     report: &Report,
-    (word, heading, by): Choice<Dimension>,
+    (word, heading, by): GroupingChoice<Dimension>,
     builds: &Url,
 ) -> Markup {
     let title = if by == Dimension::Role {
@@ -179,7 +187,7 @@ fn groups(
     ];
     columns.extend(WAITS.map(|name| Column::number(name).wide_only()));
     let mut table = Table::new(&title, columns);
-    for times::Group { name, times } in &report.groups {
+    for times::GroupTimes { name, times } in &report.groups {
         let parts = times.mean.parts();
         let shares = parts.map(|part| percent(part, parts.iter().sum()));
         let numbers = [count(times.builds), micros(times.p50_us), micros(times.p95_us)]
@@ -191,8 +199,8 @@ fn groups(
             .iter()
             .find(|it| by == Dimension::Role && it.0 == name)
             .map_or(&**name, |it| it.1);
-        let name = layout::named(shown, Some(visit.url.with(word, name)));
-        answer::add_row(&mut table, name, answer::row_opening(url.as_ref(), numbers));
+        let name = cells::named(shown, Some(visit.url.with(word, name)));
+        cells::add_row(&mut table, name, links::number_links(url.as_ref(), numbers));
     }
-    section_with(&title, layout::grouping_switch(visit, DIMENSIONS, word), table)
+    section_with(&title, parameters::grouping_switch(visit, DIMENSIONS, word), table)
 }

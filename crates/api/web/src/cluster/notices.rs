@@ -1,19 +1,22 @@
-//! Decides what in the cluster needs an operator.
+//! Decides what in the cluster needs an operator's attention, for the cluster's pages.
+//!
+//! A *finding* is a health problem that a node reports, such as a full disk. A *notice* is a banner on a page; it
+//! comes from a finding, or from the state of the queue.
 
 use bbb_html::{Tone, format};
 
-use super::state::{Pool, State};
+use super::state::{ClusterState, QueuePool};
 use crate::site::{Finding, Node, Notice};
 
 /// Object stores fail now and then. Fewer faults in a minute are not worth a notice.
-pub(super) const MIN_BUCKET_FAULTS: u64 = 5;
+const MIN_BUCKET_FAULTS: u64 = 5;
 const LONG_WAIT_MS: u64 = 60_000;
 /// How many nodes a notice names, and how many pools get a notice.
 const MAX_NAMED: usize = 3;
 
 /// The findings, then what the queue and the recent builds show. Those know more than a finding of the same kind, and
 /// replace it.
-pub(super) fn of_cluster(state: &State, refused: Option<Notice>) -> Vec<Notice> {
+pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<Notice> {
     let mut specific = of_queue(state);
     specific.extend(refused);
     let mut notices = of_nodes(&state.nodes, &state.findings);
@@ -22,7 +25,7 @@ pub(super) fn of_cluster(state: &State, refused: Option<Notice>) -> Vec<Notice> 
     notices
 }
 
-pub(super) const fn tone(finding: &Finding) -> Tone {
+const fn tone(finding: &Finding) -> Tone {
     if finding.is_critical { Tone::Bad } else { Tone::Warn }
 }
 
@@ -37,7 +40,7 @@ pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
         detail: finding.detail.clone(),
     });
     let faults = format::count(nodes.iter().map(|node| node.bucket_faults).sum());
-    let bucket = names(nodes, |node| node.bucket_faults >= MIN_BUCKET_FAULTS).map(|names| Notice {
+    let bucket = affected_names(nodes, |node| node.bucket_faults >= MIN_BUCKET_FAULTS).map(|names| Notice {
         kind: "bucket_faults",
         tone: Tone::Warn,
         title: "The bucket is throttling or failing".to_owned(),
@@ -46,7 +49,7 @@ pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
     findings.chain(bucket).collect()
 }
 
-pub(super) fn of_queue(state: &State) -> Vec<Notice> {
+pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
     if state.scheduler_answers {
         return state.pools.iter().filter_map(of_pool).take(MAX_NAMED).collect();
     }
@@ -59,7 +62,7 @@ pub(super) fn of_queue(state: &State) -> Vec<Notice> {
     }]
 }
 
-fn of_pool(pool: &Pool) -> Option<Notice> {
+fn of_pool(pool: &QueuePool) -> Option<Notice> {
     let actions = format::plural(pool.queued, "queued action");
     if pool.queued > 0 && pool.slots == 0 {
         let detail = if pool.asks_for.is_empty() {
@@ -88,7 +91,7 @@ fn of_pool(pool: &Pool) -> Option<Notice> {
     })
 }
 
-fn names(nodes: &[Node], is_affected: fn(&Node) -> bool) -> Option<String> {
+fn affected_names(nodes: &[Node], is_affected: fn(&Node) -> bool) -> Option<String> {
     let mut names = nodes.iter().filter(|node| is_affected(node)).map(|node| node.name.as_str());
     let named = names.by_ref().take(MAX_NAMED).collect::<Vec<_>>().join(", ");
     match names.count() {
@@ -96,6 +99,20 @@ fn names(nodes: &[Node], is_affected: fn(&Node) -> bool) -> Option<String> {
         0 => Some(named),
         more => Some(format!("{named} and {more} more")),
     }
+}
+
+/// The status of a node in a few words: its first finding, or else whether it is healthy.
+pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
+    if let Some(finding) = findings.iter().find(|finding| finding.nodes.contains(&node.name)) {
+        let (initial, rest) = finding.label.split_at_checked(1).unwrap_or_default();
+        return (tone(finding), initial.to_uppercase() + rest);
+    }
+    let (tone, label) = match node {
+        Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
+        Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
+        _ => (Tone::Good, "Healthy"),
+    };
+    (tone, label.to_owned())
 }
 
 #[cfg(test)]
@@ -112,12 +129,12 @@ mod tests {
             detail: String::new(),
             nodes: vec!["n".to_owned()],
         };
-        let state = State {
+        let state = ClusterState {
             nodes: vec![Node { name: "n".to_owned(), ..Node::default() }],
             findings: vec![finding("disk_full"), finding("no_worker")],
-            pools: vec![Pool { queued: 1, ..Pool::default() }],
+            pools: vec![QueuePool { queued: 1, ..QueuePool::default() }],
             scheduler_answers: true,
-            ..State::default()
+            ..ClusterState::default()
         };
         let titles: Vec<_> = of_cluster(&state, None).into_iter().map(|it| it.title).collect();
         assert_eq!(titles, ["disk_full", "No worker can run 1 queued action"]);
@@ -126,11 +143,11 @@ mod tests {
     #[test]
     fn short_waits_and_single_faults_need_no_attention() {
         let kinds = |bucket_faults, slots, oldest_wait_ms| {
-            let state = State {
+            let state = ClusterState {
                 nodes: vec![Node { name: "n".to_owned(), bucket_faults, ..Node::default() }],
-                pools: vec![Pool { queued: 1, slots, oldest_wait_ms, ..Pool::default() }],
+                pools: vec![QueuePool { queued: 1, slots, oldest_wait_ms, ..QueuePool::default() }],
                 scheduler_answers: true,
-                ..State::default()
+                ..ClusterState::default()
             };
             of_cluster(&state, None).iter().map(|notice| notice.kind).collect::<Vec<_>>()
         };

@@ -1,43 +1,35 @@
-//! SQL to copy: statements that make the Parquet files known to other tools, and example questions.
+//! The SQL that `/data` offers for copying: example queries, and statements that define the recorded tables over
+//! their Parquet files in DuckDB, ClickHouse, Spark and Athena.
 
 use std::net::IpAddr;
 
 use bbb_rows::{ColumnType, Table};
 use serde::Serialize;
 
-/// How the node reaches its S3 bucket.
-#[derive(Clone, Debug)]
-pub struct S3Server {
-    /// The URL of a server other than Amazon's.
-    pub endpoint: Option<String>,
-    /// The region.
-    pub region: String,
-    /// Whether the bucket is part of the host name.
-    pub virtual_hosted_style: bool,
-}
+use super::s3_server::S3Server;
 
 /// A named piece of SQL.
 #[derive(Serialize)]
-pub(super) struct Query<T> {
+pub(super) struct SqlSnippet<T> {
     pub(super) name: &'static str,
     pub(super) sql: T,
 }
 
 /// Standard SQL, for the query box and for all other tools.
-pub(super) const EXAMPLES: &[Query<&str>] = &[
-    Query {
+pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
+    SqlSnippet {
         name: "Slot time by kind",
         sql: "SELECT mnemonic, count(*) AS runs, round(sum(exec_us) / 1e6, 1) AS seconds\n\
               FROM actions WHERE outcome = 'executed'\n\
               GROUP BY mnemonic ORDER BY seconds DESC LIMIT 20",
     },
-    Query {
+    SqlSnippet {
         name: "Peak memory by target",
         sql: "SELECT target, round(max(max_rss_bytes) / 1048576.0) AS mib\n\
               FROM actions WHERE outcome = 'executed'\n\
               GROUP BY target ORDER BY mib DESC LIMIT 20",
     },
-    Query {
+    SqlSnippet {
         name: "Failed builds by branch",
         sql: "SELECT branch, count(DISTINCT invocation) AS failures\n\
               FROM invocations WHERE status = 'failed'\n\
@@ -52,7 +44,7 @@ pub(super) fn definitions(
     root: &str,
     server: Option<&S3Server>,
     tables: &[Table],
-) -> Vec<Query<String>> {
+) -> Vec<SqlSnippet<String>> {
     let endpoint = server.and_then(|server| Endpoint::of(server, root));
     let endpoint = endpoint.as_ref();
     let each = |define: &dyn Fn(Table) -> String| {
@@ -61,16 +53,19 @@ pub(super) fn definitions(
     let secret = server.map(|server| duckdb_secret(server, endpoint)).unwrap_or_default();
     let union = "SET schema_inference_mode = 'union';\n".to_owned();
     let mut tools = vec![
-        Query { name: "DuckDB", sql: secret + &each(&|table| duckdb(root, table)) },
-        Query {
+        SqlSnippet { name: "DuckDB", sql: secret + &each(&|table| duckdb(root, table)) },
+        SqlSnippet {
             name: "ClickHouse",
             sql: union + &each(&|table| clickhouse(root, endpoint, table)),
         },
-        Query { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
+        SqlSnippet { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
     ];
     // Athena reads only from Amazon.
     if server.is_some() && endpoint.is_none_or(|it| it.address.contains(".amazonaws.com")) {
-        tools.push(Query { name: "Athena", sql: each(&|table| athena(&backslashed(root), table)) });
+        tools.push(SqlSnippet {
+            name: "Athena",
+            sql: each(&|table| athena(&escape_with_backslash(root), table)),
+        });
     }
     tools
 }
@@ -116,18 +111,18 @@ fn bucket_and_prefix(root: &str) -> (&str, &str) {
 }
 
 fn duckdb_secret(server: &S3Server, endpoint: Option<&Endpoint<'_>>) -> String {
-    let elsewhere = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
+    let endpoint_options = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
         let style = if *is_path_style { "path" } else { "vhost" };
         format!(
             ",\n  ENDPOINT '{}', URL_STYLE '{style}', USE_SSL {}",
-            doubled(address),
+            escape_by_doubling(address),
             *scheme == "https"
         )
     });
-    let region = doubled(&server.region);
+    let region = escape_by_doubling(&server.region);
     format!(
         "CREATE SECRET (TYPE s3, PROVIDER credential_chain, REGION '{region}'{});\n",
-        elsewhere.unwrap_or_default()
+        endpoint_options.unwrap_or_default()
     )
 }
 
@@ -136,15 +131,16 @@ fn duckdb(root: &str, table: Table) -> String {
     format!(
         "CREATE VIEW {name} AS FROM read_parquet('{}/tables/{name}/*/*.parquet',\n  \
          hive_partitioning = true, union_by_name = true);",
-        doubled(root)
+        escape_by_doubling(root)
     )
 }
 
 fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
     let name = table.name();
     let source = if root.starts_with("s3://") { "s3" } else { "file" };
-    let root =
-        backslashed(&endpoint.map_or_else(|| root.to_owned(), |endpoint| endpoint.url(root)));
+    let root = escape_with_backslash(
+        &endpoint.map_or_else(|| root.to_owned(), |endpoint| endpoint.url(root)),
+    );
     format!(
         "CREATE VIEW {name} AS SELECT * FROM {source}('{root}/tables/{name}/*/*.parquet', 'Parquet');"
     )
@@ -153,25 +149,25 @@ fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> Stri
 /// Without the filter, Spark would also read a file that is still being written beside `day.parquet`.
 fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: Table) -> String {
     let name = table.name();
-    let root = backslashed(root).replacen("s3://", "s3a://", 1);
-    let elsewhere = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
-        let url = backslashed(&format!("{scheme}://{address}"));
+    let root = escape_with_backslash(root).replacen("s3://", "s3a://", 1);
+    let endpoint_options = endpoint.map(|Endpoint { scheme, address, is_path_style }| {
+        let url = escape_with_backslash(&format!("{scheme}://{address}"));
         format!(",\n    'fs.s3a.endpoint' '{url}', 'fs.s3a.path.style.access' '{is_path_style}'")
     });
     format!(
         "CREATE TEMPORARY VIEW {name} USING parquet\n  \
          OPTIONS (path '{root}/tables/{name}', pathGlobFilter '*.parquet', mergeSchema 'true'{});",
-        elsewhere.unwrap_or_default()
+        endpoint_options.unwrap_or_default()
     )
 }
 
 /// The content of a string literal in standard SQL.
-pub(super) fn doubled(text: &str) -> String {
+pub(super) fn escape_by_doubling(text: &str) -> String {
     text.replace('\'', "''")
 }
 
 /// The content of a string literal in the dialects that escape with a backslash.
-fn backslashed(text: &str) -> String {
+fn escape_with_backslash(text: &str) -> String {
     text.replace('\\', "\\\\").replace('\'', "\\'")
 }
 
@@ -206,7 +202,7 @@ mod tests {
         root: &str,
         endpoint: Option<&str>,
         virtual_hosted_style: bool,
-    ) -> Vec<Query<String>> {
+    ) -> Vec<SqlSnippet<String>> {
         let server = S3Server {
             endpoint: endpoint.map(String::from),
             region: "eu-1".into(),
@@ -216,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_tool_is_told_the_endpoint_but_no_password() {
+    fn each_tool_gets_the_endpoint_but_no_password() {
         let tools = statements("s3://b/p", Some("http://me:secret@10.0.0.1:9000/"), true);
         let expected = [
             "REGION 'eu-1',\n  ENDPOINT '10.0.0.1:9000', URL_STYLE 'path', USE_SSL false",

@@ -1,7 +1,9 @@
-//! A build as short Markdown, for pull requests, CI summaries and coding agents.
+//! `/i/ID.md`: a build's overview as Markdown of at most 16 KiB, for pull requests, CI summaries and coding agents.
+//!
+//! A *guest* is a reader who came by a share link, and may see only that build.
 
 use axum::response::IntoResponse;
-use bbb_html::{Url, format};
+use bbb_html::format;
 use bbb_rows::BuildStatus;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
@@ -21,20 +23,16 @@ const VERDICT_BYTES: usize = 2 << 10;
 const FAILURES_BYTES: usize = 9 << 10;
 const CONCLUSIONS_BYTES: usize = 2 << 10;
 const NEXT_STEPS_BYTES: usize = 3 << 10;
-const FAILURES: usize = 5;
+const MAX_FAILURES: usize = 5;
 /// The most output of one failure, and of one of its lines.
 const OUTPUT_BYTES: usize = 1500;
 const LINE_CHARS: usize = 200;
-
-pub(super) fn url(build: &Invocation) -> Url {
-    Url::new(&format!("{}.md", urls::build(build.id())))
-}
 
 /// Answers 202 instead of 200 while a later request may get more.
 pub(super) async fn page(visit: Visit) -> Answer {
     let id = visit.param("id");
     let build = Invocation::load(&visit.site, id).await?.ok_or_else(|| frame::unknown(id))?;
-    let view = overview::view(&visit, &build, FAILURES).await?;
+    let view = overview::view(&visit, &build, MAX_FAILURES).await?;
     let links = Links { base: visit.site.access.base_url(&visit.host) };
     let text = [
         verdict(&build, &view, &links),
@@ -65,13 +63,17 @@ fn verdict(build: &Invocation, view: &View, links: &Links) -> String {
     let summary = &build.summary;
     let origin = &summary.origin;
     let mut document = Document::new(VERDICT_BYTES);
-    document.push(&format!("## {}: {}", labels::build(summary.status).1, code(&summary.title())));
-    let mut facts = vec![format::millis(summary.duration_ms)];
-    facts.extend(view.counts(build).iter().map(|count| markdown::words(count)));
+    document.push(&format!(
+        "## {}: {}",
+        labels::build(summary.status).text,
+        code(&summary.title())
+    ));
+    let mut summary_parts = vec![format::millis(summary.duration_ms)];
+    summary_parts.extend(view.counts(build).iter().map(|count| markdown::words(count)));
     let sources = [&format::clip(&origin.branch, 80), format::short(&origin.commit)];
-    facts.extend(sources.into_iter().filter(|text| !text.is_empty()).map(code));
-    facts.push(links.to("Open the build", &urls::build(build.id())));
-    document.push(&facts.join(" · "));
+    summary_parts.extend(sources.into_iter().filter(|text| !text.is_empty()).map(code));
+    summary_parts.push(links.to("Open the build", &urls::build(build.id())));
+    document.push(&summary_parts.join(" · "));
     document.push(match summary.status {
         BuildStatus::Running => "The build has not ended. This is what has arrived so far.",
         BuildStatus::Disconnected => "The client stopped sending events before the result.",
@@ -217,9 +219,9 @@ mod tests {
             output: vec![Excerpt::of_failure(&screen, 0..screen.len(), 25)],
             ..Failure::default()
         };
-        let all: Vec<_> = (0..FAILURES).map(failure).collect();
+        let all: Vec<_> = (0..MAX_FAILURES).map(failure).collect();
         let text = failures(&all, &Links { base: "http://host".into() }, false);
-        assert_eq!(text.matches("```text\na.c:1:1: error: first\n").count(), FAILURES);
+        assert_eq!(text.matches("```text\na.c:1:1: error: first\n").count(), MAX_FAILURES);
         assert!(text.len() <= FAILURES_BYTES);
     }
 }

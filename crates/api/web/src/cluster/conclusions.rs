@@ -1,16 +1,17 @@
-//! The sentence at the top of each of the cluster's pages.
+//! Composes the sentence at the top of each of the cluster's pages, about the health of the nodes and the load on
+//! the slots.
 
 use bbb_html::{Tone, format};
 
-use super::nodes::health;
-use super::state::State;
+use super::notices::health;
+use super::state::ClusterState;
 use crate::conclusion::{Conclusion, Sentence};
 
 /// How many nodes a sentence names.
 const MAX_NAMED: usize = 3;
 
 /// `All 3 nodes are healthy; 5 of 16 slots are busy, and no action is queued.`
-pub(super) fn of_cluster(state: &State) -> Conclusion {
+pub(super) fn of_cluster(state: &ClusterState) -> Conclusion {
     let (tone, nodes) = healthy_nodes(state);
     match load(state) {
         Some((load_tone, load)) => {
@@ -26,14 +27,14 @@ pub(super) fn of_cluster(state: &State) -> Conclusion {
 }
 
 /// `None` while the scheduler does not answer, which a notice says.
-pub(super) fn of_queue(state: &State) -> Option<Conclusion> {
+pub(super) fn of_queue(state: &ClusterState) -> Option<Conclusion> {
     let (tone, load) = load(state)?;
     let (initial, rest) = load.split_at_checked(1)?;
     Some(conclusion("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
 }
 
 /// `2 of 3 nodes are healthy; see a (disk full).`
-pub(super) fn of_nodes(state: &State) -> Conclusion {
+pub(super) fn of_nodes(state: &ClusterState) -> Conclusion {
     let (tone, nodes) = healthy_nodes(state);
     let mut text = Sentence::new(nodes);
     let states = state.nodes.iter().map(|node| (node, health(node, &state.findings)));
@@ -53,7 +54,7 @@ fn conclusion(kind: &'static str, tone: Tone, text: Sentence) -> Conclusion {
     Conclusion { kind, tone, text, url: None }
 }
 
-fn healthy_nodes(state: &State) -> (Tone, String) {
+fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
     let tones: Vec<_> = state.nodes.iter().map(|node| health(node, &state.findings).0).collect();
     let worst =
         [Tone::Bad, Tone::Warn, Tone::Neutral].into_iter().find(|tone| tones.contains(tone));
@@ -63,13 +64,13 @@ fn healthy_nodes(state: &State) -> (Tone, String) {
         (0, _) => "No node is healthy".to_owned(),
         (2, 2) => "Both nodes are healthy".to_owned(),
         (_, all) if healthy == all => format!("All {all} nodes are healthy"),
-        (_, all) => format!("{healthy} of {all} nodes {} healthy", verb(healthy as u64)),
+        (_, all) => format!("{healthy} of {all} nodes {} healthy", is_or_are(healthy as u64)),
     };
     (worst.unwrap_or(Tone::Good), text)
 }
 
 /// How busy the slots are and what waits, as a clause.
-fn load(state: &State) -> Option<(Tone, String)> {
+fn load(state: &ClusterState) -> Option<(Tone, String)> {
     if !state.scheduler_answers {
         return None;
     }
@@ -81,7 +82,7 @@ fn load(state: &State) -> Option<(Tone, String)> {
             "{} of {} {} busy",
             format::count(busy),
             format::plural(slots, "slot"),
-            verb(busy)
+            is_or_are(busy)
         ),
     };
     // Workers take actions ahead of a free slot, so an empty queue does not mean that nothing waits.
@@ -97,7 +98,7 @@ fn load(state: &State) -> Option<(Tone, String)> {
     let queued = format::plural(state.queued, "action");
     text += &format!(
         ", and {queued} {} queued, for up to {}",
-        verb(state.queued),
+        is_or_are(state.queued),
         format::millis(wait_ms)
     );
     let unmatched: u64 =
@@ -111,21 +112,21 @@ fn load(state: &State) -> Option<(Tone, String)> {
     Some((Tone::Running, text))
 }
 
-fn verb(count: u64) -> &'static str {
+fn is_or_are(count: u64) -> &'static str {
     if count == 1 { "is" } else { "are" }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::Pool;
+    use super::super::state::QueuePool;
     use super::*;
     use crate::site::Node;
 
-    fn state() -> State {
+    fn state() -> ClusterState {
         let node =
             |name: &str| Node { name: name.into(), slots: 4, busy_slots: 2, ..Node::default() };
         let nodes = ["a", "b", "c"].map(node).into();
-        State { nodes, running: 6, scheduler_answers: true, ..State::default() }
+        ClusterState { nodes, running: 6, scheduler_answers: true, ..ClusterState::default() }
     }
 
     #[test]
@@ -135,7 +136,7 @@ mod tests {
         assert_eq!(of_cluster(&state).text.to_string(), text);
         state.running = 7;
         state.queued = 2;
-        state.pools = vec![Pool { queued: 2, oldest_wait_ms: 5000, ..Pool::default() }];
+        state.pools = vec![QueuePool { queued: 2, oldest_wait_ms: 5000, ..QueuePool::default() }];
         let text = "6 of 12 slots are busy, workers hold 1 more action, \
                     and 2 actions are queued, for up to 5.0 s; no worker matches 2 of them.";
         assert_eq!(of_queue(&state).unwrap().text.to_string(), text);
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn does_not_call_the_queue_empty_without_a_scheduler() {
-        let state = State { scheduler_answers: false, ..state() };
+        let state = ClusterState { scheduler_answers: false, ..state() };
         assert!(of_queue(&state).is_none());
         assert!(of_cluster(&state).text.to_string().ends_with("the queue is not known."));
     }

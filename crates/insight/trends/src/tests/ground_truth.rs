@@ -1,11 +1,12 @@
-//! What happened in a simulated history, counted from its rows without the index.
+//! For tests: what really happened in a simulated history, counted from its rows without the row index. Reports are
+//! compared with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbb_rows::{BuildStatus, Fact, Outcome, TestStatus};
 
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(super) struct GroundTruth {
     /// The end, the wall time, and whether it failed.
     pub(super) builds: Vec<(i64, u64, bool)>,
     /// Passed and failed runs by test.
@@ -18,7 +19,7 @@ pub(super) struct Ledger {
     executions: Vec<(u64, u64)>,
 }
 
-impl Ledger {
+impl GroundTruth {
     pub(super) fn add(&mut self, fact: &Fact) {
         match fact {
             Fact::Invocation(row) => {
@@ -44,7 +45,7 @@ impl Ledger {
     }
 
     /// Whether 95% of the executions would have started within `wait_ms`.
-    pub(super) fn suffice(&mut self, slots: u64, wait_ms: u64) -> bool {
+    pub(super) fn is_enough(&mut self, slots: u64, wait_ms: u64) -> bool {
         self.executions.sort_unstable();
         let mut free_at = vec![0; slots as usize];
         let is_late = |&&(arrival, run): &&(u64, u64)| {

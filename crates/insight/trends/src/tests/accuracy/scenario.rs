@@ -1,4 +1,4 @@
-//! Random histories whose truth is known.
+//! For the accuracy test: chooses at random which faults slow a simulated history, and on which days.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use bbb_rows::MissReason;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::slowdown::{CauseKind, Shape};
+use crate::slowdown::{CauseKind, ChangeShape};
 use crate::tests::simulation::Conditions;
 use crate::{Day, Period};
 
@@ -57,25 +57,25 @@ const STEPS: [Fault; 10] = [
 #[derive(Clone, Debug)]
 pub(super) struct Episode {
     pub(super) fault: Fault,
-    pub(super) shape: Shape,
+    pub(super) shape: ChangeShape,
     pub(super) days: Range<i64>,
 }
 
 /// The truth about one history.
 #[derive(Debug)]
-pub(super) struct Plot {
+pub(super) struct Scenario {
     pub(super) period: Period,
     pub(super) builds_per_day: u64,
     pub(super) episodes: Vec<Episode>,
     /// A factor on all times for each weekday.
-    rhythm: [f64; 7],
+    weekday_factors: [f64; 7],
     /// Likewise for each day.
     noise: Vec<f64>,
     /// The day from which builds have a harmless flag.
-    decoy: i64,
+    harmless_flag_day: i64,
 }
 
-impl Plot {
+impl Scenario {
     /// The seed modulo 8 selects the kind of history.
     pub(super) fn new(seed: u64) -> Self {
         let random = &mut SmallRng::seed_from_u64(seed);
@@ -84,8 +84,8 @@ impl Plot {
         let end = period.range().end;
         let first = random.random_range(0..STEPS.len());
         let second = STEPS[(first + random.random_range(1..STEPS.len())) % STEPS.len()];
-        let step = |fault, days| Episode { fault, shape: Shape::Step, days };
-        let gradual = |fault, days| Episode { fault, shape: Shape::Gradual, days };
+        let step = |fault, days| Episode { fault, shape: ChangeShape::Step, days };
+        let gradual = |fault, days| Episode { fault, shape: ChangeShape::Gradual, days };
         let early = day(random.random_range(5..10));
         let late = day(random.random_range(18..25));
         let episodes = match seed % 8 {
@@ -102,35 +102,44 @@ impl Plot {
             )],
             _ => vec![step(MIX, late..end)],
         };
-        let mut rhythm = [1.0; 7];
+        let mut weekday_factors = [1.0; 7];
         // Day 0 is a Thursday.
         match random.random_range(0..3) {
-            0 => rhythm[4] = 1.5,
-            1 => rhythm[2..4].fill(0.65),
+            0 => weekday_factors[4] = 1.5,
+            1 => weekday_factors[2..4].fill(0.65),
             _ => {}
         }
-        let unrest = random.random_range(0.0..0.1);
-        let noise = (0..DAYS).map(|_| 1.0 + random.random_range(-1.0..1.0) * unrest).collect();
+        let noise_amplitude = random.random_range(0.0..0.1);
+        let noise =
+            (0..DAYS).map(|_| 1.0 + random.random_range(-1.0..1.0) * noise_amplitude).collect();
         // A harmless flag that comes on the very day of a slowdown cannot be told from its cause.
         let is_free = |day: &i64| episodes.iter().all(|episode| episode.days.start != *day);
-        let decoy =
+        let harmless_flag_day =
             std::iter::repeat_with(|| random.random_range(period.range())).find(is_free).unwrap();
-        Self { period, builds_per_day: random.random_range(25..60), episodes, rhythm, noise, decoy }
+        Self {
+            period,
+            builds_per_day: random.random_range(25..60),
+            episodes,
+            weekday_factors,
+            noise,
+            harmless_flag_day,
+        }
     }
 
     pub(super) fn apply(&self, day: i64, conditions: &mut Conditions) {
         slow_everything(
             conditions,
-            self.rhythm[day as usize % 7] * self.noise[(day - self.period.from.0) as usize],
+            self.weekday_factors[day as usize % 7]
+                * self.noise[(day - self.period.from.0) as usize],
         );
-        if day >= self.decoy {
+        if day >= self.harmless_flag_day {
             conditions.flags += "\n--verbose_failures";
         }
         for Episode { fault, shape, days } in
             self.episodes.iter().filter(|it| it.days.contains(&day))
         {
             let progress = (day + 1 - days.start) as f64 / (days.end - days.start) as f64;
-            let by = if *shape == Shape::Gradual {
+            let by = if *shape == ChangeShape::Gradual {
                 1.0 + (fault.strength - 1.0) * progress
             } else {
                 fault.strength

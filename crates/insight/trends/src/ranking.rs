@@ -1,4 +1,5 @@
-//! Rankings and groupings in bounded memory.
+//! Top-N lists and groupings by name, both in bounded memory, and the filter by name. Reports use them because
+//! clients choose the names, and there may be millions.
 
 use std::collections::HashMap;
 
@@ -8,12 +9,12 @@ pub(crate) const MAX_ROWS: usize = 50;
 const MAX_GROUPS: usize = 20_000;
 
 /// The entries with the highest scores. Equal scores are ordered by name.
-pub(crate) struct Top<S, T> {
+pub(crate) struct TopN<S, T> {
     limit: usize,
     entries: Vec<(S, String, T)>,
 }
 
-impl<S: Default + PartialOrd, T> Top<S, T> {
+impl<S: Default + PartialOrd, T> TopN<S, T> {
     pub(crate) fn new(limit: usize) -> Self {
         Self { limit, entries: Vec::new() }
     }
@@ -34,9 +35,9 @@ impl<S: Default + PartialOrd, T> Top<S, T> {
 
 /// Values by name. Names past [`MAX_GROUPS`] share the empty name.
 #[derive(Default)]
-pub(crate) struct Groups<T>(HashMap<String, T>);
+pub(crate) struct BoundedGroups<T>(HashMap<String, T>);
 
-impl<T: Default> Groups<T> {
+impl<T: Default> BoundedGroups<T> {
     pub(crate) fn update(&mut self, name: &str, change: impl FnOnce(&mut T)) {
         if let Some(value) = self.0.get_mut(name) {
             change(value);
@@ -51,14 +52,8 @@ impl<T: Default> Groups<T> {
     }
 }
 
-/// `amount × part / whole`; 0 if `whole` is.
-pub(crate) fn scaled(amount: u64, part: u64, whole: u64) -> u64 {
-    let exact = (u128::from(amount) * u128::from(part)).checked_div(whole.into());
-    exact.unwrap_or(0).try_into().unwrap_or(u64::MAX)
-}
-
 /// Whether `name` contains `text`, ignoring ASCII case.
-pub(crate) fn contains(name: &str, text: &str) -> bool {
+pub(crate) fn contains_ignoring_case(name: &str, text: &str) -> bool {
     text.is_empty()
         || name.as_bytes().windows(text.len()).any(|it| it.eq_ignore_ascii_case(text.as_bytes()))
 }

@@ -1,0 +1,129 @@
+//! The table of builds on the front page and on `/i`, and the JSON form of its entries.
+
+use bbb_html::{Column, Table, Url, format, status_icon};
+use bbb_rows::{BuildStatus, Timestamp};
+use maud::{Markup, html};
+use serde::Serialize;
+
+use super::cells::{first_non_empty, quiet_link};
+use super::statuses::build_status;
+use crate::urls;
+
+/// One line of a list of builds.
+#[derive(Serialize)]
+pub(crate) struct BuildListEntry {
+    pub(crate) id: String,
+    url: Url,
+    pub(crate) status: BuildStatus,
+    tool: String,
+    command: String,
+    pattern: String,
+    user: String,
+    repo: String,
+    branch: String,
+    commit: String,
+    started_ms: i64,
+    duration_ms: u64,
+    pub(crate) cache_hits: u64,
+    pub(crate) cache_misses: u64,
+    tests_failed: u64,
+    tests_failed_to_build: u64,
+    tests_skipped: u64,
+    has_events: bool,
+}
+
+impl From<bbb_row_index::Build> for BuildListEntry {
+    fn from(build: bbb_row_index::Build) -> Self {
+        let row = build.row;
+        let is_running = row.status == BuildStatus::Running;
+        let wall_us =
+            if is_running { Timestamp::now().micros_since(row.started) } else { row.wall_us };
+        Self {
+            url: urls::build(&row.invocation),
+            id: row.invocation,
+            status: row.status,
+            tool: row.tool,
+            command: row.command,
+            pattern: row.pattern,
+            user: row.user_name,
+            repo: row.repo,
+            branch: row.branch,
+            commit: row.commit_sha,
+            started_ms: row.started.0 / 1000,
+            duration_ms: wall_us / 1000,
+            cache_hits: build.totals.hits,
+            cache_misses: build.totals.misses(),
+            tests_failed: row.tests_failed,
+            tests_failed_to_build: row.tests_failed_to_build,
+            tests_skipped: row.tests_skipped,
+            has_events: !build.synthesised,
+        }
+    }
+}
+
+impl BuildListEntry {
+    /// Such as `1 test failed, 2 tests failed to build`.
+    fn failed_tests(&self) -> String {
+        let unbuilt = self.tests_failed_to_build;
+        let parts =
+            [(self.tests_failed.saturating_sub(unbuilt), "failed"), (unbuilt, "failed to build")];
+        let parts = parts.into_iter().filter(|part| part.0 > 0);
+        let parts = parts.map(|(tests, how)| format!("{} {how}", format::plural(tests, "test")));
+        parts.collect::<Vec<_>>().join(", ")
+    }
+
+    fn title(&self) -> String {
+        if self.command.is_empty() {
+            format!("{} {}", first_non_empty([&self.tool, "Build"]), format::short(&self.id))
+        } else {
+            format::clip(&format!("{} {}", self.command, self.pattern), 90)
+        }
+    }
+}
+
+pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
+    let columns = [
+        Column::main("Build"),
+        Column::text("User").wide_only(),
+        Column::text("Branch").wide_only(),
+        Column::number("Cache hits").wide_only(),
+        Column::number("Duration"),
+        Column::number("Started"),
+    ];
+    let mut table = Table::new("Builds", columns);
+    for build in builds {
+        let (tone, label) = build_status(build.status);
+        let title = html! {
+            (status_icon(tone, label)) a href=(build.url) { (build.title()) }
+            @if build.tests_failed > 0 {
+                span.sub { a.quiet href=(build.url.join("tests")) { (build.failed_tests()) } }
+            }
+            @if build.status == BuildStatus::Retried { span.sub { "Repeated by Bazel" } }
+        };
+        let branch = html! {
+            (filter_link("branch", &build.branch)) " "
+            @if !build.commit.is_empty() {
+                a.quiet href=(urls::history().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
+            }
+        };
+        table.row(&[
+            &title,
+            &filter_link("user", &build.user),
+            &branch,
+            &quiet_link(
+                &build.url.join("cache"),
+                format::percent(build.cache_hits, build.cache_hits + build.cache_misses),
+            ),
+            &quiet_link(&build.url.join("timing"), format::millis(build.duration_ms)),
+            &html! { span.muted { (format::ago(build.started_ms)) } },
+        ]);
+    }
+    table
+}
+
+fn filter_link(name: &str, value: &str) -> Markup {
+    if value.is_empty() {
+        return html! { span.muted { (format::NONE) } };
+    }
+    quiet_link(&urls::history().with(name, value), format::clip(value, 28))
+}
