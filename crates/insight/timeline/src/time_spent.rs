@@ -37,7 +37,7 @@ const MERGED_PHASE: &str = "Load, analyze dependencies and build artifacts";
 /// Where the time of a build went.
 #[derive(Debug)]
 pub struct TimeSpent {
-    /// What took the largest part of the elapsed time.
+    /// The main cause, or [`TimeCause::Spread`] if none stands out.
     pub cause: TimeCause,
     /// The elapsed microseconds that `cause` accounts for.
     pub part_us: u64,

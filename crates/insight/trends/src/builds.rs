@@ -49,7 +49,7 @@ impl Selection {
 /// Wall time, split by what the user waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Waits {
-    /// A free slot.
+    /// Waiting in the queue for a free slot.
     pub queue_us: u64,
     /// Workers fetching inputs.
     pub fetch_us: u64,

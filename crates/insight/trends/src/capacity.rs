@@ -97,7 +97,7 @@ pub struct Load {
     pub replayed: u64,
 }
 
-/// One pool.
+/// A named group of workers, and its load.
 #[derive(Debug, Serialize)]
 pub struct Pool {
     /// Empty for the default pool.

@@ -32,7 +32,7 @@ pub struct Report {
     pub tests: Vec<FlakyTest>,
 }
 
-/// One flaky test.
+/// A test that flaked during the period, and what that cost.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FlakyTest {
     /// The test's label, such as `//app:test`.

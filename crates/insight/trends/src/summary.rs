@@ -27,10 +27,10 @@ const MAX_ITEMS: usize = 3;
 pub struct Report {
     /// The value of `--price`.
     pub prices: Option<Prices>,
-    /// What happened.
+    /// The totals of both weeks, and what changed between them.
     #[serde(flatten)]
     pub weeks: Weeks,
-    /// What to do about it.
+    /// The flaky tests, savings and pools of the later week.
     #[serde(flatten)]
     pub advice: Advice,
 }

@@ -24,7 +24,7 @@ pub(super) fn period(visit: &Visit) -> Result<Period> {
         .map_err(|error| Error::bad_request(format!("Cannot read days={days}: {error}.")))
 }
 
-/// The parameter `q`.
+/// The text that labels must contain, from the parameter `q`; empty if there is none.
 pub(super) fn filter(visit: &Visit) -> String {
     visit.url.get("q").unwrap_or_default().to_owned()
 }

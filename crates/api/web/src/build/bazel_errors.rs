@@ -25,7 +25,7 @@ const OTHER_MESSAGES: [&str; 8] = [
 
 /// One of Bazel's errors.
 pub(super) struct BazelError<'a> {
-    /// The first line, without `ERROR_PREFIX: `.
+    /// The first line, without `ERROR: `.
     text: &'a str,
     /// That line and those up to Bazel's next message.
     pub(super) lines: Range<usize>,

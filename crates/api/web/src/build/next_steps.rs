@@ -37,7 +37,7 @@ pub(super) struct GreenBuild {
     pub(super) branch: String,
     pub(super) commit: String,
     start_ms: i64,
-    /// The comparison.
+    /// The page that compares it with the failed build.
     pub(super) url: Url,
 }
 

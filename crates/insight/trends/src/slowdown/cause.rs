@@ -88,6 +88,6 @@ pub enum Unit {
     Us,
     /// A number of things.
     Count,
-    /// Hundredths.
+    /// A percentage, from 0 to 100.
     Percent,
 }
