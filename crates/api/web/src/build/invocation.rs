@@ -1,4 +1,8 @@
-//! Joins a build's events with the rows that the cluster recorded for it.
+//! Loads one build for its pages, by joining its build events with the rows that the cluster recorded for it. Either
+//! source may be absent.
+//!
+//! Rows are read from the *index*, this node's SQLite copy of them. Several builds can have the same invocation id;
+//! each is then a *run* of that id, told apart by its start time (`RunId`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +13,7 @@ use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_row_index::Attempts;
 use bbb_rows::{BuildStatus, RunId, Timestamp};
-use bbb_timeline::{ActionSet, Converter, Summary};
+use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
 use serde::Serialize;
 
 use super::attempts::{self, Attempt};
@@ -23,11 +27,11 @@ const SETTLE_MS: u64 = 15_000;
 /// A client without build events may still be building this long after its last action.
 const QUIET_MS: u64 = 120_000;
 
-/// One build.
+/// One build, as all of its pages see it. It is the key `build` of their JSON.
 #[derive(Clone, Serialize)]
 pub(super) struct Invocation {
     #[serde(flatten)]
-    pub(super) summary: Summary,
+    pub(super) summary: BuildSummary,
     /// Empty unless the `source` is `Events`.
     #[serde(skip)]
     pub(super) events: Arc<Build>,
@@ -99,7 +103,8 @@ impl Invocation {
         let count_fault = build.count_own_actions(site, &attempts).await.err();
         let index_fault = index_fault.as_ref().map(ToString::to_string);
         let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
-        let unrecorded = build.unrecorded_actions().filter(|_| !build.live).map(dropped_header);
+        let unrecorded =
+            build.unrecorded_actions().filter(|_| !build.live).map(unrecorded_actions_warning);
         build.warnings.extend(fault.map(|fault| format!("Actions: {fault}.")).or(unrecorded));
         Ok(Some(build))
     }
@@ -109,7 +114,7 @@ impl Invocation {
         let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
             return Ok(());
         };
-        let rows = Summary { actions: all, ..Summary::default() }.action_rows();
+        let rows = BuildSummary { actions: all, ..BuildSummary::default() }.action_rows();
         let version = self.version(rows + attempts.builds.len() as u64);
         let count = async { Ok(site.index.action_totals(&self.indexed_id).await?) };
         self.summary.actions = *site.build_memos.totals.get(self.id(), version, count).await?;
@@ -118,7 +123,7 @@ impl Invocation {
 
     pub(super) fn of_events(events: Arc<Build>, indexed: Option<bbb_row_index::Build>) -> Self {
         let indexed = indexed.unwrap_or_default();
-        let mut summary = Summary::of_events(&events, indexed.totals);
+        let mut summary = BuildSummary::of_events(&events, indexed.totals);
         if indexed.row.status == BuildStatus::Retried {
             summary.status = BuildStatus::Retried;
         }
@@ -154,7 +159,7 @@ impl Invocation {
 
     fn of_index(indexed: bbb_row_index::Build) -> Self {
         let source = if indexed.synthesised { Source::Requests } else { Source::Tables };
-        let summary = Summary::of_index(indexed);
+        let summary = BuildSummary::of_index(indexed);
         let live = (Timestamp::now().0 / 1000).abs_diff(summary.end_ms()) < QUIET_MS;
         Self {
             commit_link: CommitLink::new(&summary.origin.repo, &summary.origin.commit, |_| None),
@@ -177,6 +182,11 @@ impl Invocation {
         urls::build(self.id()).join(page)
     }
 
+    /// The address of the build's report in Markdown.
+    pub(super) fn markdown_url(&self) -> Url {
+        Url::new(&format!("{}.md", urls::build(self.id())))
+    }
+
     pub(super) fn has_events(&self) -> bool {
         self.source == Source::Events
     }
@@ -194,31 +204,32 @@ impl Invocation {
         self.summary.status == BuildStatus::Running
     }
 
+    /// The version under which data derived from this build is cached. `number` must change when that data does.
     pub(super) fn version(&self, number: u64) -> Version {
         // Another run may take over the id.
         let number = number ^ self.events.start_ms.rotate_left(32);
         Version { number, growing: self.is_running() }
     }
 
-    /// Why its actions ran. `None` if that is not known within `patience`.
-    pub(super) async fn misses(&self, site: &Site, patience: Duration) -> Option<Arc<Misses>> {
+    /// Why its actions ran. `None` if that is not known within `max_wait`.
+    pub(super) async fn misses(&self, site: &Site, max_wait: Duration) -> Option<Arc<Misses>> {
         if self.summary.action_rows() == 0 {
             return Some(Arc::default());
         }
-        site.explainer.of_build(&self.indexed_id, patience).await
+        site.explainer.of_build(&self.indexed_id, max_wait).await
     }
 
-    /// How its actions differ from those of `before`. `None` if that is not known within `patience`.
+    /// How its actions differ from those of `before`. `None` if that is not known within `max_wait`.
     pub(super) async fn changes_since(
         &self,
         before: &Self,
         site: &Site,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<Arc<Misses>> {
         if self.summary.action_rows() == 0 || before.summary.action_rows() == 0 {
             return Some(Arc::default());
         }
-        site.explainer.between(&before.indexed_id, &self.indexed_id, patience).await
+        site.explainer.between(&before.indexed_id, &self.indexed_id, max_wait).await
     }
 
     pub(super) async fn actions(&self, site: &Site) -> Result<Arc<ActionSet>> {
@@ -227,7 +238,7 @@ impl Invocation {
             return Ok(Arc::default());
         }
         let read = async {
-            let mut converter = Converter::new(site.build_memos.max_rows);
+            let mut converter = ActionConverter::new(site.build_memos.max_rows);
             let actions =
                 site.index.map_actions_of(&self.indexed_id, move |row| converter.convert(row));
             let actions = actions.await.map_err(Error::unavailable)?;
@@ -254,7 +265,7 @@ fn own_run(attempts: &Attempts, id: &str, events: Option<&Build>) -> Option<bbb_
 }
 
 /// Names the likely causes of [`Invocation::unrecorded_actions`].
-fn dropped_header(count: u64) -> String {
+fn unrecorded_actions_warning(count: u64) -> String {
     format!(
         "Bazel counts {count} remote runs and cache hits, but this cluster has recorded none under the build's id. \
          Either they went to another server, or a proxy dropped the header {REQUEST_METADATA_HEADER}. \
