@@ -1,17 +1,231 @@
-//! The HTTP client for origins: one GET per connection, only to addresses that the access rules
-//! permit.
+//! Sends requests to origins, the servers that asset URLs name. Downloads and git fetches use it.
 //!
-//! hyper's connection API does not follow redirects, pool connections or resolve names, so this
-//! crate decides every destination. Builds fetch few, large files, so pooling would gain little.
+//! For each GET, [`Origins`] resolves the name, checks the addresses against the fetch policy, and
+//! gives `reqwest` one permitted address at a time. A hop is one such GET: `redirects.rs` follows
+//! redirects, so that every hop is checked.
 
-mod bounds;
-mod connect;
+mod client;
 mod error;
-mod exchange;
 mod proxy;
+mod response;
+mod timeouts;
+mod tunnel;
 
-pub use bounds::Bounds;
-pub(crate) use connect::Route;
-pub use connect::{LookUp, Origins, system_lookup};
-pub(crate) use error::HopError;
-pub(crate) use exchange::Answer;
+use std::{fmt, io, net::SocketAddr, sync::Arc};
+
+use futures::future::BoxFuture;
+use http::{HeaderMap, header};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+use rustls_platform_verifier::BuilderVerifierExt as _;
+use tokio::{net::lookup_host, time};
+use url::Url;
+
+pub(crate) use error::{HopError, INVALID_LOCATION};
+pub(crate) use response::Answer;
+pub use timeouts::Bounds;
+
+use crate::{FetchPolicy, host_pattern::bare};
+use client::Endpoint;
+use proxy::{Proxies, Proxy};
+
+/// How many addresses of one name are tried.
+const MAX_ADDRESSES: usize = 6;
+
+/// Resolves a host and port to addresses.
+pub type LookUp =
+    Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
+
+/// The system resolver.
+pub fn system_lookup() -> LookUp {
+    Arc::new(|host, port| {
+        Box::pin(async move { Ok(lookup_host((host.as_str(), port)).await?.collect()) })
+    })
+}
+
+/// How an origin is reached.
+pub(crate) enum Route {
+    /// Directly, at one of these permitted addresses.
+    Direct(Vec<SocketAddr>),
+    /// Through a proxy, which resolves the name itself.
+    Proxy(Proxy),
+}
+
+/// The HTTP client for all origins.
+#[derive(Clone)]
+pub struct Origins {
+    reach: Arc<FetchPolicy>,
+    look_up: LookUp,
+    tls: Result<Arc<ClientConfig>, Arc<rustls::Error>>,
+    proxies: Arc<Proxies>,
+    bounds: Bounds,
+}
+
+impl fmt::Debug for Origins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Origins").field("reach", &self.reach).finish_non_exhaustive()
+    }
+}
+
+impl Origins {
+    /// Creates a client restricted to `reach`. It uses the proxies in `HTTPS_PROXY`, `HTTP_PROXY`,
+    /// `ALL_PROXY` and `NO_PROXY` (also lowercase), and the system's CA certificates or those in
+    /// `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+    pub fn from_env(reach: FetchPolicy) -> Self {
+        let tls = tls_builder().and_then(|builder| builder.with_platform_verifier());
+        let tls = tls.map(|builder| Arc::new(builder.with_no_client_auth())).map_err(Arc::new);
+        if let Err(error) = &tls {
+            tracing::warn!(%error, "Failed to load CA certificates; https fetches will fail");
+        }
+        let origins = Self {
+            reach: Arc::new(reach),
+            look_up: system_lookup(),
+            tls,
+            proxies: Arc::default(),
+            bounds: Bounds::default(),
+        };
+        origins.through(|name| std::env::var(name).ok())
+    }
+
+    /// Creates a client with a custom resolver and TLS configuration, and no proxy.
+    pub fn with(reach: FetchPolicy, look_up: LookUp, tls: Arc<ClientConfig>) -> Self {
+        Self {
+            reach: Arc::new(reach),
+            look_up,
+            tls: Ok(tls),
+            proxies: Arc::default(),
+            bounds: Bounds::default(),
+        }
+    }
+
+    /// Sets the proxies from the environment that `variable` looks up.
+    #[must_use]
+    pub fn through(self, variable: impl Fn(&str) -> Option<String>) -> Self {
+        let proxies = Proxies::of_variables(variable);
+        for why in proxies.unusable() {
+            tracing::warn!(why, "Invalid proxy variable; fetches that need this proxy will fail");
+        }
+        Self { proxies: Arc::new(proxies), ..self }
+    }
+
+    /// Replaces the timeouts.
+    #[must_use]
+    pub fn within(self, bounds: Bounds) -> Self {
+        Self { bounds, ..self }
+    }
+
+    pub(crate) fn bounds(&self) -> &Bounds {
+        &self.bounds
+    }
+
+    /// Sends one GET and returns when the response headers have arrived. Uses the first address
+    /// that accepts a connection.
+    pub(crate) async fn get(&self, url: &Url, headers: HeaderMap) -> Result<Answer, HopError> {
+        let (server, addresses, proxy) = match self.route(url).await? {
+            Route::Direct(addresses) => {
+                (url.host_str().unwrap_or_default().to_owned(), addresses, None)
+            }
+            Route::Proxy(proxy) => {
+                // The operator chose the proxy, so the fetch policy does not apply to its address.
+                let addresses = self.look_up(&proxy.host, proxy.port).await?;
+                (format!("the proxy {}:{}", proxy.host, proxy.port), addresses, Some(proxy))
+            }
+        };
+        let mut last_cause = "the host has no address".to_owned();
+        for address in addresses.into_iter().take(MAX_ADDRESSES) {
+            match self.get_at(address, proxy.as_ref(), url, headers.clone()).await {
+                Err(HopError::NotConnected(cause)) => last_cause = cause,
+                outcome => return outcome,
+            }
+        }
+        Err(HopError::Transient(format!("cannot connect to {server}: {last_cause}")))
+    }
+
+    /// Sends the GET over a connection to `address`, which is that of `proxy` if there is one.
+    async fn get_at(
+        &self,
+        address: SocketAddr,
+        proxy: Option<&Proxy>,
+        url: &Url,
+        mut headers: HeaderMap,
+    ) -> Result<Answer, HopError> {
+        let tls = self.tls_for(url)?;
+        let endpoint = match proxy {
+            None => Endpoint::Origin(address),
+            Some(proxy) if url.scheme() == "https" => {
+                let login = proxy.login.clone();
+                Endpoint::Tunnel(tunnel::open(address, login, url, &self.bounds).await?)
+            }
+            Some(proxy) => {
+                let login = proxy.login.clone();
+                headers.extend(login.map(|login| (header::PROXY_AUTHORIZATION, login)));
+                Endpoint::Proxy(address)
+            }
+        };
+        client::get(endpoint, tls, url, headers, self.bounds).await
+    }
+
+    /// `reqwest` needs a TLS configuration for http URLs too. Those work without CA certificates.
+    fn tls_for(&self, url: &Url) -> Result<ClientConfig, HopError> {
+        let failed = |error: &rustls::Error| HopError::Permanent(client::tls_failure(url, error));
+        match &self.tls {
+            Ok(tls) => Ok(ClientConfig::clone(tls)),
+            Err(error) if url.scheme() == "https" => Err(failed(error)),
+            Err(_) => {
+                let builder = tls_builder().map_err(|error| failed(&error))?;
+                Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth())
+            }
+        }
+    }
+
+    /// Chooses the proxy or the permitted addresses for `url`. Fails if the fetch policy refuses it.
+    pub(crate) async fn route(&self, url: &Url) -> Result<Route, HopError> {
+        let unusable = |what: &str| HopError::Permanent(what.to_owned());
+        let host = url.host_str().ok_or_else(|| unusable("the URL has no host"))?;
+        let port = url.port_or_known_default().ok_or_else(|| unusable("the URL has no port"))?;
+        if let Some(proxy) = self.proxies.of(url).transpose()? {
+            self.reach.check_host(host, port)?;
+            return Ok(Route::Proxy(proxy));
+        }
+        let addresses = self.look_up(host, port).await?;
+        let mut permitted = Vec::new();
+        let mut refused = None;
+        for address in addresses {
+            match self.reach.check_address(host, port, address.ip()) {
+                Ok(()) => permitted.push(address),
+                Err(error) => refused = Some(error),
+            }
+        }
+        match refused {
+            Some(refused) if permitted.is_empty() => Err(refused.into()),
+            _ => Ok(Route::Direct(permitted)),
+        }
+    }
+
+    /// Whether `--fetch_allow` lists the origin explicitly.
+    pub(crate) fn is_listed(&self, url: &Url, route: &Route) -> bool {
+        let host = url.host_str().unwrap_or_default();
+        let port = url.port_or_known_default().unwrap_or_default();
+        match route {
+            Route::Proxy(_) => self.reach.allows(host, port, None),
+            Route::Direct(addresses) => {
+                addresses.iter().all(|address| self.reach.allows(host, port, Some(address.ip())))
+            }
+        }
+    }
+
+    async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, HopError> {
+        let bare = bare(host);
+        if let Ok(address) = bare.parse() {
+            return Ok(vec![SocketAddr::new(address, port)]);
+        }
+        let timeout = self.bounds.look_up;
+        let looked_up = time::timeout(timeout, (self.look_up)(bare.to_owned(), port)).await;
+        let looked_up = looked_up.map_err(|_| HopError::Timeout("the DNS lookup", timeout))?;
+        looked_up.map_err(|error| HopError::Transient(format!("cannot resolve {host}: {error}")))
+    }
+}
+
+fn tls_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+}

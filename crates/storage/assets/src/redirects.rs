@@ -12,7 +12,7 @@ use url::Url;
 use crate::{
     Bounds, Origins,
     failure::{Failed, Failure},
-    origin::{Answer, HopError},
+    origin::{Answer, HopError, INVALID_LOCATION},
     uri::shown,
 };
 
@@ -54,11 +54,11 @@ impl From<HopError> for AttemptError {
         match error {
             HopError::Refused(_) => Self::permanent(Failed::Denied, text),
             HopError::Proxy(status) => of_status(status, text, None),
-            HopError::Unusable { .. } => Self::permanent(Failed::Aborted, text),
-            HopError::Unreachable { .. } | HopError::Broken { .. } => {
+            HopError::Permanent(_) => Self::permanent(Failed::Aborted, text),
+            HopError::NotConnected(_) | HopError::Transient(_) => {
                 Self::transient(Failed::Aborted, text)
             }
-            HopError::Slow(..) => Self::transient(Failed::TooLate, text),
+            HopError::Timeout(..) => Self::transient(Failed::TooLate, text),
         }
     }
 }
@@ -152,7 +152,7 @@ async fn follow_redirects(
 fn next(url: &Url, answer: &Answer, is_checked: bool) -> Result<Url, (Failed, String)> {
     let next = answer.header(header::LOCATION).and_then(|location| url.join(location).ok());
     let Some(mut next) = next else {
-        return Err((Failed::Aborted, "the server redirects without a valid Location".to_owned()));
+        return Err((Failed::Aborted, INVALID_LOCATION.to_owned()));
     };
     if !matches!(next.scheme(), "http" | "https") {
         let what = format!("the server redirects to {}, which is not http or https", shown(&next));

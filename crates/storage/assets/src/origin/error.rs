@@ -1,40 +1,46 @@
-//! Why a request to an origin fails.
+//! Why a hop, one request to an origin, fails. `redirects.rs` decides from it whether to retry.
 
-use std::{io, time::Duration};
+use std::{error::Error, time::Duration};
 
 use http::StatusCode;
 
 use crate::Refused;
 
-/// Why a single request failed.
+/// The message for a redirect whose target is missing or not a URL.
+pub(crate) const INVALID_LOCATION: &str = "the server redirects without a valid Location";
+
+/// Why a single request failed. No message has a query string or a header value.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HopError {
-    /// The access rules forbid the destination.
+    /// The fetch policy forbids the destination.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// A connection failure that may be temporary.
-    #[error("{what}")]
-    Unreachable { what: String, source: io::Error },
-    /// A permanent failure, such as a bad certificate or proxy setting.
-    #[error("{what}")]
-    Unusable { what: String, source: io::Error },
+    /// One address accepts no TCP connection. The host's next address may.
+    #[error("{0}")]
+    NotConnected(String),
+    /// A failure that a retry may cure, such as an interrupted connection or malformed HTTP.
+    #[error("{0}")]
+    Transient(String),
+    /// A failure that would recur, such as a bad certificate or proxy setting.
+    #[error("{0}")]
+    Permanent(String),
     /// The proxy rejected the CONNECT request.
     #[error("the proxy answers {0}")]
     Proxy(StatusCode),
-    /// An HTTP protocol error or an interrupted connection.
-    #[error("{what}")]
-    Broken { what: &'static str, source: hyper::Error },
     /// The named step timed out.
     #[error("{0} takes longer than {1:?}")]
-    Slow(&'static str, Duration),
+    Timeout(&'static str, Duration),
 }
 
-impl HopError {
-    pub(super) fn unreachable(what: impl Into<String>, source: io::Error) -> Self {
-        Self::Unreachable { what: what.into(), source }
+/// The first error below the wrappers of `reqwest`, whose messages have the URL with its query.
+pub(super) fn cause_of(error: &reqwest::Error) -> &(dyn Error + 'static) {
+    let mut cause: &(dyn Error + 'static) = error;
+    while cause.is::<reqwest::Error>() || cause.is::<hyper_util::client::legacy::Error>() {
+        cause = cause.source().unwrap_or(&UnknownCause);
     }
-
-    pub(super) fn unusable(what: impl Into<String>, source: io::Error) -> Self {
-        Self::Unusable { what: what.into(), source }
-    }
+    cause
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the HTTP client names no cause")]
+struct UnknownCause;

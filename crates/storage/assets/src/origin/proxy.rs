@@ -1,6 +1,6 @@
 //! Proxy configuration from environment variables.
 
-use std::{collections::BTreeSet, io};
+use std::collections::BTreeSet;
 
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
@@ -61,8 +61,7 @@ impl Proxies {
             _ => self.http.as_ref()?,
         };
         let unusable = |what: &str| {
-            let error = io::Error::new(io::ErrorKind::Unsupported, what);
-            HopError::unusable("cannot use the proxy that the environment names", error)
+            HopError::Permanent(format!("cannot use the proxy that the environment names: {what}"))
         };
         let Ok(target) = url[..Position::BeforePath].parse::<Uri>() else {
             return Some(Err(unusable("the URL has an invalid host")));

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+mod addresses;
 mod environment;
 mod hostile;
 mod proxies;

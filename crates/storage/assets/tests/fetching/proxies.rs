@@ -68,6 +68,21 @@ async fn uses_the_configured_proxy() {
 }
 
 #[tokio::test]
+async fn tunnel_carries_a_large_body_and_checks_the_certificate() {
+    let authority = Authority::new("known");
+    let content = crate::big();
+    let port = authority.serve("good.example", ok(&content)).await.port;
+    let address = format!("http://me:pw@{}", proxy(port).await.address);
+    let rig = through(&[], &authority, &[("HTTPS_PROXY", &address)]);
+    let found = rig.fetch(&["https://good.example/"], &[]).await.unwrap();
+    assert!(rig.bytes(&found).await == content);
+    let (failed, message) = rig.failure(&["https://bad.example/?a=secret"], &[]).await;
+    assert_eq!(failed, Failed::Aborted, "{message}");
+    assert!(message.contains("TLS handshake with bad.example failed: "), "{message}");
+    assert!(!message.contains("secret"), "{message}");
+}
+
+#[tokio::test]
 async fn proxy_does_not_bypass_the_address_policy() {
     let proxy = Server::always(ok(b"by proxy")).await;
     let address = proxy.address.to_string();

@@ -27,6 +27,7 @@ async fn redirect_server() -> Server {
             "/back?token=secret" => redirect("/there"),
             "/nowhere" => with_headers("302 Found", &[], b""),
             "/empty" => redirect("http://"),
+            "/port" => redirect("http://127.0.0.1:99999/?token=secret"),
             "/binary" => redirect("http://\u{1}/"),
             "/long" => redirect(&format!("/{}", "a".repeat(100 << 10))),
             "/file" => redirect("file:///etc/passwd?token=secret"),
@@ -75,8 +76,24 @@ async fn follows_up_to_ten_redirects() {
 }
 
 #[tokio::test]
-async fn rejects_invalid_and_forbidden_redirects() {
-    let server = redirect_server().await;
+async fn rejects_invalid_redirects() {
+    let cases = [
+        ("/loop", Failed::Aborted, "the server redirects more than 10 times"),
+        ("/there", Failed::Aborted, "the server redirects more than 10 times"),
+        ("/nowhere", Failed::Aborted, "the server redirects without a valid Location"),
+        ("/empty", Failed::Aborted, "the server redirects without a valid Location"),
+        ("/binary", Failed::Aborted, "asking: "),
+        ("/long", Failed::Aborted, "asking: "),
+        ("/file", Failed::Denied, "redirects to file:///etc/passwd, which is not http or https"),
+        ("/ftp", Failed::Denied, "redirects to ftp://files.example/x, which is not http or https"),
+        ("/data", Failed::Denied, "redirects to data:, which is not http or https"),
+        ("/port", Failed::Aborted, "the server redirects without a valid Location"),
+    ];
+    assert_redirects_fail(&Rig::new(LOOPBACK), &cases).await;
+}
+
+#[tokio::test]
+async fn rejects_redirects_to_forbidden_addresses() {
     let look_up: LookUp = Arc::new(|host: String, port| {
         Box::pin(async move {
             assert_eq!(host, "inside.example");
@@ -87,16 +104,7 @@ async fn rejects_invalid_and_forbidden_redirects() {
         })
     });
     let rig = Rig::looking_up(LOOPBACK, look_up);
-    for (path, expected, told) in [
-        ("/loop", Failed::Aborted, "the server redirects more than 10 times"),
-        ("/there", Failed::Aborted, "the server redirects more than 10 times"),
-        ("/nowhere", Failed::Aborted, "the server redirects without a valid Location"),
-        ("/empty", Failed::Aborted, "the server redirects without a valid Location"),
-        ("/binary", Failed::Aborted, "asking: "),
-        ("/long", Failed::Aborted, "asking: "),
-        ("/file", Failed::Denied, "redirects to file:///etc/passwd, which is not http or https"),
-        ("/ftp", Failed::Denied, "redirects to ftp://files.example/x, which is not http or https"),
-        ("/data", Failed::Denied, "redirects to data:, which is not http or https"),
+    let cases = [
         (
             "/private",
             Failed::Denied,
@@ -113,7 +121,14 @@ async fn rejects_invalid_and_forbidden_redirects() {
             "redirected to https://inside.example/x: inside.example:443 leads",
         ),
         ("/loopback", Failed::Denied, "redirected to http://[::1]:1/: [::1]:1 leads to an address"),
-    ] {
+    ];
+    assert_redirects_fail(&rig, &cases).await;
+}
+
+/// Fetches each path of `redirect_server`, and expects that status and part of the message.
+async fn assert_redirects_fail(rig: &Rig, cases: &[(&str, Failed, &str)]) {
+    let server = redirect_server().await;
+    for &(path, expected, told) in cases {
         let (failed, message) = rig.failure(&[&server.url(path)], &[]).await;
         assert_eq!(failed, expected, "{path}: {message}");
         assert!(

@@ -9,7 +9,8 @@ pub struct Bounds {
     pub look_up: Duration,
     /// Timeout for connecting to one address.
     pub connect: Duration,
-    /// Timeout of a TLS handshake or a proxy CONNECT.
+    /// Timeout of a proxy's CONNECT, and of a TLS handshake together with its TCP connection. Longer
+    /// than `connect`, or else an unreachable address is reported as a slow handshake.
     pub handshake: Duration,
     /// Timeout for the response headers.
     pub head: Duration,
