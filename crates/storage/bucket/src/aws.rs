@@ -1,10 +1,18 @@
 //! Region, endpoint and credentials from environment variables and profiles, as the AWS tools read them.
 //!
 //! Flags take precedence over variables, and variables over the profile. `docs/aws.md` has the full order.
+//! `connect.rs` builds the S3 clients from the result. "Keys" are AWS credentials: a key id, a secret key and
+//! perhaps a session token.
 
+mod chain;
 mod container;
 pub(crate) mod ini;
+mod process;
 mod profile;
+mod renewal;
+mod services;
+mod sso;
+mod sts;
 
 use std::{
     collections::HashMap,
@@ -13,15 +21,19 @@ use std::{
     sync::Arc,
 };
 
+use bbb_sync::with_causes;
 use object_store::{
     Certificate,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
 };
 
 use crate::{BucketError, wire::Wire};
+use chain::{Chain, ChainKeys, FirstKeys};
 use container::ContainerKeys;
 use ini::ProfileFile;
 use profile::{Profile, ProfileKeys};
+use renewal::RenewedKeys;
+use services::{AwsService, AwsServices};
 
 /// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's files.
 pub fn aws_region() -> Option<String> {
@@ -40,7 +52,10 @@ pub(crate) struct AwsEnvironment(HashMap<String, String>);
 enum KeySource {
     /// Variables that `object_store` reads itself.
     Variables,
+    /// Keys that stand in the profile's files.
     Profile(ProfileKeys),
+    /// A profile whose keys come from a role, SSO or a program.
+    Chain(Profile),
     WebIdentity {
         token_file: String,
         role: String,
@@ -66,8 +81,9 @@ impl AwsEnvironment {
         Self(trimmed.filter(|(_, value)| !value.is_empty()).collect())
     }
 
-    /// A builder with the credentials and the other `AWS_` variables, but without an endpoint.
-    pub(crate) fn builder(&self) -> Result<AmazonS3Builder, BucketError> {
+    /// A builder with the credentials and the other `AWS_` variables, but without an endpoint. Roles are
+    /// assumed in `region`. Sends no request and starts no program.
+    pub(crate) fn builder(&self, region: &str) -> Result<AmazonS3Builder, BucketError> {
         let mut builder = AmazonS3Builder::new();
         for (name, value) in self.0.iter().filter(|(name, _)| name.starts_with("AWS_")) {
             match name.to_ascii_lowercase().parse() {
@@ -78,9 +94,14 @@ impl AwsEnvironment {
         Ok(match self.key_source()? {
             KeySource::Variables | KeySource::MetadataService => builder,
             KeySource::Profile(keys) => builder.with_credentials(Arc::new(keys)),
+            KeySource::Chain(profile) => {
+                let keys = ChainKeys { profile, services: self.services(region)? };
+                builder.with_credentials(Arc::new(RenewedKeys::new("AWS profile", keys)))
+            }
             KeySource::Container(uri) => {
                 let token = self.first(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]);
                 let keys = ContainerKeys::new(&uri, token.as_deref(), &self.wire()?)?;
+                let keys = RenewedKeys::new("AWS_CONTAINER_CREDENTIALS_FULL_URI", keys);
                 builder.with_credentials(Arc::new(keys))
             }
             KeySource::WebIdentity { token_file, role, session } => builder
@@ -88,36 +109,62 @@ impl AwsEnvironment {
                 .with_config(AmazonS3ConfigKey::RoleArn, role)
                 .with_config(
                     AmazonS3ConfigKey::RoleSessionName,
-                    session.as_deref().unwrap_or("buildbuildbuild"),
+                    session.as_deref().unwrap_or(sts::DEFAULT_SESSION_NAME),
                 ),
         })
     }
 
     /// The HTTP connector, which trusts the authorities of `AWS_CA_BUNDLE` or the profile's `ca_bundle`.
     pub(crate) fn wire(&self) -> Result<Wire, BucketError> {
-        let Some(bundle) = self.setting(&["AWS_CA_BUNDLE"], "ca_bundle") else {
-            return Ok(Wire { authorities: Vec::new() });
-        };
-        let unusable = |what: String| BucketError::CaBundle { bundle: bundle.clone(), what };
-        let path = self.expand_home(&bundle).unwrap_or_else(|| bundle.clone().into());
-        let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
-        match Certificate::from_pem_bundle(&pem) {
-            Ok(authorities) if !authorities.is_empty() => Ok(Wire { authorities }),
-            Ok(_) | Err(_) => Err(unusable("it is not a list of certificates in PEM".to_owned())),
-        }
+        Ok(Wire { authorities: self.authorities(|pem| Certificate::from_pem_bundle(pem).ok())? })
     }
 
     /// The server to use without `--endpoint`; none means Amazon S3.
     pub(crate) fn endpoint(&self) -> Option<String> {
-        if self.is_true("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") {
-            return None;
-        }
-        self.setting(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"], "endpoint_url")
+        let variables = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+        self.setting(&variables, "endpoint_url").filter(|_| self.uses_configured_endpoints())
     }
 
     /// Whether a variable or a profile says where the credentials come from.
     pub(crate) fn names_keys(&self) -> bool {
         !matches!(self.key_source(), Ok(KeySource::MetadataService) | Err(_))
+    }
+
+    fn services(&self, region: &str) -> Result<AwsServices, BucketError> {
+        let authorities =
+            self.authorities(|pem| reqwest::Certificate::from_pem_bundle(pem).ok())?;
+        let client = services::client(authorities)
+            .map_err(|error| BucketError::Settings { what: with_causes(&error) })?;
+        let used = |endpoint: Option<String>| endpoint.filter(|_| self.uses_configured_endpoints());
+        let sts = self.setting(&[AwsService::Sts.variable(), "AWS_ENDPOINT_URL"], "endpoint_url");
+        Ok(AwsServices {
+            client,
+            region: region.to_owned(),
+            sts: used(sts),
+            // The general endpoint is an S3 server, which must not get the token of a user's login.
+            sso_portal: used(self.first(&[AwsService::SsoPortal.variable()])),
+            sso_oidc: used(self.first(&[AwsService::SsoOidc.variable()])),
+        })
+    }
+
+    /// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, parsed from PEM.
+    fn authorities<T>(
+        &self,
+        parse: impl Fn(&[u8]) -> Option<Vec<T>>,
+    ) -> Result<Vec<T>, BucketError> {
+        let Some(bundle) = self.setting(&["AWS_CA_BUNDLE"], "ca_bundle") else {
+            return Ok(Vec::new());
+        };
+        let unusable = |what: String| BucketError::CaBundle { bundle: bundle.clone(), what };
+        let path = self.expand_home(&bundle).unwrap_or_else(|| bundle.clone().into());
+        let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+        parse(&pem)
+            .filter(|authorities| !authorities.is_empty())
+            .ok_or_else(|| unusable("it is not a list of certificates in PEM".to_owned()))
+    }
+
+    fn uses_configured_endpoints(&self) -> bool {
+        !self.is_true("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
     }
 
     fn region(&self) -> Option<String> {
@@ -143,16 +190,22 @@ impl AwsEnvironment {
         }
         let profile = self.profile();
         let unusable = |what| BucketError::Profile { name: profile.name.clone(), what };
+        if let Some(chain) = Chain::of(&profile).map_err(unusable)? {
+            return Ok(match chain.first {
+                FirstKeys::Static(keys) if chain.roles.is_empty() => {
+                    KeySource::Profile(ProfileKeys::new(profile, keys))
+                }
+                FirstKeys::WebIdentity { token_file, role } if chain.roles.is_empty() => {
+                    KeySource::WebIdentity {
+                        token_file,
+                        role: role.arn,
+                        session: role.session_name,
+                    }
+                }
+                _ => KeySource::Chain(profile),
+            });
+        }
         let settings = profile.read().map_err(|error| unusable(error.to_string()))?;
-        if let Some(keys) = settings.keys() {
-            return Ok(KeySource::Profile(ProfileKeys::new(profile, keys)));
-        }
-        if let Some(token_file) = settings.get("web_identity_token_file")
-            && let Some(role) = settings.get("role_arn")
-        {
-            let session = settings.get("role_session_name");
-            return Ok(KeySource::WebIdentity { token_file, role, session });
-        }
         if is_chosen {
             return Err(unusable(settings.why_no_keys()));
         }
@@ -190,7 +243,7 @@ impl AwsEnvironment {
             Some((kind, self.expand_home(path)?))
         });
         let name = self.chosen_profile().unwrap_or_else(|| "default".to_owned());
-        Profile { name, files: files.collect() }
+        Profile { name, files: files.collect(), sso_cache: self.expand_home("~/.aws/sso/cache") }
     }
 
     fn expand_home(&self, path: &str) -> Option<PathBuf> {

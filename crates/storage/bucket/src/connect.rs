@@ -51,7 +51,7 @@ pub(super) fn s3(
     let uses_tls = bucket_url.starts_with("https://");
     let wire = environment.wire()?;
     let mut builder = environment
-        .builder()?
+        .builder(&settings.region)?
         .with_bucket_name(bucket)
         .with_region(&settings.region)
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)

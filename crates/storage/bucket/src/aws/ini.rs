@@ -1,4 +1,4 @@
-//! Parses one profile out of `~/.aws/credentials` or `~/.aws/config`.
+//! Parses one profile or SSO session out of `~/.aws/credentials` or `~/.aws/config`.
 //!
 //! The dialect is that of botocore's `configloader`: Python's INI format, in which a line that is indented further
 //! than the setting above it belongs to that setting.
@@ -20,8 +20,17 @@ pub(crate) fn profile(
     file: ProfileFile,
     name: &str,
 ) -> Option<HashMap<String, String>> {
+    section(text, |header| profile_name(header, file) == Some(name))
+}
+
+/// The settings of `[sso-session NAME]`, in the same form.
+pub(super) fn sso_session(text: &str, name: &str) -> Option<HashMap<String, String>> {
+    section(text, |header| name_after("sso-session", header) == Some(name))
+}
+
+fn section(text: &str, is_wanted: impl Fn(&str) -> bool) -> Option<HashMap<String, String>> {
     let mut settings: Option<HashMap<_, _>> = None;
-    let mut in_profile = false;
+    let mut in_section = false;
     let mut parent_indent = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
@@ -29,14 +38,14 @@ pub(crate) fn profile(
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
-        if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            in_profile = profile_name(section.trim(), file) == Some(name);
+        if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            in_section = is_wanted(header.trim());
             parent_indent = None;
-            if in_profile {
+            if in_section {
                 settings.get_or_insert_default();
             }
         } else if let Some((key, value)) = line.split_once(['=', ':'])
-            && in_profile
+            && in_section
             && parent_indent.is_none_or(|parent| indent <= parent)
         {
             let value = value.trim();
@@ -51,11 +60,15 @@ pub(crate) fn profile(
     settings
 }
 
-fn profile_name(section: &str, file: ProfileFile) -> Option<&str> {
-    if matches!(file, ProfileFile::Credentials) || section == "default" {
-        return Some(section);
+fn profile_name(header: &str, file: ProfileFile) -> Option<&str> {
+    if matches!(file, ProfileFile::Credentials) || header == "default" {
+        return Some(header);
     }
-    let name = section.strip_prefix("profile")?.strip_prefix(char::is_whitespace)?.trim();
+    name_after("profile", header)
+}
+
+fn name_after<'a>(keyword: &str, header: &'a str) -> Option<&'a str> {
+    let name = header.strip_prefix(keyword)?.strip_prefix(char::is_whitespace)?.trim();
     let unquoted = |quote| name.strip_prefix(quote)?.strip_suffix(quote);
     Some(unquoted('"').or_else(|| unquoted('\'')).unwrap_or(name))
 }

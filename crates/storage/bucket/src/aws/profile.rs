@@ -21,6 +21,8 @@ const REREAD_AFTER: Duration = Duration::from_secs(60);
 pub(super) struct Profile {
     pub(super) name: String,
     pub(super) files: Vec<(ProfileFile, PathBuf)>,
+    /// The folder to which `aws sso login` writes its tokens. `None` without a home folder.
+    pub(super) sso_cache: Option<PathBuf>,
 }
 
 /// The settings of a profile, one map for each file that defines it.
@@ -30,12 +32,25 @@ pub(super) struct ProfileSettings(Vec<HashMap<String, String>>);
 impl Profile {
     /// Reads the files. A missing file is not an error.
     pub(super) fn read(&self) -> io::Result<ProfileSettings> {
+        self.read_sections(|text, file| ini::profile(text, file, &self.name))
+    }
+
+    /// Reads the settings of `[sso-session NAME]` in the config file.
+    pub(super) fn read_sso_session(&self, name: &str) -> io::Result<ProfileSettings> {
+        self.read_sections(|text, file| match file {
+            ProfileFile::Config => ini::sso_session(text, name),
+            ProfileFile::Credentials => None,
+        })
+    }
+
+    fn read_sections(
+        &self,
+        find: impl Fn(&str, ProfileFile) -> Option<HashMap<String, String>>,
+    ) -> io::Result<ProfileSettings> {
         let mut sections = Vec::new();
         for (kind, path) in &self.files {
             match fs::read(path) {
-                Ok(bytes) => {
-                    sections.extend(ini::profile(&bbb_textfile::decode(&bytes), *kind, &self.name));
-                }
+                Ok(bytes) => sections.extend(find(&bbb_textfile::decode(&bytes), *kind)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
             }
@@ -49,6 +64,10 @@ impl ProfileSettings {
         self.0.iter().find_map(|section| section.get(name).cloned())
     }
 
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|section| section.contains_key(name))
+    }
+
     /// The keys of the first file that has both. Keys of different files are never mixed.
     pub(super) fn keys(&self) -> Option<AwsCredential> {
         self.0.iter().find_map(|section| {
@@ -60,16 +79,24 @@ impl ProfileSettings {
         })
     }
 
-    /// Why [`Self::keys`] finds none, and what to do.
+    /// Why the settings name no complete source of keys.
     pub(super) fn why_no_keys(&self) -> String {
         if self.0.is_empty() {
             return "there is neither [NAME] in the credentials file nor [profile NAME] in the config file".to_owned();
         }
-        let indirect = ["sso_session", "sso_start_url", "credential_process", "role_arn"];
-        match indirect.into_iter().find(|name| self.get(name).is_some()) {
-            Some(name) => format!(
-                "it gets its keys by {name}, which only the AWS tools follow (`aws configure export-credentials` prints them)"
-            ),
+        let needs_source = if self.has("source_profile") {
+            "its source_profile is the profile itself, which has no keys"
+        } else {
+            "has neither source_profile nor web_identity_token_file (credential_source is not supported)"
+        };
+        let incomplete = [
+            ("role_arn", needs_source),
+            ("source_profile", "lacks role_arn"),
+            ("sso_session", "lacks sso_account_id and sso_role_name"),
+            ("sso_start_url", "lacks sso_account_id and sso_role_name"),
+        ];
+        match incomplete.into_iter().find(|(name, _)| self.has(name)) {
+            Some((name, problem)) => format!("it gets its keys by {name}, but {problem}"),
             None => "it holds no keys (aws_access_key_id and aws_secret_access_key)".to_owned(),
         }
     }

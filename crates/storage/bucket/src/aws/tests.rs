@@ -1,3 +1,7 @@
+//! Tests of how variables and profiles are read. They send no request.
+
+mod temporary_keys;
+
 use std::fs;
 
 use proptest::{prelude::*, test_runner::RngSeed};
@@ -78,7 +82,7 @@ fn variables_take_precedence_over_the_profile() {
 
 #[test]
 fn web_identity_of_a_profile_reaches_the_client() {
-    let builder = environment(&home(), &[("AWS_PROFILE", "pod")]).builder().unwrap();
+    let builder = environment(&home(), &[("AWS_PROFILE", "pod")]).builder("eu-west-1").unwrap();
     let value = |key| builder.get_config_value(&key).unwrap();
     assert_eq!(value(AmazonS3ConfigKey::RoleArn), "arn:aws:iam::1:role/x");
     assert_eq!(value(AmazonS3ConfigKey::WebIdentityTokenFile), "/run/token");
@@ -93,7 +97,7 @@ fn unusable_profile_is_refused_with_the_cause() {
         (("AWS_PROFILE", "unprefixed"), "[profile NAME]"),
         (("AWS_CONFIG_FILE", "~/.aws"), ".aws: Is a directory"),
     ] {
-        let error = environment(&home, &[variable]).builder().unwrap_err().to_string();
+        let error = environment(&home, &[variable]).builder("eu-west-1").unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
     }
 }

@@ -92,7 +92,7 @@ fn incomplete_or_unsafe_sources_of_credentials_are_refused_before_any_request() 
         (("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://keys.invalid/"), "https://"),
         (("AWS_WEB_IDENTITY_TOKEN_FILE", "/run/token"), "needs AWS_ROLE_ARN"),
     ] {
-        let error = environment(&[variable]).builder().unwrap_err().to_string();
+        let error = environment(&[variable]).builder("eu-west-1").unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
     }
 }

@@ -1,0 +1,122 @@
+//! Gets the keys of an AWS profile from the program that its `credential_process` names.
+//!
+//! The format is that of "Process credential provider" in the reference of the AWS SDKs. Errors
+//! quote neither the program's arguments nor its output, because any of them may be a secret.
+
+use std::{
+    io,
+    os::unix::process::CommandExt as _,
+    process::{Child, Command, ExitStatus, Stdio},
+    time::Duration,
+};
+
+use object_store::aws::AwsCredential;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::Deserialize;
+use tokio::{io::AsyncReadExt as _, net::unix::pipe, time};
+
+use super::renewal::{ExpiringKeys, KeysError, parse_time, permanent};
+
+/// Shorter than the probe of the bucket at start, so that its error names the program.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
+
+/// How often a program that has closed its output is checked for its exit.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A command that prints keys.
+pub(super) struct CredentialProcess {
+    program: String,
+    arguments: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct PrintedKeys {
+    version: u32,
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: Option<String>,
+    expiration: Option<String>,
+}
+
+impl CredentialProcess {
+    /// Splits the command by the quoting rules of a shell. As in the AWS CLI, nothing is expanded.
+    pub(super) fn parse(command: &str) -> Result<Self, String> {
+        let mut words = shlex::split(command).unwrap_or_default().into_iter();
+        let program =
+            words.next().ok_or("credential_process has an unclosed quote or no program")?;
+        Ok(Self { program, arguments: words.collect() })
+    }
+
+    /// Runs the program. Dropping the future kills its process group.
+    pub(super) async fn run(&self) -> Result<ExpiringKeys, KeysError> {
+        let failed = |what: &str| {
+            permanent(format!(
+                "the credential_process {} {what}; run it as the node's user to see its output",
+                self.program
+            ))
+        };
+        let (status, output) = time::timeout(TIMEOUT, self.output())
+            .await
+            .map_err(|_| failed(&format!("did not end within {TIMEOUT:?}")))?
+            .map_err(|error| failed(&format!("failed: {error}")))?;
+        if !status.success() {
+            return Err(failed(&format!("ended with {status}")));
+        }
+        let printed = serde_json::from_slice(&output).ok();
+        let printed = printed.filter(|keys: &PrintedKeys| keys.version == 1).ok_or_else(|| {
+            failed("printed no JSON with Version 1, AccessKeyId and SecretAccessKey")
+        })?;
+        let expires = printed.expiration.map(|text| {
+            parse_time(&text).ok_or_else(|| failed("printed an Expiration that is not in RFC 3339"))
+        });
+        let keys = AwsCredential {
+            key_id: printed.access_key_id,
+            secret_key: printed.secret_access_key,
+            token: printed.session_token.filter(|token| !token.is_empty()),
+        };
+        let keys = ExpiringKeys::new(keys, expires.transpose()?)?;
+        if !keys.outlast(Duration::ZERO) {
+            return Err(failed("printed keys that have expired"));
+        }
+        Ok(keys)
+    }
+
+    async fn output(&self) -> io::Result<(ExitStatus, Vec<u8>)> {
+        // The node must not fork. The standard library uses `posix_spawn` unless a command sets
+        // `PATH`, a user or a `pre_exec` hook.
+        let mut command = Command::new(&self.program);
+        command.args(&self.arguments).process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = KillOnDrop(command.spawn()?);
+        let stdout = child.0.stdout.take().ok_or_else(|| io::Error::other("no stdout pipe"))?;
+        let stdout = pipe::Receiver::from_owned_fd(stdout.into())?;
+        let mut output = Vec::new();
+        stdout.take(MAX_OUTPUT_BYTES as u64 + 1).read_to_end(&mut output).await?;
+        if output.len() > MAX_OUTPUT_BYTES {
+            return Err(io::Error::other(format!("it printed more than {MAX_OUTPUT_BYTES} bytes")));
+        }
+        loop {
+            if let Some(status) = child.0.try_wait()? {
+                return Ok((status, output));
+            }
+            time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Kills and reaps a child that is still running, with its process group.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // The id of a reaped child may belong to another process by now.
+        if matches!(self.0.try_wait(), Ok(None))
+            && kill_process_group(Pid::from_child(&self.0), Signal::KILL).is_ok()
+        {
+            let _ = self.0.wait();
+        }
+    }
+}
