@@ -54,16 +54,16 @@ fn main() -> anyhow::Result<()> {
         ["--serve", folder] => serve(Path::new(folder)),
         ["--fetch", folder, kind, url] => fetch(Path::new(folder), kind, url),
         [] => measure(&std::env::temp_dir(), None, None),
-        [below] => measure(Path::new(below), None, None),
-        [below, case] => measure(Path::new(below), Some(case), None),
-        [below, case, archive] => measure(Path::new(below), Some(case), Some(archive)),
+        [parent] => measure(Path::new(parent), None, None),
+        [parent, case] => measure(Path::new(parent), Some(case), None),
+        [parent, case, archive] => measure(Path::new(parent), Some(case), Some(archive)),
         _ => bail!("use: unpacking [folder] [case] [archive]"),
     }
 }
 
 /// Runs the selected cases and archives. `None` selects all.
-fn measure(below: &Path, case: Option<&str>, archive: Option<&str>) -> anyhow::Result<()> {
-    let folder = tempfile::TempDir::new_in(below)?;
+fn measure(parent: &Path, case: Option<&str>, archive: Option<&str>) -> anyhow::Result<()> {
+    let folder = tempfile::TempDir::new_in(parent)?;
     let folder = folder.path();
     println!(
         "| files | archive | MiB | unpacked by tar or unzip: s, CPU s | downloaded: s, CPU s | fetched as a directory: s, CPU s, peak MiB |"
@@ -78,15 +78,15 @@ fn measure(below: &Path, case: Option<&str>, archive: Option<&str>) -> anyhow::R
             run(folder, pack)?;
             let size = fs::metadata(folder.join(name))?.len() >> 20;
             fs::create_dir(folder.join("out"))?;
-            let beside = timed_children(|| run(&folder.join("out"), unpack))?;
+            let by_tool = timed_children(|| run(&folder.join("out"), unpack))?;
             fs::remove_dir_all(folder.join("out"))?;
-            let (server, url) = served(folder)?;
-            let blob = in_a_process(folder, "blob", &format!("{url}/{name}"))?;
-            let directory = in_a_process(folder, "directory", &format!("{url}/{name}"))?;
+            let (server, url) = start_server(folder)?;
+            let blob = fetch_in_child_process(folder, "blob", &format!("{url}/{name}"))?;
+            let directory = fetch_in_child_process(folder, "directory", &format!("{url}/{name}"))?;
             drop(server);
             fs::remove_file(folder.join(name))?;
             println!(
-                "| {files} of {} KiB | {name} | {size} | {beside} | {} | {directory} |",
+                "| {files} of {} KiB | {name} | {size} | {by_tool} | {} | {directory} |",
                 bytes >> 10,
                 blob.rsplit_once(',').map_or("", |(without_peak, _)| without_peak)
             );
@@ -100,10 +100,10 @@ fn measure(below: &Path, case: Option<&str>, archive: Option<&str>) -> anyhow::R
 fn write_files(folder: &Path, files: u64, bytes: u64) -> anyhow::Result<()> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     for file in 0..files {
-        let below = folder.join(format!("d{}", file / 100));
-        fs::create_dir_all(&below)?;
+        let parent = folder.join(format!("d{}", file / 100));
+        fs::create_dir_all(&parent)?;
         let mut out =
-            BufWriter::with_capacity(1 << 20, File::create(below.join(format!("f{file}")))?);
+            BufWriter::with_capacity(1 << 20, File::create(parent.join(format!("f{file}")))?);
         for _ in 0..bytes / 32 {
             let mut line = [0; 32];
             for digit in &mut line {
@@ -130,23 +130,23 @@ fn run(folder: &Path, script: &str) -> anyhow::Result<()> {
 /// Wall and CPU seconds of children that `work` waits for.
 fn timed_children(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<String> {
     let began = Instant::now();
-    let before = cpu(Whose::Children)?;
+    let before = cpu(CpuOf::Children)?;
     work()?;
-    Ok(format!("{:.2}, {:.2}", began.elapsed().as_secs_f64(), cpu(Whose::Children)? - before))
+    Ok(format!("{:.2}, {:.2}", began.elapsed().as_secs_f64(), cpu(CpuOf::Children)? - before))
 }
 
-enum Whose {
+enum CpuOf {
     Own,
     Children,
 }
 
 /// CPU seconds until now (proc_pid_stat(5)).
-fn cpu(whose: Whose) -> anyhow::Result<f64> {
+fn cpu(of: CpuOf) -> anyhow::Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat is odd")?;
-    let skipped = match whose {
-        Whose::Own => 11,
-        Whose::Children => 13,
+    let skipped = match of {
+        CpuOf::Own => 11,
+        CpuOf::Children => 13,
     };
     let ticks = fields.split_whitespace().skip(skipped).take(2).map(str::parse::<u64>);
     Ok(ticks.sum::<Result<u64, _>>()? as f64 / TICKS)
@@ -171,7 +171,7 @@ impl Drop for Server {
 }
 
 /// Starts a server for `folder` and returns it with its URL.
-fn served(folder: &Path) -> anyhow::Result<(Server, String)> {
+fn start_server(folder: &Path) -> anyhow::Result<(Server, String)> {
     let mut command = Command::new(std::env::current_exe()?);
     let child = command.arg("--serve").arg(folder).stdout(Stdio::piped()).spawn()?;
     let mut server = Server(child);
@@ -203,7 +203,7 @@ fn answer(mut stream: TcpStream, folder: &Path) -> io::Result<()> {
 }
 
 /// Runs a fetch in a child process and returns its measurements.
-fn in_a_process(folder: &Path, kind: &str, url: &str) -> anyhow::Result<String> {
+fn fetch_in_child_process(folder: &Path, kind: &str, url: &str) -> anyhow::Result<String> {
     let store = folder.join("store");
     let mut command = Command::new(std::env::current_exe()?);
     let output =
@@ -225,13 +225,13 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         Stores { cas, action_cache: near.action_cache(name), trees }
     }));
     let near = Arc::clone(&disk);
-    let reach = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
+    let policy = FetchPolicy::new(vec!["127.0.0.1".parse()?], Vec::new(), Arc::new(|_| false));
     let records = Box::new(move |name: &InstanceName| near.assets(name));
     let assets =
-        Assets::new(instances, records, disk, Origins::from_env(reach), LIMIT_BYTES, &tasks);
+        Assets::new(instances, records, disk, Origins::from_env(policy), LIMIT_BYTES, &tasks);
     let uris = vec![AssetUri::parse("uris", url)?];
     let kind = if kind == "blob" { Kind::Blob } else { Kind::Directory };
-    let wanted = Fetch {
+    let request = Fetch {
         instance: InstanceName::default(),
         kind,
         function: Function::Sha256,
@@ -241,10 +241,10 @@ async fn fetch(folder: &Path, kind: &str, url: &str) -> anyhow::Result<()> {
         oldest: None,
     };
     let began = Instant::now();
-    let before = cpu(Whose::Own)?;
-    assets.fetch(wanted, SystemTime::now()).await?;
+    let before = cpu(CpuOf::Own)?;
+    assets.fetch(request, SystemTime::now()).await?;
     let wall = began.elapsed().as_secs_f64();
-    let cpu = cpu(Whose::Own)? - before;
+    let cpu = cpu(CpuOf::Own)? - before;
     println!("{wall:.2}, {cpu:.2}, {}", peak_mib()?);
     Ok(())
 }

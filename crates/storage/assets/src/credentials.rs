@@ -39,9 +39,9 @@ const RESERVED_HEADERS: [HeaderName; 17] = [
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     /// Headers for every URI.
-    all: Vec<(HeaderName, HeaderValue)>,
-    /// Headers for one URI, by index. They override `all`.
-    one: Vec<(usize, HeaderName, HeaderValue)>,
+    for_all_uris: Vec<(HeaderName, HeaderValue)>,
+    /// Headers for one URI, by index. They override `for_all_uris`.
+    for_one_uri: Vec<(usize, HeaderName, HeaderValue)>,
 }
 
 impl Credentials {
@@ -52,7 +52,7 @@ impl Credentials {
         value: &str,
     ) -> Result<(), Invalid> {
         let (name, value) = header(field, name, value)?;
-        self.all.push((name, value));
+        self.for_all_uris.push((name, value));
         self.check_count(field)
     }
 
@@ -71,7 +71,7 @@ impl Credentials {
             return Err(Invalid::new(field, what));
         };
         let (name, value) = header(field, name, value)?;
-        self.one.push((index, name, value));
+        self.for_one_uri.push((index, name, value));
         self.check_count(field)
     }
 
@@ -93,7 +93,7 @@ impl Credentials {
                 let (name, value) = header(field, name, value.as_str().ok_or_else(invalid)?)?;
                 let same = |(_, uri): &(usize, &AssetUri)| uri.name() == url.name();
                 for (index, _) in uris.iter().enumerate().filter(same) {
-                    self.one.push((index, name.clone(), value.clone()));
+                    self.for_one_uri.push((index, name.clone(), value.clone()));
                 }
                 self.check_count(field)?;
             }
@@ -107,13 +107,13 @@ impl Credentials {
             if let Some(login) = uri.login()
                 && !self.headers(index).contains_key(header::AUTHORIZATION)
             {
-                self.one.push((index, header::AUTHORIZATION, login.clone()));
+                self.for_one_uri.push((index, header::AUTHORIZATION, login.clone()));
             }
         }
     }
 
     fn check_count(&self, field: &str) -> Result<(), Invalid> {
-        if self.all.len() + self.one.len() > MAX_HEADERS {
+        if self.for_all_uris.len() + self.for_one_uri.len() > MAX_HEADERS {
             Err(Invalid::new(field, format!("exceeds the limit of {MAX_HEADERS} headers")))
         } else {
             Ok(())
@@ -122,16 +122,16 @@ impl Credentials {
 
     /// Whether there are no headers.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.one.is_empty()
+        self.for_all_uris.is_empty() && self.for_one_uri.is_empty()
     }
 
     /// The headers for the URI of this index.
     pub(crate) fn headers(&self, index: usize) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        for (name, value) in &self.all {
+        for (name, value) in &self.for_all_uris {
             headers.insert(name, value.clone());
         }
-        for (_, name, value) in self.one.iter().filter(|(of, ..)| *of == index) {
+        for (_, name, value) in self.for_one_uri.iter().filter(|(uri, ..)| *uri == index) {
             headers.insert(name, value.clone());
         }
         headers
@@ -147,8 +147,8 @@ impl Credentials {
                 bytes.extend_from_slice(part);
             }
         };
-        self.all.iter().for_each(|(name, value)| add(u64::MAX, name, value));
-        self.one.iter().for_each(|(index, name, value)| add(*index as u64, name, value));
+        self.for_all_uris.iter().for_each(|(name, value)| add(u64::MAX, name, value));
+        self.for_one_uri.iter().for_each(|(index, name, value)| add(*index as u64, name, value));
         Digest::of(Function::Sha256, &bytes)
     }
 }
@@ -172,7 +172,7 @@ fn header(field: &str, name: &str, value: &str) -> Result<(HeaderName, HeaderVal
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Credentials({} headers)", self.all.len() + self.one.len())
+        write!(f, "Credentials({} headers)", self.for_all_uris.len() + self.for_one_uri.len())
     }
 }
 
@@ -195,14 +195,14 @@ mod tests {
             r#"{"https://a/x": {"Authorization": "Basic xyz"}, "https://other/": {"a": "b"}}"#;
         credentials.add_by_url("q", json, &uris()).unwrap();
         credentials.add_logins(&uris());
-        let of = |index: usize, name: &str| {
+        let value_of = |index: usize, name: &str| {
             credentials.headers(index).get(name).map(|value| value.to_str().unwrap().to_owned())
         };
-        assert_eq!(of(0, "x-token").unwrap(), "all");
-        assert_eq!(of(0, "authorization").unwrap(), "Basic xyz");
-        assert_eq!(of(1, "authorization").unwrap(), "Basic bWU6cHc=");
-        assert_eq!(of(2, "x-token").unwrap(), "third");
-        assert_eq!((of(2, "authorization"), of(2, "a")), (None, None));
+        assert_eq!(value_of(0, "x-token").unwrap(), "all");
+        assert_eq!(value_of(0, "authorization").unwrap(), "Basic xyz");
+        assert_eq!(value_of(1, "authorization").unwrap(), "Basic bWU6cHc=");
+        assert_eq!(value_of(2, "x-token").unwrap(), "third");
+        assert_eq!((value_of(2, "authorization"), value_of(2, "a")), (None, None));
     }
 
     #[test]

@@ -34,11 +34,11 @@ use crate::{
 const SMALL_FILE_BYTES: usize = 512 << 10;
 
 /// The read size for large files.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 
 /// The limits on queued blobs and on concurrent uploads.
 const MAX_QUEUED: usize = 16;
-const STORED_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_UPLOADS: usize = 16;
 
 /// Writes trees to a CAS, using one digest function.
 #[derive(Clone)]
@@ -69,16 +69,16 @@ impl Trees {
         limits: UnpackLimits,
         permit: OwnedSemaphorePermit,
     ) -> Result<Digest, Failure> {
-        let waits = Arc::new(());
-        let wanted = Arc::downgrade(&waits);
+        let caller = Arc::new(());
+        let caller_alive = Arc::downgrade(&caller);
         let stored = self.store(part, move |sink| {
             // Release the permit only after the archive is deleted.
             let (_permit, archive) = (permit, archive);
             let file = File::open(archive.path()).map_err(UnpackError::Unreadable)?;
-            unpack(CancellableReader { file, wanted }, &limits, sink)
+            unpack(CancellableReader { file, caller_alive }, &limits, sink)
         });
         let stored = stored.await;
-        drop(waits);
+        drop(caller);
         stored
     }
 
@@ -98,8 +98,8 @@ impl Trees {
             disk: Arc::clone(&self.disk),
             function: self.function,
             blobs,
-            known: HashSet::new(),
-            root: Folder::default(),
+            queued_digests: HashSet::new(),
+            root: DirectoryContents::default(),
         };
         let filled = bbb_sync::spawn_blocking(move || {
             fill(&mut sink)?;
@@ -116,9 +116,9 @@ impl Trees {
         }
     }
 
-    async fn store_all(&self, mut queue: mpsc::Receiver<Queued>) -> Result<(), Error> {
+    async fn store_all(&self, mut queue: mpsc::Receiver<QueueItem>) -> Result<(), Error> {
         stream::poll_fn(|cx| queue.poll_recv(cx))
-            .try_for_each_concurrent(STORED_AT_ONCE, async |blob| {
+            .try_for_each_concurrent(MAX_CONCURRENT_UPLOADS, async |blob| {
                 self.cas.put(blob.digest, blob.source).await
             })
             .await
@@ -131,7 +131,7 @@ impl From<UnpackError> for Failure {
             UnpackError::Format(_) | UnpackError::Damaged(_) | UnpackError::Entry { .. } => {
                 Self::new(Failed::Aborted, error.to_string())
             }
-            UnpackError::TooMuch(_) => Self::new(Failed::Exhausted, error.to_string()),
+            UnpackError::LimitExceeded(_) => Self::new(Failed::Exhausted, error.to_string()),
             UnpackError::Unreadable(error) => {
                 Self::Storage(Error::unavailable("reading an archive", error))
             }
@@ -142,15 +142,15 @@ impl From<UnpackError> for Failure {
     }
 }
 
-/// A reader that fails once the caller has dropped the `Arc` behind `wanted`.
+/// A reader that fails once the caller has dropped the `Arc` behind `caller_alive`.
 struct CancellableReader<R> {
     file: R,
-    wanted: Weak<()>,
+    caller_alive: Weak<()>,
 }
 
 impl<R: Read> Read for CancellableReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.wanted.strong_count() == 0 {
+        if self.caller_alive.strong_count() == 0 {
             return Err(stopped());
         }
         self.file.read(buffer)
@@ -164,9 +164,9 @@ impl<R: Seek> Seek for CancellableReader<R> {
 }
 
 /// A blob to store, or the error that occurred while spooling it.
-type Queued = Result<Blob, Error>;
+type QueueItem = Result<QueuedBlob, Error>;
 
-struct Blob {
+struct QueuedBlob {
     digest: Digest,
     source: Source,
     /// Keeps a large blob's scratch file alive until it is stored.
@@ -178,16 +178,16 @@ struct TreeSink {
     runtime: Handle,
     disk: Arc<Disk>,
     function: Function,
-    blobs: mpsc::Sender<Queued>,
+    blobs: mpsc::Sender<QueueItem>,
     /// The digests already queued.
-    known: HashSet<Digest>,
-    root: Folder,
+    queued_digests: HashSet<Digest>,
+    root: DirectoryContents,
 }
 
 #[derive(Default)]
-struct Folder {
+struct DirectoryContents {
     files: BTreeMap<FileName, (Digest, bool)>,
-    folders: BTreeMap<FileName, Folder>,
+    folders: BTreeMap<FileName, DirectoryContents>,
     symlinks: BTreeMap<FileName, String>,
 }
 
@@ -218,7 +218,7 @@ impl Sink for TreeSink {
 
     fn link(&mut self, path: &EntryPath, to: &EntryPath) -> io::Result<()> {
         let (folder, name) = self.root.parent_and_name(to)?;
-        let file = *folder.files.get(&name).ok_or_else(no_tree)?;
+        let file = *folder.files.get(&name).ok_or_else(not_a_tree)?;
         let (folder, name) = self.root.parent_and_name(path)?;
         folder.files.insert(name, file);
         Ok(())
@@ -238,7 +238,7 @@ impl TreeSink {
         let mut folder = std::mem::take(&mut self.root);
         for name in part.names() {
             match folder.folders.remove(name) {
-                Some(below) => folder = below,
+                Some(child) => folder = child,
                 None => return Ok(None),
             }
         }
@@ -246,11 +246,11 @@ impl TreeSink {
     }
 
     /// The unpacker's depth limit bounds the recursion.
-    fn queue_folder(&mut self, folder: Folder) -> io::Result<Digest> {
+    fn queue_folder(&mut self, folder: DirectoryContents) -> io::Result<Digest> {
         let properties = bbb_reapi::NodeProperties::default();
         let mut directory = Directory::default();
-        for (name, below) in folder.folders {
-            directory.directories.push(DirectoryNode { name, digest: self.queue_folder(below)? });
+        for (name, child) in folder.folders {
+            directory.directories.push(DirectoryNode { name, digest: self.queue_folder(child)? });
         }
         let files = folder.files.into_iter().map(|(name, (digest, is_executable))| FileNode {
             name,
@@ -267,20 +267,20 @@ impl TreeSink {
 
     fn queue_bytes(&mut self, bytes: Vec<u8>) -> io::Result<Digest> {
         let digest = Digest::of(self.function, &bytes);
-        self.queue(Blob { digest, source: bytes.into(), _spooled: None })?;
+        self.queue(QueuedBlob { digest, source: bytes.into(), _spooled: None })?;
         Ok(digest)
     }
 
     fn queue_large(&mut self, start: Vec<u8>, rest: &mut dyn Read) -> io::Result<Digest> {
         let mut spool = self.wait(Spool::new(&self.disk, self.function, None))?;
-        let mut piece = start;
-        while !piece.is_empty() {
+        let mut chunk = start;
+        while !chunk.is_empty() {
             if self.blobs.is_closed() {
                 return Err(stopped());
             }
-            self.wait(spool.write(Bytes::from(piece)))?;
-            piece = Vec::with_capacity(PIECE_BYTES);
-            rest.take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
+            self.wait(spool.write(Bytes::from(chunk)))?;
+            chunk = Vec::with_capacity(CHUNK_BYTES);
+            rest.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         }
         let spooled = self.wait(async {
             spool.finish().await.map_err(|error| match error {
@@ -293,17 +293,17 @@ impl TreeSink {
         })?;
         let digest = spooled.hashed().digest();
         let source = spooled.hashed().clone().into();
-        self.queue(Blob { digest, source, _spooled: Some(spooled) })?;
+        self.queue(QueuedBlob { digest, source, _spooled: Some(spooled) })?;
         Ok(digest)
     }
 
     /// Queues a new blob, blocking while the queue is full.
-    fn queue(&mut self, blob: Blob) -> io::Result<()> {
+    fn queue(&mut self, blob: QueuedBlob) -> io::Result<()> {
         // Check before deduplicating, so that an archive full of duplicates also stops promptly.
         if self.blobs.is_closed() {
             return Err(stopped());
         }
-        if blob.digest.is_empty() || !self.known.insert(blob.digest) {
+        if blob.digest.is_empty() || !self.queued_digests.insert(blob.digest) {
             return Ok(());
         }
         self.blobs.blocking_send(Ok(blob)).map_err(|_| stopped())
@@ -319,20 +319,20 @@ impl TreeSink {
     }
 }
 
-impl Folder {
+impl DirectoryContents {
     /// Returns the parent directory and the name of `path`.
     fn parent_and_name(&mut self, path: &EntryPath) -> io::Result<(&mut Self, FileName)> {
-        let (name, parents) = path.names().split_last().ok_or_else(no_tree)?;
+        let (name, parents) = path.names().split_last().ok_or_else(not_a_tree)?;
         let mut folder = self;
         for parent in parents {
-            folder = folder.folders.get_mut(parent).ok_or_else(no_tree)?;
+            folder = folder.folders.get_mut(parent).ok_or_else(not_a_tree)?;
         }
         Ok((folder, name.clone()))
     }
 }
 
 /// The error for entries that do not form a tree, which the `Sink` contract rules out.
-fn no_tree() -> io::Error {
+fn not_a_tree() -> io::Error {
     io::Error::other("the archive entries do not form a tree")
 }
 
@@ -424,7 +424,7 @@ mod tests {
             let is_stopped = Arc::default();
             let files = many(file_bytes, differ, &is_stopped);
             let failure = trees.store(root(), files).await.unwrap_err();
-            assert!(is_stopped.load(Ordering::Relaxed), "nobody has stopped it");
+            assert!(is_stopped.load(Ordering::Relaxed), "the unpacking has not stopped");
             assert!(matches!(&failure, Failure::Storage(_)), "{failure:?}");
             assert!(failure.to_string().contains("putting"), "{failure}");
             assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
@@ -456,7 +456,7 @@ mod tests {
         assert!(futures::poll!(stored).is_pending());
         let ended =
             tokio::time::timeout(std::time::Duration::from_secs(20), permits.acquire()).await;
-        assert!(ended.is_ok(), "it goes on for nobody");
+        assert!(ended.is_ok(), "the unpacking continues after cancellation");
         assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
     }
 }

@@ -1,10 +1,7 @@
 //! Downloads one URL for `Assets`: follows redirects, resumes interrupted transfers, revalidates
 //! cached copies, and enforces the size limit and checksum.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, time::SystemTime};
 
 use bbb_digest::Function;
 use bbb_disk::Disk;
@@ -15,8 +12,10 @@ use url::{Position, Url};
 use crate::{
     Integrity, Origins, Validators,
     failure::{Failed, Failure},
-    origin::Answer,
-    redirects::{AttemptError, Tries, follow, refusal},
+    freshness::fresh_until,
+    origin::OriginResponse,
+    redirects::follow,
+    retry::{AttemptError, Retries, status_error},
     spool::{Spool, SpoolError, Spooled},
 };
 
@@ -32,7 +31,7 @@ pub(crate) struct DownloadRequest<'a> {
     pub(crate) integrity: Option<&'a Integrity>,
     /// The validators of a cached copy, for a conditional request.
     pub(crate) known: Option<&'a Validators>,
-    /// The maximum size.
+    /// The maximum size of the content.
     pub(crate) limit_bytes: u64,
     /// The deadline for retries and for waiting on a slow origin.
     pub(crate) retry_deadline: Instant,
@@ -56,26 +55,26 @@ pub(crate) async fn download(
     let spool = Spool::new(disk, request.function, request.integrity.cloned()).await;
     let mut download =
         Download { origins, request, spool: spool.map_err(Failure::Storage)?, resume: None };
-    let mut tries = Tries::new(request.url, origins.bounds(), request.retry_deadline);
+    let mut retries = Retries::new(request.url, origins.timeouts(), request.retry_deadline);
     loop {
         match download.attempt(now).await {
             Ok(AttemptOutcome::Unchanged(validators)) => {
                 return Ok(Downloaded::Unchanged(validators));
             }
-            Ok(AttemptOutcome::All(validators)) => {
+            Ok(AttemptOutcome::Complete(validators)) => {
                 let spooled = download.spool.finish().await.map_err(|error| match error {
                     SpoolError::Checksum(_) => Failure::new(Failed::Aborted, error.to_string()),
                     SpoolError::Storage(error) => Failure::Storage(error),
                 });
                 return Ok(Downloaded::Bytes(spooled?, validators));
             }
-            Err(attempt_error) => tries.again(attempt_error).await?,
+            Err(attempt_error) => retries.wait_for_retry(attempt_error).await?,
         }
     }
 }
 
 enum AttemptOutcome {
-    All(Validators),
+    Complete(Validators),
     Unchanged(Validators),
 }
 
@@ -98,17 +97,19 @@ struct Resume {
 impl Download<'_> {
     async fn attempt(&mut self, now: SystemTime) -> Result<AttemptOutcome, AttemptError> {
         let is_resuming = self.resume.is_some() && self.spool.len() > 0;
-        let (location, mut answer) = self.follow(is_resuming).await?;
-        let resume = resume(&location, &answer);
-        let whole_bytes = match answer.status() {
+        let (location, mut response) = self.follow(is_resuming).await?;
+        let resume = resume(&location, &response);
+        let total_bytes = match response.status() {
             StatusCode::OK => {
                 self.spool.reset().await?;
                 None
             }
             StatusCode::PARTIAL_CONTENT if is_resuming && resume == self.resume => {
-                match total_len_if_remainder(answer.header(header::CONTENT_RANGE), self.spool.len())
-                {
-                    Some(whole_bytes) => Some(whole_bytes),
+                match total_len_if_remainder(
+                    response.header(header::CONTENT_RANGE),
+                    self.spool.len(),
+                ) {
+                    Some(total_bytes) => Some(total_bytes),
                     None => {
                         return Err(
                             self.restart("the server sent a different range than requested")
@@ -121,25 +122,25 @@ impl Download<'_> {
                 return Err(self.restart("the server cannot resume the interrupted download"));
             }
             StatusCode::NOT_MODIFIED if self.request.known.is_some() && !is_resuming => {
-                return Ok(AttemptOutcome::Unchanged(self.renewed(&answer, now)));
+                return Ok(AttemptOutcome::Unchanged(self.revalidated(&response, now)));
             }
             _ => {
                 self.resume = None;
-                return Err(refusal(&answer));
+                return Err(status_error(&response));
             }
         };
-        if is_encoded(&answer) && self.request.integrity.is_none() {
+        if is_encoded(&response) && self.request.integrity.is_none() {
             let what = "the response has an unrequested Content-Encoding, and there is no checksum to \
                  verify it";
             return Err(AttemptError::permanent(Failed::Aborted, what));
         }
         self.resume = resume;
-        let validators = validators(&answer, now);
-        self.receive_body(&mut answer).await?;
-        if whole_bytes.is_some_and(|whole_bytes| whole_bytes != self.spool.len()) {
+        let validators = validators(&response, now);
+        self.receive_body(&mut response).await?;
+        if total_bytes.is_some_and(|total_bytes| total_bytes != self.spool.len()) {
             return Err(self.restart("the response length differs from its Content-Range"));
         }
-        Ok(AttemptOutcome::All(validators))
+        Ok(AttemptOutcome::Complete(validators))
     }
 
     /// Makes the next attempt start from the beginning.
@@ -149,7 +150,7 @@ impl Download<'_> {
     }
 
     /// Follows redirects and returns the final URL and response.
-    async fn follow(&self, is_resuming: bool) -> Result<(Url, Answer), AttemptError> {
+    async fn follow(&self, is_resuming: bool) -> Result<(Url, OriginResponse), AttemptError> {
         let DownloadRequest { url, integrity, retry_deadline, .. } = self.request;
         let headers = |url: &Url| self.headers_for(url, is_resuming);
         follow(self.origins, url, integrity.is_some(), headers, *retry_deadline).await
@@ -163,14 +164,14 @@ impl Download<'_> {
             HeaderMap::new()
         };
         if let Some(resume) = self.resume.as_ref().filter(|_| is_resuming) {
-            headers.insert(header::RANGE, number_header(&format!("bytes={}-", self.spool.len())));
+            headers.insert(header::RANGE, range_header(&format!("bytes={}-", self.spool.len())));
             headers.insert(header::IF_RANGE, resume.etag.clone());
         } else if let Some(known) = self.request.known {
-            let both = [
+            let conditions = [
                 (header::IF_NONE_MATCH, &known.etag),
                 (header::IF_MODIFIED_SINCE, &known.last_modified),
             ];
-            for (name, value) in both {
+            for (name, value) in conditions {
                 if let Some(value) =
                     value.as_ref().and_then(|value| HeaderValue::from_str(value).ok())
                 {
@@ -181,7 +182,7 @@ impl Download<'_> {
         headers
     }
 
-    async fn receive_body(&mut self, answer: &mut Answer) -> Result<(), AttemptError> {
+    async fn receive_body(&mut self, response: &mut OriginResponse) -> Result<(), AttemptError> {
         let limit_bytes = self.request.limit_bytes;
         let too_large = || {
             let what = format!(
@@ -191,23 +192,23 @@ impl Download<'_> {
             AttemptError::permanent(Failed::Exhausted, what)
         };
         let announced =
-            answer.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
+            response.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
         if announced.is_some_and(|len| len.saturating_add(self.spool.len()) > limit_bytes) {
             return Err(too_large());
         }
         loop {
-            match answer.next().await {
-                Ok(Some(piece)) => {
-                    if self.spool.len() + piece.len() as u64 > limit_bytes {
+            match response.next_chunk().await {
+                Ok(Some(chunk)) => {
+                    if self.spool.len() + chunk.len() as u64 > limit_bytes {
                         return Err(too_large());
                     }
-                    self.spool.write(piece).await?;
+                    self.spool.write(chunk).await?;
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => {
                     let mut attempt_error = AttemptError::from(error);
-                    let after = format!("after {} bytes", self.spool.len());
-                    attempt_error.failure = attempt_error.failure.after(&after);
+                    let progress = format!("after {} bytes", self.spool.len());
+                    attempt_error.failure = attempt_error.failure.with_context(&progress);
                     return Err(attempt_error);
                 }
             }
@@ -215,25 +216,26 @@ impl Download<'_> {
     }
 
     /// Updates a cached copy's validators from a 304 response.
-    fn renewed(&self, answer: &Answer, now: SystemTime) -> Validators {
-        let mut renewed = validators(answer, now);
+    fn revalidated(&self, response: &OriginResponse, now: SystemTime) -> Validators {
+        let mut revalidated = validators(response, now);
         if let Some(known) = self.request.known {
-            renewed.etag = renewed.etag.or_else(|| known.etag.clone());
-            renewed.last_modified = renewed.last_modified.or_else(|| known.last_modified.clone());
+            revalidated.etag = revalidated.etag.or_else(|| known.etag.clone());
+            revalidated.last_modified =
+                revalidated.last_modified.or_else(|| known.last_modified.clone());
             // Fields that a 304 omits keep their stored values (RFC 9111, section 3.2).
-            renewed.fresh_until = renewed.fresh_until.or(known.fresh_until);
+            revalidated.fresh_until = revalidated.fresh_until.or(known.fresh_until);
         }
-        renewed
+        revalidated
     }
 }
 
-fn number_header(text: &str) -> HeaderValue {
+fn range_header(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("bytes=0-"))
 }
 
 /// Returns the resume state if the response has a strong `ETag` (RFC 9110, section 13.1.5).
-fn resume(location: &Url, answer: &Answer) -> Option<Resume> {
-    let etag = answer.headers().get(header::ETAG)?;
+fn resume(location: &Url, response: &OriginResponse) -> Option<Resume> {
+    let etag = response.headers().get(header::ETAG)?;
     let is_strong = etag.as_bytes().starts_with(b"\"");
     let location = location[..Position::AfterPath].to_owned();
     (is_strong && etag.len() <= MAX_VALIDATOR_BYTES)
@@ -243,17 +245,17 @@ fn resume(location: &Url, answer: &Answer) -> Option<Resume> {
 /// Returns the total length if `content_range` runs exactly from `start` to the end (RFC 9110,
 /// section 14.4).
 fn total_len_if_remainder(content_range: Option<&str>, start: u64) -> Option<u64> {
-    let (part, whole) = content_range?.strip_prefix("bytes ")?.split_once('/')?;
+    let (part, total) = content_range?.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = part.split_once('-')?;
-    let [first, last, whole] = [first, last, whole].map(|number| number.trim().parse::<u64>().ok());
-    let whole = whole?;
-    (first? == start && start < whole && last?.checked_add(1)? == whole).then_some(whole)
+    let [first, last, total] = [first, last, total].map(|number| number.trim().parse::<u64>().ok());
+    let total = total?;
+    (first? == start && start < total && last?.checked_add(1)? == total).then_some(total)
 }
 
 /// Whether the response has an unrequested encoding, so that its bytes may differ from the asset's.
-fn is_encoded(answer: &Answer) -> bool {
+fn is_encoded(response: &OriginResponse) -> bool {
     let codings = |name, plain: &'static str| {
-        let values = answer.headers().get_all(name).iter();
+        let values = response.headers().get_all(name).iter();
         values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).any(move |coding| {
             let coding = coding.trim_ascii();
             !coding.is_empty() && !coding.eq_ignore_ascii_case(plain.as_bytes())
@@ -262,56 +264,20 @@ fn is_encoded(answer: &Answer) -> bool {
     codings(header::CONTENT_ENCODING, "identity") || codings(header::TRANSFER_ENCODING, "chunked")
 }
 
-fn validators(answer: &Answer, now: SystemTime) -> Validators {
+fn validators(response: &OriginResponse, now: SystemTime) -> Validators {
     let text = |name| {
-        let text = answer.header(name).filter(|text| text.len() <= MAX_VALIDATOR_BYTES);
+        let text = response.header(name).filter(|text| text.len() <= MAX_VALIDATOR_BYTES);
         text.map(str::to_owned)
     };
     Validators {
         etag: text(header::ETAG),
         last_modified: text(header::LAST_MODIFIED),
-        fresh_until: fresh_until(answer.headers(), now),
+        fresh_until: fresh_until(response.headers(), now),
     }
-}
-
-/// When a response received at `now` becomes stale, if the origin specifies it. Follows the rules
-/// for a shared cache (RFC 9111, section 4.2).
-fn fresh_until(headers: &HeaderMap, now: SystemTime) -> Option<SystemTime> {
-    // Repeated headers form one list.
-    let lines = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
-    let directives = lines.flat_map(|line| line.split(','));
-    let directives: Vec<String> =
-        directives.map(|directive| directive.trim().to_ascii_lowercase()).collect();
-    if directives.iter().any(|part| matches!(&**part, "no-cache" | "no-store" | "private")) {
-        return Some(now);
-    }
-    let seconds = |name: &str| {
-        let value = directives.iter().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
-        value.and_then(|value| value.trim_matches('"').parse::<u32>().ok())
-    };
-    let text = |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or(""));
-    let age = seconds("s-maxage").or_else(|| seconds("max-age"));
-    let lifetime = match age {
-        Some(age) => Duration::from_secs(age.into()),
-        None => {
-            // Measure against the origin's clock. An invalid `Expires` means already stale.
-            let expires = httpdate::parse_http_date(text(header::EXPIRES)?);
-            let date = text(header::DATE).and_then(|date| httpdate::parse_http_date(date).ok());
-            let lived = expires.map(|expires| expires.duration_since(date.unwrap_or(now)));
-            lived.map(Result::unwrap_or_default).unwrap_or_default()
-        }
-    };
-    // Subtract the time spent in upstream caches.
-    let age = text(header::AGE).and_then(|age| age.trim().parse::<u32>().ok()).unwrap_or(0);
-    Some(now + lifetime.saturating_sub(Duration::from_secs(age.into())))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
-
-    use http::HeaderName;
-
     use super::*;
 
     #[test]
@@ -331,41 +297,5 @@ mod tests {
             assert_eq!(total_len_if_remainder(Some(range), 5), expected, "{range}");
         }
         assert_eq!(total_len_if_remainder(None, 5), None);
-    }
-
-    #[test]
-    fn freshness_follows_cache_headers() {
-        let now = UNIX_EPOCH + Duration::from_secs(1_000_000);
-        let at = |seconds: u64| Some(now + Duration::from_secs(seconds));
-        // One minute after `now`.
-        let date = "Mon, 12 Jan 1970 13:47:40 GMT";
-        for (headers, expected) in [
-            (&[][..], None),
-            (&[("cache-control", "public")], None),
-            (&[("cache-control", "max-age=60")], at(60)),
-            (
-                &[("cache-control", "public, MAX-AGE=\"60\", s-maxage=70"), ("expires", date)],
-                at(70),
-            ),
-            (&[("cache-control", "no-cache, max-age=60")], at(0)),
-            (&[("cache-control", "no-store")], at(0)),
-            (&[("cache-control", "public"), ("cache-control", "max-age=60")], at(60)),
-            (&[("cache-control", "max-age=60"), ("cache-control", "x, no-cache")], at(0)),
-            (&[("cache-control", "max-age=60"), ("age", "50")], at(10)),
-            (&[("cache-control", "max-age=60"), ("age", "70")], at(0)),
-            (&[("cache-control", "max-age=60"), ("age", "x")], at(60)),
-            (&[("expires", date)], at(60)),
-            (&[("expires", date), ("age", "20")], at(40)),
-            (&[("expires", date), ("date", "Mon, 12 Jan 1970 13:47:10 GMT")], at(30)),
-            (&[("expires", date), ("date", "Mon, 12 Jan 1970 14:00:00 GMT")], at(0)),
-            (&[("expires", "0")], at(0)),
-            (&[("cache-control", "max-age=x")], None),
-        ] {
-            let mut map = HeaderMap::new();
-            for (name, value) in headers {
-                map.append(HeaderName::from_static(name), HeaderValue::from_static(value));
-            }
-            assert_eq!(fresh_until(&map, now), expected, "{headers:?}");
-        }
     }
 }

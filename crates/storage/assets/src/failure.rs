@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use bbb_reapi::Invalid;
 use bbb_store::Error;
 
-use crate::flight::{MAX_IN_FLIGHT, MAX_RUNNING, NoOutcome};
+use crate::flight::{JoinError, MAX_IN_FLIGHT, MAX_RUNNING};
 
 /// The maximum length of the combined error message for all URIs.
 const MAX_ERROR_BYTES: usize = 4 << 10;
@@ -34,7 +34,7 @@ pub enum Failure {
     Outside {
         /// The status for the client.
         failed: Failed,
-        /// The error message.
+        /// The cause, without the URI.
         what: String,
     },
     /// The request is invalid.
@@ -55,10 +55,10 @@ impl Failure {
 
     /// Prefixes the message of an `Outside` failure with context.
     #[must_use]
-    pub(crate) fn after(self, before: &str) -> Self {
+    pub(crate) fn with_context(self, context: &str) -> Self {
         match self {
             Self::Outside { failed, what } => {
-                Self::Outside { failed, what: format!("{before}: {what}") }
+                Self::Outside { failed, what: format!("{context}: {what}") }
             }
             Self::Invalid(_) | Self::NoGit | Self::Storage(_) => self,
         }
@@ -107,15 +107,15 @@ impl From<Error> for FetchError {
     }
 }
 
-impl From<NoOutcome> for FetchError {
-    fn from(none: NoOutcome) -> Self {
-        match none {
-            NoOutcome::Busy => Self::Busy,
-            NoOutcome::Late => {
+impl From<JoinError> for FetchError {
+    fn from(error: JoinError) -> Self {
+        match error {
+            JoinError::Busy => Self::Busy,
+            JoinError::TimedOut => {
                 let what = "timed out waiting for another fetch of the same asset";
                 Self::Outside { failed: Failed::TooLate, uri: 0, what: what.to_owned() }
             }
-            NoOutcome::Stopping => Self::Stopping,
+            JoinError::Stopping => Self::Stopping,
         }
     }
 }

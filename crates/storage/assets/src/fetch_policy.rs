@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::host_pattern::{HostPattern, bare, canonical, is_within, normal};
+use crate::host_pattern::{HostPattern, canonical, is_within, normalized_name, strip_brackets};
 
 /// Why the policy refuses a destination.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum Refused {
     Cluster(String),
 }
 
-/// Tells whether an address is one of the cluster's own.
+/// Returns whether an address belongs to this machine or a member of the cluster.
 pub type IsOwn = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 /// The policy for outgoing fetch connections.
@@ -47,39 +47,34 @@ impl FetchPolicy {
     /// If the policy forbids the connection.
     pub fn check_address(&self, host: &str, port: u16, address: IpAddr) -> Result<(), Refused> {
         let address = canonical(address);
-        if self.is_settled_by_lists(host, port, Some(address))? {
+        if self.check_lists(host, port, Some(address))? {
             return Ok(());
         }
         if !is_public(address) {
-            return Err(Refused::NotPublic(named(host, port)));
+            return Err(Refused::NotPublic(host_and_port(host, port)));
         }
         if (self.is_own)(address) {
-            return Err(Refused::Cluster(named(host, port)));
+            return Err(Refused::Cluster(host_and_port(host, port)));
         }
         Ok(())
     }
 
     /// Whether `--fetch_allow` lists the destination.
     pub(crate) fn allows(&self, host: &str, port: u16, address: Option<IpAddr>) -> bool {
-        self.allow.iter().any(|place| place.holds(host, port, address))
+        self.allow.iter().any(|pattern| pattern.matches(host, port, address))
     }
 
     /// Returns true if `--fetch_allow` permits the destination, an error if `--fetch_only` excludes
     /// it, and false if its address must decide.
-    fn is_settled_by_lists(
-        &self,
-        host: &str,
-        port: u16,
-        address: Option<IpAddr>,
-    ) -> Result<bool, Refused> {
+    fn check_lists(&self, host: &str, port: u16, address: Option<IpAddr>) -> Result<bool, Refused> {
         if self.allows(host, port, address) {
             return Ok(true);
         }
-        let holds = |place: &HostPattern| place.holds(host, port, address);
-        if self.only.is_empty() || self.only.iter().any(holds) {
+        let is_match = |pattern: &HostPattern| pattern.matches(host, port, address);
+        if self.only.is_empty() || self.only.iter().any(is_match) {
             Ok(false)
         } else {
-            Err(Refused::NotListed(named(host, port)))
+            Err(Refused::NotListed(host_and_port(host, port)))
         }
     }
 
@@ -88,22 +83,22 @@ impl FetchPolicy {
     /// # Errors
     /// If the policy forbids the host.
     pub fn check_host(&self, host: &str, port: u16) -> Result<(), Refused> {
-        if let Ok(address) = bare(host).parse() {
+        if let Ok(address) = strip_brackets(host).parse() {
             return self.check_address(host, port, address);
         }
-        if self.is_settled_by_lists(host, port, None)? {
+        if self.check_lists(host, port, None)? {
             return Ok(());
         }
-        let name = normal(host);
+        let name = normalized_name(host);
         if name == "localhost" || name.ends_with(".localhost") {
-            Err(Refused::NotPublic(named(host, port)))
+            Err(Refused::NotPublic(host_and_port(host, port)))
         } else {
             Ok(())
         }
     }
 }
 
-fn named(host: &str, port: u16) -> String {
+fn host_and_port(host: &str, port: u16) -> String {
     format!("{host}:{port}")
 }
 
@@ -172,28 +167,28 @@ fn is_public(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn reach(allow: &[&str], only: &[&str]) -> FetchPolicy {
-        let places = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
+    fn policy(allow: &[&str], only: &[&str]) -> FetchPolicy {
+        let patterns = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
         let own: IpAddr = "8.8.4.4".parse().unwrap();
-        FetchPolicy::new(places(allow), places(only), Arc::new(move |address| address == own))
+        FetchPolicy::new(patterns(allow), patterns(only), Arc::new(move |address| address == own))
     }
 
     fn check_address(
-        reach: &FetchPolicy,
+        policy: &FetchPolicy,
         host: &str,
         port: u16,
         address: &str,
     ) -> Result<(), Refused> {
-        reach.check_address(host, port, address.parse().unwrap())
+        policy.check_address(host, port, address.parse().unwrap())
     }
 
     #[test]
     fn permits_only_public_addresses_by_default() {
-        let reach = reach(&[], &[]);
+        let policy = policy(&[], &[]);
         for address in
             ["8.8.8.8", "1.1.1.1", "2606:4700::1111", "64:ff9b::808:808", "2002:808:808::1"]
         {
-            assert_eq!(check_address(&reach, "a.com", 443, address), Ok(()), "{address}");
+            assert_eq!(check_address(&policy, "a.com", 443, address), Ok(()), "{address}");
         }
         for address in [
             "0.0.0.0",
@@ -226,19 +221,19 @@ mod tests {
             "100::1",
             "3fff::1",
         ] {
-            let refused = check_address(&reach, "a.com", 443, address);
+            let refused = check_address(&policy, "a.com", 443, address);
             assert_eq!(refused, Err(Refused::NotPublic("a.com:443".into())), "{address}");
         }
         assert_eq!(
-            check_address(&reach, "a.com", 443, "8.8.4.4"),
+            check_address(&policy, "a.com", 443, "8.8.4.4"),
             Err(Refused::Cluster("a.com:443".into()))
         );
     }
 
     #[test]
     fn allow_list_permits_non_public_addresses() {
-        let reach =
-            reach(&["127.0.0.1:8080", "10.0.0.0/8", "Files.Corp", "fd00::/8", "8.8.4.4"], &[]);
+        let policy =
+            policy(&["127.0.0.1:8080", "10.0.0.0/8", "Files.Corp", "fd00::/8", "8.8.4.4"], &[]);
         for (host, port, address) in [
             ("localhost", 8080, "127.0.0.1"),
             ("x", 8080, "::ffff:127.0.0.1"),
@@ -249,7 +244,7 @@ mod tests {
             ("x", 1, "8.8.4.4"),
         ] {
             assert_eq!(
-                check_address(&reach, host, port, address),
+                check_address(&policy, host, port, address),
                 Ok(()),
                 "{host} {port} {address}"
             );
@@ -259,34 +254,37 @@ mod tests {
             ("x", 8080, "127.0.0.2"),
             ("not.files.corp", 1, "192.168.0.1"),
         ] {
-            assert!(check_address(&reach, host, port, address).is_err(), "{host} {port} {address}");
+            assert!(
+                check_address(&policy, host, port, address).is_err(),
+                "{host} {port} {address}"
+            );
         }
     }
 
     #[test]
     fn only_list_rejects_unlisted_hosts() {
-        let reach = reach(&["10.0.0.1"], &["github.com", "1.0.0.0/8", "127.0.0.0/8"]);
-        assert_eq!(check_address(&reach, "github.com", 443, "8.8.8.8"), Ok(()));
-        assert_eq!(check_address(&reach, "one", 443, "1.1.1.1"), Ok(()));
-        assert_eq!(check_address(&reach, "ten", 443, "10.0.0.1"), Ok(()));
-        let refused = check_address(&reach, "other.com", 443, "8.8.8.8");
+        let policy = policy(&["10.0.0.1"], &["github.com", "1.0.0.0/8", "127.0.0.0/8"]);
+        assert_eq!(check_address(&policy, "github.com", 443, "8.8.8.8"), Ok(()));
+        assert_eq!(check_address(&policy, "one", 443, "1.1.1.1"), Ok(()));
+        assert_eq!(check_address(&policy, "ten", 443, "10.0.0.1"), Ok(()));
+        let refused = check_address(&policy, "other.com", 443, "8.8.8.8");
         assert_eq!(refused, Err(Refused::NotListed("other.com:443".into())));
         // `--fetch_only` does not permit non-public addresses.
-        assert!(matches!(check_address(&reach, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
+        assert!(matches!(check_address(&policy, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
         assert!(matches!(
-            check_address(&reach, "github.com", 1, "127.0.0.1"),
+            check_address(&policy, "github.com", 1, "127.0.0.1"),
             Err(Refused::NotPublic(_))
         ));
     }
 
     #[test]
     fn checks_host_names_behind_a_proxy() {
-        let open = reach(&[], &[]);
+        let open = policy(&[], &[]);
         assert_eq!(open.check_host("a.com", 443), Ok(()));
         for host in ["localhost", "x.LOCALHOST.", "127.0.0.1", "[::1]", "10.0.0.1"] {
             assert!(open.check_host(host, 443).is_err(), "{host}");
         }
-        let closed = reach(&[], &["a.com:443"]);
+        let closed = policy(&[], &["a.com:443"]);
         assert_eq!(closed.check_host("a.com", 443), Ok(()));
         assert!(closed.check_host("a.com", 80).is_err());
         assert!(closed.check_host("b.com", 443).is_err());

@@ -40,21 +40,21 @@ type RequestId = (Digest, SystemTime);
 
 #[derive(Clone)]
 struct InFlightFetch<T> {
-    since: SystemTime,
+    started: SystemTime,
     deadline: Instant,
     outcome: watch::Receiver<Completion<T>>,
 }
 
 /// `None` until the fetch completes.
-type Completion<T> = Option<Result<T, NoOutcome>>;
+type Completion<T> = Option<Result<T, JoinError>>;
 
 /// Why a request got no fetch result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoOutcome {
+pub(crate) enum JoinError {
     /// The queue is full, or no permit became free before the deadline.
     Busy,
     /// The joined fetch outlasted this request's deadline.
-    Late,
+    TimedOut,
     /// The node is shutting down.
     Stopping,
 }
@@ -76,34 +76,34 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
         oldest: Option<SystemTime>,
         deadline: Instant,
         start: impl FnOnce() -> F,
-    ) -> Result<T, NoOutcome>
+    ) -> Result<T, JoinError>
     where
         F: Future<Output = T> + Send + 'static,
     {
         let request = oldest.filter(|oldest| *oldest > now).map(|oldest| (key, oldest));
         let (sender, own) = loop {
             let earlier = request.and_then(|request| lock(&self.unanswered).remove(&request));
-            let earlier = earlier.filter(|flight| flight.deadline > Instant::now());
-            let flight = {
+            let earlier = earlier.filter(|fetch| fetch.deadline > Instant::now());
+            let fetch = {
                 let mut running = lock(&self.running);
                 let joined =
-                    running.get(&key).filter(|flight| is_recent_enough(flight.since, now, oldest));
+                    running.get(&key).filter(|fetch| is_recent_enough(fetch.started, now, oldest));
                 match earlier.as_ref().or(joined) {
-                    Some(flight) => flight.clone(),
-                    None if self.tasks.len() >= MAX_IN_FLIGHT => return Err(NoOutcome::Busy),
+                    Some(fetch) => fetch.clone(),
+                    None if self.tasks.len() >= MAX_IN_FLIGHT => return Err(JoinError::Busy),
                     None => {
                         let (sender, outcome) = watch::channel(None);
-                        let own = InFlightFetch { since: now, deadline, outcome };
+                        let own = InFlightFetch { started: now, deadline, outcome };
                         running.insert(key, own.clone());
                         break (sender, own);
                     }
                 }
             };
-            let completion = time::timeout_at(deadline, self.wait(request, &flight)).await;
-            let is_cut_short = flight.deadline < deadline && flight.deadline <= Instant::now();
+            let completion = time::timeout_at(deadline, self.wait(request, &fetch)).await;
+            let is_cut_short = fetch.deadline < deadline && fetch.deadline <= Instant::now();
             match completion {
-                Err(_) => return Err(NoOutcome::Late),
-                Ok(Err(NoOutcome::Stopping)) => return Err(NoOutcome::Stopping),
+                Err(_) => return Err(JoinError::TimedOut),
+                Ok(Err(JoinError::Stopping)) => return Err(JoinError::Stopping),
                 Ok(_) if is_cut_short => {}
                 Ok(outcome) => return outcome,
             }
@@ -120,18 +120,18 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
     async fn wait(
         &self,
         request: Option<RequestId>,
-        flight: &InFlightFetch<T>,
-    ) -> Result<T, NoOutcome> {
-        let Some(request) = request else { return completion(flight.outcome.clone()).await };
+        fetch: &InFlightFetch<T>,
+    ) -> Result<T, JoinError> {
+        let Some(request) = request else { return completion(fetch.outcome.clone()).await };
         {
             let now = Instant::now();
             let mut unanswered = lock(&self.unanswered);
-            unanswered.retain(|_, flight| flight.deadline > now);
+            unanswered.retain(|_, fetch| fetch.deadline > now);
             if unanswered.len() < MAX_UNANSWERED {
-                unanswered.insert(request, flight.clone());
+                unanswered.insert(request, fetch.clone());
             }
         }
-        let outcome = completion(flight.outcome.clone()).await;
+        let outcome = completion(fetch.outcome.clone()).await;
         lock(&self.unanswered).remove(&request);
         outcome
     }
@@ -149,7 +149,7 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
             let fetched = stop.until_requested(async {
                 // The semaphore is never closed.
                 let permit = time::timeout_at(deadline, permits.acquire()).await;
-                let _permit = permit.map_err(|_| NoOutcome::Busy)?;
+                let _permit = permit.map_err(|_| JoinError::Busy)?;
                 Ok(work.await)
             });
             let fetched = fetched.await;
@@ -159,17 +159,17 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
     }
 }
 
-async fn completion<T: Clone>(mut outcome: watch::Receiver<Completion<T>>) -> Result<T, NoOutcome> {
+async fn completion<T: Clone>(mut outcome: watch::Receiver<Completion<T>>) -> Result<T, JoinError> {
     let ended = outcome.wait_for(Option::is_some).await;
     let ended = ended.ok().and_then(|outcome| outcome.clone());
-    ended.unwrap_or(Err(NoOutcome::Stopping))
+    ended.unwrap_or(Err(JoinError::Stopping))
 }
 
-fn is_recent_enough(since: SystemTime, now: SystemTime, oldest: Option<SystemTime>) -> bool {
+fn is_recent_enough(started: SystemTime, now: SystemTime, oldest: Option<SystemTime>) -> bool {
     match oldest {
         None => true,
-        Some(oldest) if oldest <= now => since >= oldest,
-        Some(_) => now.duration_since(since).unwrap_or_default() <= JOINED_WITHIN,
+        Some(oldest) if oldest <= now => started >= oldest,
+        Some(_) => now.duration_since(started).unwrap_or_default() <= JOINED_WITHIN,
     }
 }
 
@@ -183,7 +183,7 @@ struct RemoveOnDrop<T> {
 impl<T> Drop for RemoveOnDrop<T> {
     fn drop(&mut self) {
         let mut running = lock(&self.running);
-        if running.get(&self.key).is_some_and(|flight| flight.outcome.same_channel(&self.own)) {
+        if running.get(&self.key).is_some_and(|fetch| fetch.outcome.same_channel(&self.own)) {
             running.remove(&self.key);
         }
     }
@@ -219,8 +219,8 @@ mod tests {
         let waiting = join(MAX_RUNNING, soon);
         tokio::select! {
             biased;
-            _ = running => panic!("they end never"),
-            outcome = waiting => assert_eq!(outcome, Err(NoOutcome::Busy)),
+            _ = running => panic!("a pending fetch has ended"),
+            outcome = waiting => assert_eq!(outcome, Err(JoinError::Busy)),
         }
         assert_eq!(lock(&fetches.running).len(), MAX_RUNNING);
     }
@@ -231,22 +231,22 @@ mod tests {
         let fetches = InFlightFetches::new(tasks.clone());
         let key = Digest::of(Function::Sha256, b"a");
         let now = SystemTime::now();
-        let begun = Arc::new(AtomicUsize::new(0));
+        let starts = Arc::new(AtomicUsize::new(0));
         let after = |seconds| Instant::now() + Duration::from_secs(seconds);
         // Each fetch would take twenty seconds.
         let join = |deadline: Instant| {
-            let begun = Arc::clone(&begun);
+            let starts = Arc::clone(&starts);
             fetches.join(key, now, None, deadline, move || async move {
-                begun.fetch_add(1, Ordering::Relaxed);
+                starts.fetch_add(1, Ordering::Relaxed);
                 let work = time::timeout_at(deadline, time::sleep(Duration::from_secs(20)));
                 work.await.is_ok()
             })
         };
         let (short, long, other) = tokio::join!(join(after(10)), join(after(60)), join(after(60)));
         assert_eq!((short, long, other), (Ok(false), Ok(true), Ok(true)));
-        assert_eq!(begun.load(Ordering::Relaxed), 2, "those who have time share the second one");
+        assert_eq!(starts.load(Ordering::Relaxed), 2, "later deadlines share a second fetch");
         let (long, short) = tokio::join!(join(after(60)), join(after(10)));
-        assert_eq!((long, short), (Ok(true), Err(NoOutcome::Late)));
+        assert_eq!((long, short), (Ok(true), Err(JoinError::TimedOut)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -274,10 +274,10 @@ mod tests {
     async fn identical_requests_share_one_fetch() {
         let tasks = TaskGroup::new("assets");
         let fetches = InFlightFetches::new(tasks.clone());
-        let begun = Arc::new(AtomicUsize::new(0));
+        let starts = Arc::new(AtomicUsize::new(0));
         let now = SystemTime::now();
         let join = |key: &'static [u8]| {
-            let begun = Arc::clone(&begun);
+            let starts = Arc::clone(&starts);
             fetches.join(
                 Digest::of(Function::Sha256, key),
                 now,
@@ -285,13 +285,13 @@ mod tests {
                 later(),
                 move || async move {
                     tokio::task::yield_now().await;
-                    begun.fetch_add(1, Ordering::Relaxed)
+                    starts.fetch_add(1, Ordering::Relaxed)
                 },
             )
         };
         let outcomes = join_all((0..50).map(|_| join(b"a"))).await;
         assert!(outcomes.iter().all(|outcome| *outcome == Ok(0)), "{outcomes:?}");
-        assert_eq!(join(b"a").await, Ok(1), "it had landed");
+        assert_eq!(join(b"a").await, Ok(1), "a completed fetch is not joined");
         let (a, b) = tokio::join!(join(b"a"), join(b"b"));
         assert_ne!(a, b);
         assert!(lock(&fetches.running).is_empty());
@@ -301,22 +301,22 @@ mod tests {
     async fn fetch_continues_after_its_waiters_cancel() {
         let tasks = TaskGroup::new("assets");
         let fetches = Arc::new(InFlightFetches::new(tasks.clone()));
-        let go = Arc::new(Semaphore::new(0));
-        let gone = Arc::new(AtomicUsize::new(0));
+        let gate = Arc::new(Semaphore::new(0));
+        let completions = Arc::new(AtomicUsize::new(0));
         let key = Digest::of(Function::Sha256, b"a");
         {
-            let go = Arc::clone(&go);
-            let gone = Arc::clone(&gone);
+            let gate = Arc::clone(&gate);
+            let completions = Arc::clone(&completions);
             let work = || async move {
-                let _permit = go.acquire().await;
-                gone.fetch_add(1, Ordering::Relaxed)
+                let _permit = gate.acquire().await;
+                completions.fetch_add(1, Ordering::Relaxed)
             };
             let joined = fetches.join(key, SystemTime::now(), None, later(), work);
             assert!(futures::FutureExt::now_or_never(joined).is_none());
         }
-        go.add_permits(1);
+        gate.add_permits(1);
         let second = fetches.join(key, SystemTime::now(), None, later(), || async { 100 }).await;
-        assert_eq!((second, gone.load(Ordering::Relaxed)), (Ok(0), 1));
+        assert_eq!((second, completions.load(Ordering::Relaxed)), (Ok(0), 1));
     }
 
     #[tokio::test]
@@ -324,9 +324,9 @@ mod tests {
         let tasks = TaskGroup::new("assets");
         let fetches = Arc::new(InFlightFetches::<()>::new(tasks.clone()));
         let key = Digest::of(Function::Sha256, b"a");
-        let waits = fetches.join(key, SystemTime::now(), None, later(), std::future::pending);
-        let (outcome, _) = tokio::join!(waits, tasks.shut_down(Duration::from_secs(5)));
-        assert_eq!(outcome, Err(NoOutcome::Stopping));
+        let waiter = fetches.join(key, SystemTime::now(), None, later(), std::future::pending);
+        let (outcome, _) = tokio::join!(waiter, tasks.shut_down(Duration::from_secs(5)));
+        assert_eq!(outcome, Err(JoinError::Stopping));
     }
 
     #[test]
@@ -337,8 +337,8 @@ mod tests {
         let _within = handle.enter();
         let fetches = InFlightFetches::<()>::new(TaskGroup::new("assets"));
         let key = Digest::of(Function::Sha256, b"a");
-        let waits = fetches.join(key, SystemTime::now(), None, later(), std::future::pending);
-        assert_eq!(futures::executor::block_on(waits), Err(NoOutcome::Stopping));
+        let waiter = fetches.join(key, SystemTime::now(), None, later(), std::future::pending);
+        assert_eq!(futures::executor::block_on(waiter), Err(JoinError::Stopping));
         assert!(lock(&fetches.running).is_empty());
     }
 

@@ -47,7 +47,7 @@ pub(crate) fn is_asked_for(qualifiers: &Qualifiers) -> bool {
 }
 
 /// Fetches a revision of the repository at `url` and stores it as a tree. `headers` go only to that
-/// origin. `again_until` limits retries and the wait for a silent server.
+/// origin. `retry_deadline` limits retries and the wait for a silent server.
 pub(crate) async fn fetch(
     origins: &Origins,
     trees: &Trees,
@@ -55,14 +55,14 @@ pub(crate) async fn fetch(
     headers: HeaderMap,
     qualifiers: &Qualifiers,
     limits: UnpackLimits,
-    again_until: Instant,
+    retry_deadline: Instant,
 ) -> Result<Digest, Failure> {
     let revision = Revision::of(qualifiers)?;
     let part = part(qualifiers, &limits)?;
-    let remote = Remote::discover(origins, url, headers, again_until).await?;
+    let remote = Remote::discover(origins, url, headers, retry_deadline).await?;
     let format = remote.object_format(&revision)?;
     let mut settings = remote.settings(origins).await?;
-    settings.push(stall_timeout(again_until));
+    settings.push(stall_timeout(retry_deadline));
 
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -74,63 +74,63 @@ pub(crate) async fn fetch(
         let folder = folder.clone();
         move || {
             let git = Git::init(folder, format, settings, limits.bytes, supervisor)?;
-            get(&git, &remote, &revision)?;
+            fetch_revision(&git, &remote, &revision)?;
             Ok::<_, GitError>((git, revision))
         }
     });
     let fetched = tokio::select! {
         fetched = fetched => fetched.unwrap_or_else(|error| Err(io::Error::other(error).into())),
-        failure = watch(&folder, &mut reservation, limits.bytes) => return Err(failure),
+        failure = watch_disk_usage(&folder, &mut reservation, limits.bytes) => return Err(failure),
     };
     let (git, revision) = fetched?;
     store(trees, part, git, revision, limits).await
 }
 
-/// git's stall timeout: the time left until `until`, capped at [`program::MAX_STALL`].
-fn stall_timeout(until: Instant) -> (String, String) {
-    let left = until.saturating_duration_since(Instant::now());
+/// git's stall timeout: the time left until `retry_deadline`, capped at [`program::MAX_STALL`].
+fn stall_timeout(retry_deadline: Instant) -> (String, String) {
+    let left = retry_deadline.saturating_duration_since(Instant::now());
     let seconds = (left.as_secs() + 1).min(program::MAX_STALL.as_secs());
     ("http.lowSpeedTime".to_owned(), seconds.to_string())
 }
 
 /// Fetches a revision into the local repository.
-fn get(git: &Git, remote: &Remote, revision: &Revision) -> Result<(), GitError> {
+fn fetch_revision(git: &Git, remote: &Remote, revision: &Revision) -> Result<(), GitError> {
     let Revision::Commit { hash, branch } = revision else {
-        return pull(git, &remote.arguments(revision), revision);
+        return git_fetch(git, &remote.arguments(revision), revision);
     };
     if let Some(branch) = branch.as_deref().filter(|_| remote.is_v2()) {
         // The commit is the branch tip, which has just been fetched.
-        if pull_branch(git, remote, hash, branch)? {
+        if fetch_branch(git, remote, hash, branch)? {
             return Ok(());
         }
     }
-    pull(git, &remote.arguments(revision), revision)?;
+    git_fetch(git, &remote.arguments(revision), revision)?;
     // An older server sent all branches and tags, which may not contain the commit.
     git.run("cat-file", &["-e", &format!("{hash}^{{commit}}")]).map_err(not_found)?;
     match branch {
         Some(branch) if !remote.is_v2() => is_ancestor(git, hash, &format!("refs/heads/{branch}"))?
             .then_some(())
-            .ok_or_else(|| not_on(branch)),
+            .ok_or_else(|| not_on_branch(branch)),
         _ => Ok(()),
     }
 }
 
 /// Verifies that a commit is on a branch. Returns true if it is the tip, false if it is an
 /// ancestor. History is fetched without trees and blobs if the server supports that.
-fn pull_branch(git: &Git, remote: &Remote, hash: &str, branch: &str) -> Result<bool, GitError> {
+fn fetch_branch(git: &Git, remote: &Remote, hash: &str, branch: &str) -> Result<bool, GitError> {
     let tip = Revision::Branch(branch.to_owned());
-    pull(git, &remote.arguments(&tip), &tip)?;
+    git_fetch(git, &remote.arguments(&tip), &tip)?;
     if is_ancestor(git, hash, tip.name())? {
         return Ok(true);
     }
     let history = git.nested("history")?;
-    pull(&history, &remote.history_arguments(&tip), &tip)?;
-    if is_ancestor(&history, hash, tip.name())? { Ok(false) } else { Err(not_on(branch)) }
+    git_fetch(&history, &remote.history_arguments(&tip), &tip)?;
+    if is_ancestor(&history, hash, tip.name())? { Ok(false) } else { Err(not_on_branch(branch)) }
 }
 
-fn pull(git: &Git, arguments: &[String], revision: &Revision) -> Result<(), GitError> {
+fn git_fetch(git: &Git, arguments: &[String], revision: &Revision) -> Result<(), GitError> {
     git.run("fetch", arguments).map_err(|error| match error {
-        GitError::Failed(_, stderr) if revision.is_reported_missing(&stderr) => {
+        GitError::Exited(_, stderr) if revision.is_reported_missing(&stderr) => {
             GitError::NotFound(stderr)
         }
         error => error,
@@ -139,21 +139,22 @@ fn pull(git: &Git, arguments: &[String], revision: &Revision) -> Result<(), GitE
 
 /// Whether `hash` is `other` or one of its ancestors. False for an unknown commit.
 fn is_ancestor(git: &Git, hash: &str, other: &str) -> Result<bool, GitError> {
-    let is_no = |stderr: &str| stderr == "exit status: 1" || stderr.contains("Not a valid ");
+    let is_not_ancestor =
+        |stderr: &str| stderr == "exit status: 1" || stderr.contains("Not a valid ");
     match git.run("merge-base", &["--is-ancestor", hash, other]) {
         Ok(()) => Ok(true),
-        Err(GitError::Failed(_, stderr)) if is_no(&stderr) => Ok(false),
+        Err(GitError::Exited(_, stderr)) if is_not_ancestor(&stderr) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn not_on(branch: &str) -> GitError {
+fn not_on_branch(branch: &str) -> GitError {
     GitError::NotFound(format!("the commit is not on the branch {branch}"))
 }
 
 fn not_found(error: GitError) -> GitError {
     match error {
-        GitError::Failed(_, stderr) => GitError::NotFound(stderr),
+        GitError::Exited(_, stderr) => GitError::NotFound(stderr),
         error => error,
     }
 }
@@ -168,16 +169,16 @@ async fn store(
 ) -> Result<Digest, Failure> {
     let unpack = move |sink: &mut dyn Sink| {
         let failed = |error: GitError| match error {
-            GitError::Broken(error) => UnpackError::Unreadable(error),
+            GitError::Io(error) => UnpackError::Unreadable(error),
             error => UnpackError::Damaged(error.to_string()),
         };
         let arguments = ["--format=tar", revision.name()];
-        let mut packing = git.start("archive", &arguments, Stdio::piped()).map_err(failed)?;
-        let stdout = packing.child.stdout.take();
+        let mut archiving = git.start("archive", &arguments, Stdio::piped()).map_err(failed)?;
+        let stdout = archiving.child.stdout.take();
         let stdout =
             stdout.ok_or_else(|| failed(io::Error::other("git has no stdout pipe").into()))?;
         let unpacked = unpack_tar(stdout, &limits, sink);
-        match (git.finish("archive", packing), unpacked) {
+        match (git.finish("archive", archiving), unpacked) {
             // If git failed, its error explains the truncated archive.
             (Err(error), Ok(()) | Err(UnpackError::Damaged(_))) => Err(failed(error)),
             (_, unpacked) => unpacked,
@@ -188,7 +189,11 @@ async fn store(
 
 /// Grows the reservation along with `folder`. Returns only if the limit is exceeded or no space is
 /// left.
-async fn watch(folder: &Path, reservation: &mut Reservation, limit_bytes: u64) -> Failure {
+async fn watch_disk_usage(
+    folder: &Path,
+    reservation: &mut Reservation,
+    limit_bytes: u64,
+) -> Failure {
     loop {
         time::sleep(MEASURE_INTERVAL).await;
         let folder = folder.to_owned();
@@ -213,14 +218,14 @@ impl From<GitError> for Failure {
             GitError::NotInstalled => Self::NoGit,
             GitError::NotFound(_) => Self::new(Failed::NotFound, with_causes(&error)),
             GitError::TooLarge(_) => Self::new(Failed::Exhausted, with_causes(&error)),
-            GitError::Failed(_, ref stderr) if stderr.contains(program::TOO_SLOW) => {
+            GitError::Exited(_, ref stderr) if stderr.contains(program::TOO_SLOW) => {
                 Self::new(Failed::TooLate, with_causes(&error))
             }
-            GitError::Failed(_, said) if DISK_FULL.iter().any(|text| said.contains(text)) => {
-                GitError::Broken(io::Error::new(io::ErrorKind::StorageFull, said)).into()
+            GitError::Exited(_, stderr) if DISK_FULL.iter().any(|text| stderr.contains(text)) => {
+                GitError::Io(io::Error::new(io::ErrorKind::StorageFull, stderr)).into()
             }
-            GitError::Failed(..) => Self::new(Failed::Aborted, with_causes(&error)),
-            GitError::Broken(error) => {
+            GitError::Exited(..) => Self::new(Failed::Aborted, with_causes(&error)),
+            GitError::Io(error) => {
                 Self::Storage(scratch_error("running git", RESERVE_STEP_BYTES, error))
             }
         }

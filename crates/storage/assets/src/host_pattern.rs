@@ -30,7 +30,7 @@ impl FromStr for HostPattern {
 
     fn from_str(text: &str) -> Result<Self, HostPatternError> {
         if let Some((address, prefix)) = text.split_once('/') {
-            let address = canonical(bare(address).parse().map_err(|_| HostPatternError)?);
+            let address = canonical(strip_brackets(address).parse().map_err(|_| HostPatternError)?);
             let longest = if address.is_ipv4() { 32 } else { 128 };
             let prefix = prefix.parse().ok().filter(|prefix| *prefix <= longest);
             return Ok(Self {
@@ -38,20 +38,20 @@ impl FromStr for HostPattern {
                 port: None,
             });
         }
-        if let Ok(address) = bare(text).parse::<IpAddr>() {
+        if let Ok(address) = strip_brackets(text).parse::<IpAddr>() {
             return Ok(Self { host: Host::of(address), port: None });
         }
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) => (host, Some(port.parse().map_err(|_| HostPatternError)?)),
             None => (text, None),
         };
-        if let Ok(address) = bare(host).parse::<IpAddr>() {
+        if let Ok(address) = strip_brackets(host).parse::<IpAddr>() {
             return Ok(Self { host: Host::of(address), port });
         }
         let is_name = !host.is_empty()
             && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c));
         if is_name {
-            Ok(Self { host: Host::Name(normal(host).into()), port })
+            Ok(Self { host: Host::Name(normalized_name(host).into()), port })
         } else {
             Err(HostPatternError)
         }
@@ -77,14 +77,14 @@ impl Host {
 
 impl HostPattern {
     /// Whether a connection matches this pattern's port and its name or network.
-    pub(crate) fn holds(&self, host: &str, port: u16, address: Option<IpAddr>) -> bool {
+    pub(crate) fn matches(&self, host: &str, port: u16, address: Option<IpAddr>) -> bool {
         if self.port.is_some_and(|own| own != port) {
             return false;
         }
         match &self.host {
-            Host::Name(name) => **name == *normal(host),
+            Host::Name(name) => **name == *normalized_name(host),
             Host::Network { address: network, prefix } => {
-                let address = address.or_else(|| bare(host).parse().ok());
+                let address = address.or_else(|| strip_brackets(host).parse().ok());
                 address.is_some_and(|address| is_within(canonical(address), *network, *prefix))
             }
         }
@@ -92,12 +92,12 @@ impl HostPattern {
 }
 
 /// Strips the brackets from an IPv6 literal.
-pub(crate) fn bare(text: &str) -> &str {
+pub(crate) fn strip_brackets(text: &str) -> &str {
     text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text)
 }
 
 /// Normalises a host name for comparison.
-pub(crate) fn normal(name: &str) -> String {
+pub(crate) fn normalized_name(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 

@@ -3,16 +3,7 @@
 
 use bbb_digest::{Digest, Function};
 
-use crate::{AssetUri, Qualifiers};
-
-/// The kind of an asset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
-    /// A single blob.
-    Blob,
-    /// A directory tree.
-    Directory,
-}
+use crate::{AssetUri, Kind, Qualifiers};
 
 /// The record key for `uri` and `qualifiers`, hashed with the asset's digest function.
 ///

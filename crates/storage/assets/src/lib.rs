@@ -1,5 +1,8 @@
 //! The Remote Asset API's backend: fetches and records assets by URI and qualifiers.
 //!
+//! An origin is the server that an asset's URL names. A record maps a URI and qualifiers to content
+//! in the CAS. The fetch policy says which addresses may be contacted.
+//!
 //! Guarantees:
 //! - A returned asset is complete and in the CAS.
 //! - Error pages and content with a wrong checksum are never stored.
@@ -16,14 +19,17 @@ mod download;
 mod failure;
 mod fetch_policy;
 mod flight;
+mod freshness;
 mod git;
 mod host_pattern;
 mod key;
+mod kind;
 mod origin;
 mod qualifiers;
 mod record;
 mod redirects;
 mod request;
+mod retry;
 mod spool;
 mod sri;
 mod unpack;
@@ -34,8 +40,8 @@ pub use credentials::Credentials;
 pub use failure::{Failed, Failure, FetchError};
 pub use fetch_policy::{FetchPolicy, IsOwn, Refused};
 pub use host_pattern::{HostPattern, HostPatternError};
-pub use key::Kind;
-pub use origin::{Bounds, LookUp, Origins, system_lookup};
+pub use kind::Kind;
+pub use origin::{Origins, Resolver, Timeouts, system_lookup};
 pub use qualifiers::Qualifiers;
 pub use record::{Origin, Record, Validators};
 pub use request::{Fetch, Found, Push};

@@ -21,10 +21,10 @@ use tokio::{net::lookup_host, time};
 use url::Url;
 
 pub(crate) use error::{HopError, INVALID_LOCATION};
-pub(crate) use response::Answer;
-pub use timeouts::Bounds;
+pub(crate) use response::OriginResponse;
+pub use timeouts::Timeouts;
 
-use crate::{FetchPolicy, host_pattern::bare};
+use crate::{FetchPolicy, host_pattern::strip_brackets};
 use client::Endpoint;
 use proxy::{Proxies, Proxy};
 
@@ -32,17 +32,17 @@ use proxy::{Proxies, Proxy};
 const MAX_ADDRESSES: usize = 6;
 
 /// Resolves a host and port to addresses.
-pub type LookUp =
+pub type Resolver =
     Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
 /// The system resolver.
-pub fn system_lookup() -> LookUp {
+pub fn system_lookup() -> Resolver {
     Arc::new(|host, port| {
         Box::pin(async move { Ok(lookup_host((host.as_str(), port)).await?.collect()) })
     })
 }
 
-/// How an origin is reached.
+/// Whether an origin is reached directly or through a proxy.
 pub(crate) enum Route {
     /// Directly, at one of these permitted addresses.
     Direct(Vec<SocketAddr>),
@@ -53,55 +53,55 @@ pub(crate) enum Route {
 /// The HTTP client for all origins.
 #[derive(Clone)]
 pub struct Origins {
-    reach: Arc<FetchPolicy>,
-    look_up: LookUp,
+    policy: Arc<FetchPolicy>,
+    resolver: Resolver,
     tls: Result<Arc<ClientConfig>, Arc<rustls::Error>>,
     proxies: Arc<Proxies>,
-    bounds: Bounds,
+    timeouts: Timeouts,
 }
 
 impl fmt::Debug for Origins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Origins").field("reach", &self.reach).finish_non_exhaustive()
+        f.debug_struct("Origins").field("policy", &self.policy).finish_non_exhaustive()
     }
 }
 
 impl Origins {
-    /// Creates a client restricted to `reach`. It uses the proxies in `HTTPS_PROXY`, `HTTP_PROXY`,
+    /// Creates a client restricted to `policy`. It uses the proxies in `HTTPS_PROXY`, `HTTP_PROXY`,
     /// `ALL_PROXY` and `NO_PROXY` (also lowercase), and the system's CA certificates or those in
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR`.
-    pub fn from_env(reach: FetchPolicy) -> Self {
+    pub fn from_env(policy: FetchPolicy) -> Self {
         let tls = tls_builder().and_then(|builder| builder.with_platform_verifier());
         let tls = tls.map(|builder| Arc::new(builder.with_no_client_auth())).map_err(Arc::new);
         if let Err(error) = &tls {
             tracing::warn!(%error, "Failed to load CA certificates; https fetches will fail");
         }
         let origins = Self {
-            reach: Arc::new(reach),
-            look_up: system_lookup(),
+            policy: Arc::new(policy),
+            resolver: system_lookup(),
             tls,
             proxies: Arc::default(),
-            bounds: Bounds::default(),
+            timeouts: Timeouts::default(),
         };
-        origins.through(|name| std::env::var(name).ok())
+        origins.with_proxies(|name| std::env::var(name).ok())
     }
 
     /// Creates a client with a custom resolver and TLS configuration, and no proxy.
-    pub fn with(reach: FetchPolicy, look_up: LookUp, tls: Arc<ClientConfig>) -> Self {
+    pub fn with(policy: FetchPolicy, resolver: Resolver, tls: Arc<ClientConfig>) -> Self {
         Self {
-            reach: Arc::new(reach),
-            look_up,
+            policy: Arc::new(policy),
+            resolver,
             tls: Ok(tls),
             proxies: Arc::default(),
-            bounds: Bounds::default(),
+            timeouts: Timeouts::default(),
         }
     }
 
     /// Sets the proxies from the environment that `variable` looks up.
     #[must_use]
-    pub fn through(self, variable: impl Fn(&str) -> Option<String>) -> Self {
-        let proxies = Proxies::of_variables(variable);
-        for why in proxies.unusable() {
+    pub fn with_proxies(self, variable: impl Fn(&str) -> Option<String>) -> Self {
+        let proxies = Proxies::from_variables(variable);
+        for why in proxies.errors() {
             tracing::warn!(why, "Invalid proxy variable; fetches that need this proxy will fail");
         }
         Self { proxies: Arc::new(proxies), ..self }
@@ -109,24 +109,28 @@ impl Origins {
 
     /// Replaces the timeouts.
     #[must_use]
-    pub fn within(self, bounds: Bounds) -> Self {
-        Self { bounds, ..self }
+    pub fn with_timeouts(self, timeouts: Timeouts) -> Self {
+        Self { timeouts, ..self }
     }
 
-    pub(crate) fn bounds(&self) -> &Bounds {
-        &self.bounds
+    pub(crate) fn timeouts(&self) -> &Timeouts {
+        &self.timeouts
     }
 
     /// Sends one GET and returns when the response headers have arrived. Uses the first address
     /// that accepts a connection.
-    pub(crate) async fn get(&self, url: &Url, headers: HeaderMap) -> Result<Answer, HopError> {
+    pub(crate) async fn get(
+        &self,
+        url: &Url,
+        headers: HeaderMap,
+    ) -> Result<OriginResponse, HopError> {
         let (server, addresses, proxy) = match self.route(url).await? {
             Route::Direct(addresses) => {
                 (url.host_str().unwrap_or_default().to_owned(), addresses, None)
             }
             Route::Proxy(proxy) => {
                 // The operator chose the proxy, so the fetch policy does not apply to its address.
-                let addresses = self.look_up(&proxy.host, proxy.port).await?;
+                let addresses = self.resolve(&proxy.host, proxy.port).await?;
                 (format!("the proxy {}:{}", proxy.host, proxy.port), addresses, Some(proxy))
             }
         };
@@ -147,13 +151,13 @@ impl Origins {
         proxy: Option<&Proxy>,
         url: &Url,
         mut headers: HeaderMap,
-    ) -> Result<Answer, HopError> {
+    ) -> Result<OriginResponse, HopError> {
         let tls = self.tls_for(url)?;
         let endpoint = match proxy {
             None => Endpoint::Origin(address),
             Some(proxy) if url.scheme() == "https" => {
                 let login = proxy.login.clone();
-                Endpoint::Tunnel(tunnel::open(address, login, url, &self.bounds).await?)
+                Endpoint::Tunnel(tunnel::open(address, login, url, &self.timeouts).await?)
             }
             Some(proxy) => {
                 let login = proxy.login.clone();
@@ -161,7 +165,7 @@ impl Origins {
                 Endpoint::Proxy(address)
             }
         };
-        client::get(endpoint, tls, url, headers, self.bounds).await
+        client::get(endpoint, tls, url, headers, self.timeouts).await
     }
 
     /// `reqwest` needs a TLS configuration for http URLs too. Those work without CA certificates.
@@ -179,18 +183,18 @@ impl Origins {
 
     /// Chooses the proxy or the permitted addresses for `url`. Fails if the fetch policy refuses it.
     pub(crate) async fn route(&self, url: &Url) -> Result<Route, HopError> {
-        let unusable = |what: &str| HopError::Permanent(what.to_owned());
-        let host = url.host_str().ok_or_else(|| unusable("the URL has no host"))?;
-        let port = url.port_or_known_default().ok_or_else(|| unusable("the URL has no port"))?;
-        if let Some(proxy) = self.proxies.of(url).transpose()? {
-            self.reach.check_host(host, port)?;
+        let invalid = |what: &str| HopError::Permanent(what.to_owned());
+        let host = url.host_str().ok_or_else(|| invalid("the URL has no host"))?;
+        let port = url.port_or_known_default().ok_or_else(|| invalid("the URL has no port"))?;
+        if let Some(proxy) = self.proxies.for_url(url).transpose()? {
+            self.policy.check_host(host, port)?;
             return Ok(Route::Proxy(proxy));
         }
-        let addresses = self.look_up(host, port).await?;
+        let addresses = self.resolve(host, port).await?;
         let mut permitted = Vec::new();
         let mut refused = None;
         for address in addresses {
-            match self.reach.check_address(host, port, address.ip()) {
+            match self.policy.check_address(host, port, address.ip()) {
                 Ok(()) => permitted.push(address),
                 Err(error) => refused = Some(error),
             }
@@ -206,22 +210,22 @@ impl Origins {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
         match route {
-            Route::Proxy(_) => self.reach.allows(host, port, None),
+            Route::Proxy(_) => self.policy.allows(host, port, None),
             Route::Direct(addresses) => {
-                addresses.iter().all(|address| self.reach.allows(host, port, Some(address.ip())))
+                addresses.iter().all(|address| self.policy.allows(host, port, Some(address.ip())))
             }
         }
     }
 
-    async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, HopError> {
-        let bare = bare(host);
-        if let Ok(address) = bare.parse() {
+    async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, HopError> {
+        let name = strip_brackets(host);
+        if let Ok(address) = name.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let timeout = self.bounds.look_up;
-        let looked_up = time::timeout(timeout, (self.look_up)(bare.to_owned(), port)).await;
-        let looked_up = looked_up.map_err(|_| HopError::Timeout("the DNS lookup", timeout))?;
-        looked_up.map_err(|error| HopError::Transient(format!("cannot resolve {host}: {error}")))
+        let timeout = self.timeouts.dns;
+        let resolved = time::timeout(timeout, (self.resolver)(name.to_owned(), port)).await;
+        let resolved = resolved.map_err(|_| HopError::Timeout("the DNS lookup", timeout))?;
+        resolved.map_err(|error| HopError::Transient(format!("cannot resolve {host}: {error}")))
     }
 }
 

@@ -13,7 +13,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A request to fetch an asset.
 #[derive(Clone, Debug)]
 pub struct Fetch {
-    /// The instance.
+    /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
     /// Blob or directory.
     pub kind: Kind,
@@ -21,7 +21,7 @@ pub struct Fetch {
     pub function: Function,
     /// The asset's URIs; at least one.
     pub uris: Vec<AssetUri>,
-    /// The qualifiers.
+    /// With a URI, these identify the asset. They also carry the client's headers.
     pub qualifiers: Qualifiers,
     /// The timeout that the client requested.
     pub timeout: Option<Duration>,
@@ -32,11 +32,11 @@ pub struct Fetch {
 /// A request to associate URIs with content in the CAS.
 #[derive(Clone, Debug)]
 pub struct Push {
-    /// The instance.
+    /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
     /// The asset's URIs; at least one.
     pub uris: Vec<AssetUri>,
-    /// The qualifiers.
+    /// With a URI, these identify the asset. They also carry the client's headers.
     pub qualifiers: Qualifiers,
     /// Blob or directory.
     pub kind: Kind,
@@ -46,7 +46,7 @@ pub struct Push {
     pub blobs: Vec<Digest>,
     /// Other trees to retain with the asset.
     pub directories: Vec<Digest>,
-    /// When the asset expires.
+    /// When the asset expires; `None` if it has no expiry of its own.
     pub expires: Option<SystemTime>,
 }
 
@@ -57,7 +57,7 @@ pub struct Found {
     pub uri: usize,
     /// The blob, or the root of the tree.
     pub content: Digest,
-    /// When the asset expires.
+    /// When the asset expires; `None` if it has no expiry of its own.
     pub expires: Option<SystemTime>,
 }
 
@@ -67,7 +67,7 @@ impl Fetch {
         self.qualifiers.unsupported().is_empty() && self.uris.iter().any(|uri| uri.url().is_some())
     }
 
-    /// The effective timeout.
+    /// The client's timeout or the default, capped at the maximum.
     pub fn longest(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT).min(LONGEST_TIMEOUT)
     }

@@ -12,11 +12,11 @@
 //! All functions block. The module knows nothing of digests, stores or tasks.
 
 mod error;
+mod format;
 mod layout;
 mod limits;
 mod links;
 mod meter;
-mod packed;
 mod path;
 mod sink;
 mod source;
@@ -33,6 +33,7 @@ pub use path::EntryPath;
 pub use sink::Sink;
 pub use source::Archive;
 
+use format::Format;
 use layout::Layout;
 use meter::Meter;
 
@@ -48,8 +49,8 @@ pub fn unpack(
     let archive_bytes = archive.seek(SeekFrom::End(0)).map_err(UnpackError::Unreadable)?;
     let mut layout = Layout::new(limits, sink);
     let meter = Meter::new(limits, Some(archive_bytes));
-    match packed::Format::of(&mut archive)? {
-        packed::Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut layout)?,
+    match Format::of(&mut archive)? {
+        Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut layout)?,
         format => tar::unpack(meter.bound(format.reader(archive)?), &mut layout)?,
     }
     layout.finish()
@@ -64,7 +65,7 @@ pub fn unpack_tar(
     limits: &UnpackLimits,
     sink: &mut dyn Sink,
 ) -> Result<(), UnpackError> {
-    let stream = Meter::new(limits, None).bound(source::Source(stream));
+    let stream = Meter::new(limits, None).bound(source::ArchiveReader(stream));
     let mut layout = Layout::new(limits, sink);
     tar::unpack(stream, &mut layout)?;
     layout.finish()

@@ -16,7 +16,7 @@ const MAX_URI_BYTES: usize = 8 << 10;
 #[derive(Clone, PartialEq, Eq)]
 pub struct AssetUri {
     /// The original text. Return it only to the client that sent it.
-    given: Box<str>,
+    original: Box<str>,
     /// The form used in record keys. Web URLs are normalised and have no user, password or
     /// fragment.
     name: Box<str>,
@@ -29,19 +29,19 @@ impl AssetUri {
     ///
     /// # Errors
     /// If it is malformed, too long or has no scheme. The error names `field`.
-    pub fn parse(field: &str, given: &str) -> Result<Self, Invalid> {
-        if given.len() > MAX_URI_BYTES {
+    pub fn parse(field: &str, original: &str) -> Result<Self, Invalid> {
+        if original.len() > MAX_URI_BYTES {
             return Err(Invalid::new(field, format!("is longer than {MAX_URI_BYTES} bytes")));
         }
-        if given.contains(|c: char| c.is_control() || c.is_whitespace()) {
+        if original.contains(|c: char| c.is_control() || c.is_whitespace()) {
             return Err(Invalid::new(field, "holds white space or control characters"));
         }
-        if !has_scheme(given) {
+        if !has_scheme(original) {
             return Err(Invalid::new(field, "has no scheme"));
         }
-        let scheme = given.split(':').next().unwrap_or_default();
+        let scheme = original.split(':').next().unwrap_or_default();
         let is_http = ["http", "https"].iter().any(|http| scheme.eq_ignore_ascii_case(http));
-        let mut url = match Url::parse(given) {
+        let mut url = match Url::parse(original) {
             Ok(url) => Some(url),
             Err(error) if is_http => {
                 return Err(Invalid::new(field, format!("is not a URL: {error}")));
@@ -57,14 +57,19 @@ impl AssetUri {
         }
         let name = match &url {
             Some(url) if is_http || login.is_some() => url.as_str(),
-            _ => given,
+            _ => original,
         };
-        Ok(Self { given: given.into(), name: name.into(), login, url: url.filter(|_| is_http) })
+        Ok(Self {
+            original: original.into(),
+            name: name.into(),
+            login,
+            url: url.filter(|_| is_http),
+        })
     }
 
     /// The original text, including any credentials.
     pub fn original(&self) -> &str {
-        &self.given
+        &self.original
     }
 
     /// The form used in record keys.
@@ -105,7 +110,7 @@ pub(crate) fn login(url: &Url) -> Option<HeaderValue> {
 }
 
 /// Formats a URL for logs and errors, without query or credentials.
-pub(crate) fn shown(url: &Url) -> String {
+pub(crate) fn redacted(url: &Url) -> String {
     match url.host_str() {
         Some(host) => {
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -119,7 +124,7 @@ pub(crate) fn shown(url: &Url) -> String {
 impl fmt::Display for AssetUri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.url {
-            Some(url) => f.write_str(&shown(url)),
+            Some(url) => f.write_str(&redacted(url)),
             None => f.write_str(self.name.split('?').next().unwrap_or_default()),
         }
     }

@@ -68,7 +68,7 @@ pub(super) struct Git {
     object_format: &'static str,
     settings: Vec<(String, String)>,
     supervisor: Supervisor,
-    bounds: Rlimits,
+    rlimits: Rlimits,
 }
 
 /// Why a git command failed.
@@ -85,10 +85,10 @@ pub(super) enum GitError {
     TooLarge(u64),
     /// Any other failure: the subcommand and its stderr.
     #[error("git {0} fails: {1}")]
-    Failed(&'static str, String),
+    Exited(&'static str, String),
     /// A local I/O error.
     #[error("cannot run git")]
-    Broken(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 impl Git {
@@ -103,11 +103,11 @@ impl Git {
     ) -> Result<Self, GitError> {
         fs::create_dir(&folder)?;
         let trusted = folder.join("trusted");
-        let bounds = Rlimits { file_bytes: limit_bytes, memory_bytes: MEMORY_BYTES };
+        let rlimits = Rlimits { file_bytes: limit_bytes, memory_bytes: MEMORY_BYTES };
         if write_trusted(&trusted)? {
             settings.push(("http.sslCAInfo".to_owned(), trusted.to_string_lossy().into_owned()));
         }
-        let git = Self { folder, object_format, settings, supervisor, bounds };
+        let git = Self { folder, object_format, settings, supervisor, rlimits };
         let format = format!("--object-format={object_format}");
         git.run("init", &["--quiet", "--bare", "--template=", &format, "."])?;
         fs::create_dir_all(git.folder.join("info"))?;
@@ -117,10 +117,10 @@ impl Git {
 
     /// Creates a second repository with the same settings in a subdirectory.
     pub(super) fn nested(&self, name: &str) -> Result<Self, GitError> {
-        let Self { folder, object_format, settings, supervisor, bounds } = self;
+        let Self { folder, object_format, settings, supervisor, rlimits } = self;
         let folder = folder.join(name);
         let settings = settings.clone();
-        Self::init(folder, object_format, settings, bounds.file_bytes, supervisor.clone())
+        Self::init(folder, object_format, settings, rlimits.file_bytes, supervisor.clone())
     }
 
     /// Runs a command to its end.
@@ -165,9 +165,9 @@ impl Git {
         }
         let stderr = File::create(self.stderr_path())?;
         git.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        self.supervisor.start(&mut git, self.bounds).map_err(|error| match error.kind() {
+        self.supervisor.start(&mut git, self.rlimits).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => GitError::NotInstalled,
-            _ => GitError::Broken(error),
+            _ => GitError::Io(error),
         })
     }
 
@@ -177,14 +177,14 @@ impl Git {
         if status.success() {
             return Ok(());
         }
-        if bytes_in(&self.folder) >= self.bounds.file_bytes {
-            return Err(GitError::TooLarge(self.bounds.file_bytes));
+        if bytes_in(&self.folder) >= self.rlimits.file_bytes {
+            return Err(GitError::TooLarge(self.rlimits.file_bytes));
         }
         let stderr = self.stderr_tail().unwrap_or_default();
         // stderr includes text from the server, so strip terminal control characters.
         let lines = stderr.split(|c: char| c.is_control()).map(str::trim);
         let stderr = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(", ");
-        Err(GitError::Failed(command, if stderr.is_empty() { status.to_string() } else { stderr }))
+        Err(GitError::Exited(command, if stderr.is_empty() { status.to_string() } else { stderr }))
     }
 
     fn stderr_path(&self) -> PathBuf {

@@ -11,8 +11,9 @@ use super::revision::Revision;
 use crate::{
     Origins,
     failure::{Failed, Failure},
-    origin::{Answer, Route},
-    redirects::{AttemptError, Tries, follow, refusal},
+    origin::{OriginResponse, Route},
+    redirects::follow,
+    retry::{AttemptError, Retries, status_error},
 };
 
 /// Reading of the ref advertisement stops after this many bytes.
@@ -30,21 +31,21 @@ pub(super) struct Remote {
 
 impl Remote {
     /// Requests the ref advertisement (gitprotocol-http, "Discovering References"), with the usual
-    /// retries until `again_until`.
+    /// retries until `retry_deadline`.
     pub(super) async fn discover(
         origins: &Origins,
         url: &Url,
         headers: HeaderMap,
-        again_until: Instant,
+        retry_deadline: Instant,
     ) -> Result<Self, Failure> {
         if url.query().is_some() {
             return Err(Failure::new(Failed::Aborted, "a repository URL must not have a query"));
         }
-        let mut tries = Tries::new(url, origins.bounds(), again_until);
+        let mut retries = Retries::new(url, origins.timeouts(), retry_deadline);
         loop {
-            match Self::request_refs(origins, url, &headers, again_until).await {
+            match Self::request_refs(origins, url, &headers, retry_deadline).await {
                 Ok(remote) => return Ok(remote),
-                Err(attempt_error) => tries.again(attempt_error).await?,
+                Err(attempt_error) => retries.wait_for_retry(attempt_error).await?,
             }
         }
     }
@@ -53,14 +54,14 @@ impl Remote {
         origins: &Origins,
         url: &Url,
         headers: &HeaderMap,
-        until: Instant,
+        retry_deadline: Instant,
     ) -> Result<Self, AttemptError> {
-        let mut asked = url.clone();
-        asked.set_path(&format!("{}/info/refs", url.path().trim_end_matches('/')));
-        asked.set_query(Some("service=git-upload-pack"));
+        let mut refs_url = url.clone();
+        refs_url.set_path(&format!("{}/info/refs", url.path().trim_end_matches('/')));
+        refs_url.set_query(Some("service=git-upload-pack"));
         let headers_for = |hop: &Url| {
-            let is_own = hop.origin() == url.origin();
-            if is_own { headers.clone() } else { HeaderMap::new() }
+            let is_same_origin = hop.origin() == url.origin();
+            if is_same_origin { headers.clone() } else { HeaderMap::new() }
         };
         let request_headers = |hop: &Url| {
             let mut headers = headers_for(hop);
@@ -68,10 +69,10 @@ impl Remote {
             headers
         };
         // There is no checksum to protect the content, so redirects must not leave TLS.
-        let (mut final_url, mut answer) =
-            follow(origins, &asked, false, request_headers, until).await?;
-        if answer.status() != StatusCode::OK {
-            return Err(refusal(&answer));
+        let (mut final_url, mut response) =
+            follow(origins, &refs_url, false, request_headers, retry_deadline).await?;
+        if response.status() != StatusCode::OK {
+            return Err(status_error(&response));
         }
         let Some(path) = final_url.path().strip_suffix("/info/refs").map(str::to_owned) else {
             return Err(AttemptError::permanent(
@@ -79,11 +80,11 @@ impl Remote {
                 "the server redirects to a URL that is not a repository",
             ));
         };
-        let start = read_advertisement(&mut answer).await?;
+        let start = read_advertisement(&mut response).await?;
         final_url.set_path(&path);
         final_url.set_query(None);
-        let holds = |text: &[u8]| start.windows(text.len()).any(|window| window == text);
-        let is_smart = answer.header(header::CONTENT_TYPE)
+        let advertises = |text: &[u8]| start.windows(text.len()).any(|window| window == text);
+        let is_smart = response.header(header::CONTENT_TYPE)
             == Some("application/x-git-upload-pack-advertisement");
         if !is_smart && !is_list_of_refs(&start) {
             return Err(AttemptError::permanent(
@@ -94,8 +95,8 @@ impl Remote {
         Ok(Self {
             headers: headers_for(&final_url),
             url: final_url,
-            is_v2: is_smart && holds(b"version 2\n"),
-            object_format: if holds(b"object-format=sha256") { "sha256" } else { "sha1" },
+            is_v2: is_smart && advertises(b"version 2\n"),
+            object_format: if advertises(b"object-format=sha256") { "sha256" } else { "sha1" },
         })
     }
 
@@ -177,9 +178,10 @@ impl Remote {
         self.fetch_arguments(revision, Some("--filter=tree:0"))
     }
 
-    fn fetch_arguments(&self, revision: &Revision, only: Option<&str>) -> Vec<String> {
+    fn fetch_arguments(&self, revision: &Revision, limit: Option<&str>) -> Vec<String> {
         let fixed = ["--quiet", "--no-tags", "--no-recurse-submodules", "--no-auto-maintenance"];
-        let mut arguments: Vec<String> = fixed.into_iter().chain(only).map(str::to_owned).collect();
+        let mut arguments: Vec<String> =
+            fixed.into_iter().chain(limit).map(str::to_owned).collect();
         arguments.push(self.url.to_string());
         arguments.extend(revision.refspecs(self.is_v2));
         arguments
@@ -187,11 +189,11 @@ impl Remote {
 }
 
 /// Reads the start of the ref advertisement.
-async fn read_advertisement(answer: &mut Answer) -> Result<Vec<u8>, AttemptError> {
+async fn read_advertisement(response: &mut OriginResponse) -> Result<Vec<u8>, AttemptError> {
     let mut start = Vec::new();
     while start.len() < MAX_ADVERTISEMENT_BYTES {
-        let Some(piece) = answer.next().await? else { break };
-        start.extend_from_slice(&piece[..piece.len().min(MAX_ADVERTISEMENT_BYTES)]);
+        let Some(chunk) = response.next_chunk().await? else { break };
+        start.extend_from_slice(&chunk[..chunk.len().min(MAX_ADVERTISEMENT_BYTES)]);
     }
     Ok(start)
 }

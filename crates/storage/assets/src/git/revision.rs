@@ -1,11 +1,12 @@
-//! The revision that a request's qualifiers select.
+//! The commit or branch that a git fetch gets, parsed from the qualifiers `vcs.commit` and
+//! `vcs.branch`.
 
 use bbb_reapi::Invalid;
 
 use crate::Qualifiers;
 
 /// The local ref that receives the fetched revision.
-pub(super) const WANTED: &str = "refs/wanted/it";
+pub(super) const FETCHED_REF: &str = "refs/wanted/it";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Revision {
@@ -20,10 +21,10 @@ pub(super) enum Revision {
 impl Revision {
     /// Parses `vcs.commit` and `vcs.branch`.
     pub(super) fn of(qualifiers: &Qualifiers) -> Result<Self, Invalid> {
-        let refused =
+        let invalid =
             |name: &str, what: &str| Err(Invalid::new(format!("qualifiers[{name}]"), what));
         if qualifiers.integrity().is_some() {
-            return refused("checksum.sri", "applies to files, not repositories: use vcs.commit");
+            return invalid("checksum.sri", "applies to files, not repositories: use vcs.commit");
         }
         let branch = qualifiers.get("vcs.branch");
         let is_special = |c: char| c.is_ascii_control() || " ~^:?*[\\".contains(c);
@@ -31,7 +32,7 @@ impl Revision {
             !branch.is_empty() && !branch.contains(is_special) && !branch.contains("..")
         };
         if branch.is_some_and(|branch| !is_name(branch)) {
-            return refused("vcs.branch", "is not a valid branch name");
+            return invalid("vcs.branch", "is not a valid branch name");
         }
         let branch = branch.map(str::to_owned);
         match (qualifiers.get("vcs.commit"), branch) {
@@ -41,7 +42,7 @@ impl Revision {
                 if is_hash {
                     Ok(Self::Commit { hash: commit.to_ascii_lowercase(), branch })
                 } else {
-                    refused("vcs.commit", "is not a full commit hash")
+                    invalid("vcs.commit", "is not a full commit hash")
                 }
             }
             (None, Some(branch)) => Ok(Self::Branch(branch)),
@@ -53,19 +54,19 @@ impl Revision {
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Commit { hash, .. } => hash,
-            Self::Branch(_) | Self::Head => WANTED,
+            Self::Branch(_) | Self::Head => FETCHED_REF,
         }
     }
 
     /// The refspecs to fetch. Without protocol version 2, a commit needs all branches and tags.
     pub(super) fn refspecs(&self, is_v2: bool) -> Vec<String> {
         match self {
-            Self::Commit { hash, .. } if is_v2 => vec![format!("+{hash}:{WANTED}")],
+            Self::Commit { hash, .. } if is_v2 => vec![format!("+{hash}:{FETCHED_REF}")],
             Self::Commit { .. } => {
                 ["heads", "tags"].map(|refs| format!("+refs/{refs}/*:refs/{refs}/*")).into()
             }
-            Self::Branch(branch) => vec![format!("+refs/heads/{branch}:{WANTED}")],
-            Self::Head => vec![format!("+HEAD:{WANTED}")],
+            Self::Branch(branch) => vec![format!("+refs/heads/{branch}:{FETCHED_REF}")],
+            Self::Head => vec![format!("+HEAD:{FETCHED_REF}")],
         }
     }
 

@@ -1,4 +1,5 @@
-//! Child processes that are killed, with their process group, when a fetch is cancelled.
+//! Starts the `git` processes of one fetch with resource limits, and kills their process group when
+//! the fetch is cancelled.
 
 use std::{
     io,
@@ -13,10 +14,10 @@ use rustix::process::{
 
 /// Runs children one at a time, each in its own process group. Clones share the state.
 #[derive(Clone, Default)]
-pub(super) struct Supervisor(Arc<Mutex<State>>);
+pub(super) struct Supervisor(Arc<Mutex<ChildState>>);
 
 #[derive(Default)]
-enum State {
+enum ChildState {
     #[default]
     Idle,
     Running(Pid),
@@ -49,25 +50,25 @@ impl Supervisor {
         CancelGuard(self.clone())
     }
 
-    pub(super) fn start(&self, command: &mut Command, bounds: Rlimits) -> io::Result<ChildGuard> {
+    pub(super) fn start(&self, command: &mut Command, rlimits: Rlimits) -> io::Result<ChildGuard> {
         let mut state = self.lock();
-        if matches!(*state, State::Cancelled) {
+        if matches!(*state, ChildState::Cancelled) {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "the fetch was cancelled"));
         }
         let child = command.process_group(0).spawn()?;
         let pid = Pid::from_child(&child);
-        *state = State::Running(pid);
+        *state = ChildState::Running(pid);
         drop(state);
         let guard = ChildGuard { child, pid, supervisor: self.clone(), is_reaped: false };
-        for (resource, most) in
-            [(Resource::Fsize, bounds.file_bytes), (Resource::As, bounds.memory_bytes)]
+        for (resource, limit) in
+            [(Resource::Fsize, rlimits.file_bytes), (Resource::As, rlimits.memory_bytes)]
         {
-            prlimit(Some(pid), resource, Rlimit { current: Some(most), maximum: Some(most) })?;
+            prlimit(Some(pid), resource, Rlimit { current: Some(limit), maximum: Some(limit) })?;
         }
         Ok(guard)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ChildState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -75,10 +76,10 @@ impl Supervisor {
 impl Drop for CancelGuard {
     fn drop(&mut self) {
         let mut state = self.0.lock();
-        if let State::Running(pid) = *state {
+        if let ChildState::Running(pid) = *state {
             let _ = kill_process_group(pid, Signal::KILL);
         }
-        *state = State::Cancelled;
+        *state = ChildState::Cancelled;
     }
 }
 
@@ -100,8 +101,8 @@ impl ChildGuard {
         }
         let mut state = self.supervisor.lock();
         let _ = kill_process_group(self.pid, Signal::KILL);
-        if matches!(*state, State::Running(_)) {
-            *state = State::Idle;
+        if matches!(*state, ChildState::Running(_)) {
+            *state = ChildState::Idle;
         }
         self.is_reaped = true;
         self.child.wait()

@@ -18,8 +18,8 @@ use url::Url;
 
 use super::{
     error::{HopError, INVALID_LOCATION, cause_of},
-    response::Answer,
-    timeouts::Bounds,
+    response::OriginResponse,
+    timeouts::Timeouts,
     tunnel::{Driver, Tunnel},
 };
 
@@ -45,13 +45,13 @@ pub(super) async fn get(
     tls: ClientConfig,
     url: &Url,
     mut headers: HeaderMap,
-    bounds: Bounds,
-) -> Result<Answer, HopError> {
+    timeouts: Timeouts,
+) -> Result<OriginResponse, HopError> {
     if let Err(error) = url.as_str().parse::<Uri>() {
         return Err(HopError::Permanent(format!("the URL is not valid in HTTP: {error}")));
     }
     let is_tls = url.scheme() == "https";
-    let builder = builder(tls, is_tls, &bounds);
+    let builder = builder(tls, is_tls, &timeouts);
     let mut relay = Driver::default();
     let builder = match endpoint {
         Endpoint::Origin(address) => Ok(builder.dns_resolver(Pinned(Some(address)))),
@@ -69,16 +69,20 @@ pub(super) async fn get(
     headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     let sent = relay.drive(client.get(url.clone()).headers(headers).send());
     // `send` includes the handshake, whose own timeout must expire first.
-    let timeout = if is_tls { bounds.handshake + bounds.head } else { bounds.head };
+    let timeout = if is_tls {
+        timeouts.handshake + timeouts.response_headers
+    } else {
+        timeouts.response_headers
+    };
     let response = time::timeout(timeout, sent)
         .await
-        .map_err(|_| HopError::Timeout("waiting for the response", bounds.head))?
-        .map_err(|error| classify(&error, url, &bounds))?;
+        .map_err(|_| HopError::Timeout("waiting for the response", timeouts.response_headers))?
+        .map_err(|error| classify(&error, url, &timeouts))?;
     let sizes = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
     if sizes.sum::<usize>() > MAX_HEADER_BYTES {
         return Err(HopError::Transient("asking: message head is too large".to_owned()));
     }
-    Ok(Answer::new(response, relay, bounds))
+    Ok(OriginResponse::new(response, relay, timeouts))
 }
 
 /// The message for a failed TLS handshake.
@@ -86,7 +90,7 @@ pub(super) fn tls_failure(url: &Url, cause: &dyn Display) -> String {
     format!("TLS handshake with {} failed: {cause}", url.host_str().unwrap_or_default())
 }
 
-fn builder(tls: ClientConfig, is_tls: bool, bounds: &Bounds) -> ClientBuilder {
+fn builder(tls: ClientConfig, is_tls: bool, timeouts: &Timeouts) -> ClientBuilder {
     Client::builder()
         .dns_resolver(Pinned(None))
         .no_proxy()
@@ -103,8 +107,8 @@ fn builder(tls: ClientConfig, is_tls: bool, bounds: &Bounds) -> ClientBuilder {
         .no_brotli()
         .no_zstd()
         // `connect_timeout` covers TCP and TLS together, so the kernel bounds the TCP handshake.
-        .connect_timeout(if is_tls { bounds.handshake } else { bounds.connect })
-        .tcp_user_timeout(bounds.connect)
+        .connect_timeout(if is_tls { timeouts.handshake } else { timeouts.connect })
+        .tcp_user_timeout(timeouts.connect)
         // With that timeout, one lost keepalive probe would close the connection.
         .tcp_keepalive(None)
         .tcp_keepalive_interval(None)
@@ -123,7 +127,7 @@ impl Resolve for Pinned {
 }
 
 /// Finds the step that failed from the types in the error's chain.
-fn classify(error: &reqwest::Error, url: &Url, bounds: &Bounds) -> HopError {
+fn classify(error: &reqwest::Error, url: &Url, timeouts: &Timeouts) -> HopError {
     let cause = cause_of(error);
     if error.is_builder() {
         // The request's URL is valid, and `reqwest` parses a `Location` that it does not follow.
@@ -146,7 +150,7 @@ fn classify(error: &reqwest::Error, url: &Url, bounds: &Bounds) -> HopError {
     match chain.find_map(|cause| cause.downcast_ref::<io::Error>()) {
         Some(tcp) => HopError::NotConnected(tcp.to_string()),
         None if url.scheme() != "https" => HopError::NotConnected(cause.to_string()),
-        None if error.is_timeout() => HopError::Timeout("the TLS handshake", bounds.handshake),
+        None if error.is_timeout() => HopError::Timeout("the TLS handshake", timeouts.handshake),
         // The host is not a valid TLS server name.
         None => HopError::Permanent(tls_failure(url, &cause)),
     }

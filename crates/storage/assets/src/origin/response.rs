@@ -7,22 +7,22 @@ use tokio::time::{self, Instant};
 
 use super::{
     error::{HopError, cause_of},
-    timeouts::{Bounds, Pace},
+    timeouts::{RateGuard, Timeouts},
     tunnel::Driver,
 };
 
 /// A response with a streaming body. Dropping it closes the connection.
-pub(crate) struct Answer {
+pub(crate) struct OriginResponse {
     response: reqwest::Response,
     /// The relay of the tunnel through a proxy, if the request used one.
     relay: Driver,
-    pace: Pace,
-    bounds: Bounds,
+    rate: RateGuard,
+    timeouts: Timeouts,
 }
 
-impl Answer {
-    pub(super) fn new(response: reqwest::Response, relay: Driver, bounds: Bounds) -> Self {
-        Self { response, relay, pace: Pace::default(), bounds }
+impl OriginResponse {
+    pub(super) fn new(response: reqwest::Response, relay: Driver, timeouts: Timeouts) -> Self {
+        Self { response, relay, rate: RateGuard::default(), timeouts }
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -38,24 +38,24 @@ impl Answer {
         self.response.headers().get(name)?.to_str().ok()
     }
 
-    /// Shortens the body's stall timeout to the time left until `until`, so that a stalled origin
+    /// Shortens the body's stall timeout to the time left until `deadline`, so that a stalled origin
     /// cannot use up the whole request's time.
-    pub(crate) fn hurry(&mut self, until: Instant) {
-        let left = until.saturating_duration_since(Instant::now()).max(Bounds::SHORTEST_PACE);
-        self.bounds.pace = self.bounds.pace.min(left);
+    pub(crate) fn limit_stall_to(&mut self, deadline: Instant) {
+        let left = deadline.saturating_duration_since(Instant::now()).max(Timeouts::MIN_BODY_STEP);
+        self.timeouts.body_step = self.timeouts.body_step.min(left);
     }
 
     /// The next chunk, or `None` at the end of the body. A truncated body is an error.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, HopError> {
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, HopError> {
         let started = Instant::now();
         let chunk = self.relay.drive(self.response.chunk());
-        let Ok(chunk) = time::timeout(self.pace.left(&self.bounds), chunk).await else {
-            return Err(HopError::Timeout("receiving more of the body", self.bounds.pace));
+        let Ok(chunk) = time::timeout(self.rate.left(&self.timeouts), chunk).await else {
+            return Err(HopError::Timeout("receiving more of the body", self.timeouts.body_step));
         };
         let chunk = chunk.map_err(|error| {
             HopError::Transient(format!("reading: {}", with_causes(cause_of(&error))))
         })?;
-        self.pace.record(started.elapsed(), chunk.as_ref().map_or(0, Bytes::len));
+        self.rate.record(started.elapsed(), chunk.as_ref().map_or(0, Bytes::len));
         Ok(chunk)
     }
 }

@@ -20,7 +20,7 @@ use tokio::{
 };
 use url::Url;
 
-use super::{error::HopError, timeouts::Bounds};
+use super::{error::HopError, timeouts::Timeouts};
 
 /// The relay's buffer for each direction.
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
@@ -61,14 +61,14 @@ pub(super) async fn open(
     proxy: SocketAddr,
     login: Option<HeaderValue>,
     url: &Url,
-    bounds: &Bounds,
+    timeouts: &Timeouts,
 ) -> Result<Tunnel, HopError> {
-    let stream = time::timeout(bounds.connect, TcpStream::connect(proxy)).await;
+    let stream = time::timeout(timeouts.connect, TcpStream::connect(proxy)).await;
     let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = stream.map_err(|error| HopError::NotConnected(error.to_string()))?;
-    let tunnel = time::timeout(bounds.handshake, request_tunnel(stream, login, url)).await;
+    let tunnel = time::timeout(timeouts.handshake, request_tunnel(stream, login, url)).await;
     let tunnel = tunnel
-        .map_err(|_| HopError::Timeout("the tunnel through the proxy", bounds.handshake))??;
+        .map_err(|_| HopError::Timeout("the tunnel through the proxy", timeouts.handshake))??;
     let socket = format!("\0buildbuildbuild-tunnel-{:032x}", rand::random::<u128>());
     let listener = UnixListener::bind(&socket).map_err(|error| {
         HopError::Transient(format!("cannot create a Unix socket for the tunnel: {error}"))

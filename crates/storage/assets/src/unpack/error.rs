@@ -1,6 +1,9 @@
-//! Why unpacking fails, and how those errors pass through readers.
+//! Why unpacking an archive fails. The errors travel through decompressors inside `io::Error`.
 
 use std::io;
+
+/// Names in error messages are truncated to this length.
+pub(super) const MAX_SHOWN_BYTES: usize = 200;
 
 /// Why an archive cannot be unpacked.
 #[derive(Debug, thiserror::Error)]
@@ -14,14 +17,14 @@ pub enum UnpackError {
     /// An entry is unsafe or unsupported.
     #[error("the entry {entry:?} {what}")]
     Entry {
-        /// Its name.
+        /// The entry's path in the archive, truncated.
         entry: String,
-        /// What is wrong.
+        /// The predicate of the message, such as "is a device".
         what: String,
     },
     /// The archive exceeds a limit.
     #[error("the archive has more than {0}")]
-    TooMuch(String),
+    LimitExceeded(String),
     /// Reading failed. The archive itself may be valid.
     #[error("cannot read the archive")]
     Unreadable(#[source] io::Error),
@@ -41,10 +44,19 @@ impl UnpackError {
     }
 
     /// Reverses [`into_io`](Self::into_io). Any other read error means that the archive is damaged.
-    pub(super) fn of_reader(error: io::Error) -> Self {
+    pub(super) fn from_reader(error: io::Error) -> Self {
         error.downcast().unwrap_or_else(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::damaged("it is truncated"),
             _ => Self::Damaged(error.to_string()),
         })
     }
+}
+
+/// The error for a rejected entry.
+pub(super) fn bad_entry(name: &[u8], what: impl Into<String>) -> UnpackError {
+    let mut entry = String::from_utf8_lossy(&name[..name.len().min(MAX_SHOWN_BYTES)]).into_owned();
+    if name.len() > MAX_SHOWN_BYTES {
+        entry.push('…');
+    }
+    UnpackError::Entry { entry, what: what.into() }
 }

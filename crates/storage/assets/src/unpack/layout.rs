@@ -9,7 +9,7 @@ use std::{
 use bbb_reapi::FileName;
 
 use super::{
-    error::UnpackError,
+    error::{MAX_SHOWN_BYTES, UnpackError, bad_entry},
     limits::UnpackLimits,
     links::{LinkTree, check_links},
     path::EntryPath,
@@ -22,33 +22,30 @@ pub(super) const MAX_TARGET_BYTES: usize = 4095;
 /// The total length of all targets of symbolic links, which are in memory until the last entry.
 const MAX_ALL_TARGETS_BYTES: usize = 32 << 20;
 
-/// Names in error messages are truncated to this length.
-const MAX_SHOWN_BYTES: usize = 200;
-
 /// The names and types of the entries unpacked so far.
 pub(super) struct Layout<'a> {
     limits: &'a UnpackLimits,
     sink: &'a mut dyn Sink,
-    root: Names,
+    root: Children,
     entries: usize,
     targets_bytes: usize,
 }
 
-type Names = HashMap<FileName, Node>;
+type Children = HashMap<FileName, LayoutNode>;
 
-enum Node {
-    Directory(Names),
+enum LayoutNode {
+    Directory(Children),
     File,
     Symlink(Box<str>),
 }
 
-impl LinkTree for Names {
+impl LinkTree for Children {
     fn directory(&self, name: &FileName) -> Option<&Self> {
-        if let Node::Directory(below) = self.get(name)? { Some(below) } else { None }
+        if let LayoutNode::Directory(children) = self.get(name)? { Some(children) } else { None }
     }
 
     fn target(&self, name: &FileName) -> Option<&str> {
-        if let Node::Symlink(target) = self.get(name)? { Some(target) } else { None }
+        if let LayoutNode::Symlink(target) = self.get(name)? { Some(target) } else { None }
     }
 
     fn names(&self) -> impl Iterator<Item = &FileName> {
@@ -56,7 +53,7 @@ impl LinkTree for Names {
     }
 }
 
-impl Node {
+impl LayoutNode {
     fn kind(&self) -> &'static str {
         match self {
             Self::Directory(_) => "a directory",
@@ -68,7 +65,7 @@ impl Node {
 
 impl<'a> Layout<'a> {
     pub(super) fn new(limits: &'a UnpackLimits, sink: &'a mut dyn Sink) -> Self {
-        Self { limits, sink, root: Names::new(), entries: 0, targets_bytes: 0 }
+        Self { limits, sink, root: Children::new(), entries: 0, targets_bytes: 0 }
     }
 
     /// Checks the symbolic links, after the last entry.
@@ -95,10 +92,10 @@ impl<'a> Layout<'a> {
         executable: bool,
         content: &mut dyn Read,
     ) -> Result<(), UnpackError> {
-        let path = self.insert(name, Node::File)?;
-        self.sink.file(&path, executable, content).map_err(of_sink)?;
+        let path = self.insert(name, LayoutNode::File)?;
+        self.sink.file(&path, executable, content).map_err(from_sink)?;
         // Read to the end so that checksums are verified.
-        io::copy(content, &mut io::sink()).map_err(UnpackError::of_reader)?;
+        io::copy(content, &mut io::sink()).map_err(UnpackError::from_reader)?;
         Ok(())
     }
 
@@ -112,9 +109,9 @@ impl<'a> Layout<'a> {
         self.targets_bytes += target.len();
         if self.targets_bytes > MAX_ALL_TARGETS_BYTES {
             let what = format!("{MAX_ALL_TARGETS_BYTES} bytes of targets of symbolic links");
-            return Err(UnpackError::TooMuch(what));
+            return Err(UnpackError::LimitExceeded(what));
         }
-        let path = self.insert(name, Node::Symlink(target.into()))?;
+        let path = self.insert(name, LayoutNode::Symlink(target.into()))?;
         if !path.link_stays_inside(target) {
             let shown = &target[..target.floor_char_boundary(MAX_SHOWN_BYTES)];
             return Err(bad_entry(
@@ -122,7 +119,7 @@ impl<'a> Layout<'a> {
                 format!("is a symbolic link that leaves the archive, to {shown:?}"),
             ));
         }
-        self.sink.symlink(&path, target).map_err(of_sink)
+        self.sink.symlink(&path, target).map_err(from_sink)
     }
 
     /// A hard link.
@@ -130,14 +127,14 @@ impl<'a> Layout<'a> {
         let target = EntryPath::parse(to, self.limits.path_bytes, self.limits.depth)
             .map_err(|what| bad_entry(name, format!("is a hard link whose target {what}")))?;
         match self.find(&target) {
-            Some(Node::File) => {}
+            Some(LayoutNode::File) => {}
             found => {
-                let found = found.map_or("no earlier entry", Node::kind);
+                let found = found.map_or("no earlier entry", LayoutNode::kind);
                 return Err(bad_entry(name, format!("is a hard link to {found}")));
             }
         }
-        let path = self.insert(name, Node::File)?;
-        self.sink.link(&path, &target).map_err(of_sink)
+        let path = self.insert(name, LayoutNode::File)?;
+        self.sink.link(&path, &target).map_err(from_sink)
     }
 
     fn path(&self, name: &[u8]) -> Result<EntryPath, UnpackError> {
@@ -145,20 +142,20 @@ impl<'a> Layout<'a> {
             .map_err(|what| bad_entry(name, what))
     }
 
-    fn find(&self, path: &EntryPath) -> Option<&Node> {
+    fn find(&self, path: &EntryPath) -> Option<&LayoutNode> {
         let (last, parents) = path.names().split_last()?;
         let mut names = &self.root;
         for parent in parents {
             match names.get(parent)? {
-                Node::Directory(below) => names = below,
-                Node::File | Node::Symlink(_) => return None,
+                LayoutNode::Directory(children) => names = children,
+                LayoutNode::File | LayoutNode::Symlink(_) => return None,
             }
         }
         names.get(last)
     }
 
     /// Inserts a node. Fails if its path already exists.
-    fn insert(&mut self, name: &[u8], node: Node) -> Result<EntryPath, UnpackError> {
+    fn insert(&mut self, name: &[u8], node: LayoutNode) -> Result<EntryPath, UnpackError> {
         let path = self.path(name)?;
         let Some((last, parents)) = path.names().split_last() else {
             return Err(bad_entry(
@@ -181,17 +178,19 @@ impl<'a> Layout<'a> {
         name: &[u8],
         path: &EntryPath,
         depth: usize,
-    ) -> Result<&mut Names, UnpackError> {
+    ) -> Result<&mut Children, UnpackError> {
         let mut names = &mut self.root;
         for (index, parent) in path.names()[..depth].iter().enumerate() {
             if !names.contains_key(parent) {
                 self.entries += 1;
                 check_count(self.entries, self.limits)?;
-                self.sink.directory(&path.prefix(index + 1)).map_err(of_sink)?;
+                self.sink.directory(&path.prefix(index + 1)).map_err(from_sink)?;
             }
-            let node = names.entry(parent.clone()).or_insert_with(|| Node::Directory(Names::new()));
+            let node = names
+                .entry(parent.clone())
+                .or_insert_with(|| LayoutNode::Directory(Children::new()));
             match node {
-                Node::Directory(below) => names = below,
+                LayoutNode::Directory(children) => names = children,
                 other => {
                     let kind = other.kind();
                     let what = if index + 1 == path.names().len() {
@@ -214,22 +213,13 @@ impl<'a> Layout<'a> {
 
 fn check_count(entries: usize, limits: &UnpackLimits) -> Result<(), UnpackError> {
     if entries > limits.entries {
-        Err(UnpackError::TooMuch(format!("{} entries", limits.entries)))
+        Err(UnpackError::LimitExceeded(format!("{} entries", limits.entries)))
     } else {
         Ok(())
     }
 }
 
-/// The error for a rejected entry.
-pub(super) fn bad_entry(name: &[u8], what: impl Into<String>) -> UnpackError {
-    let mut entry = String::from_utf8_lossy(&name[..name.len().min(MAX_SHOWN_BYTES)]).into_owned();
-    if name.len() > MAX_SHOWN_BYTES {
-        entry.push('…');
-    }
-    UnpackError::Entry { entry, what: what.into() }
-}
-
 /// Separates read errors that the sink passed through from the sink's own errors.
-fn of_sink(error: io::Error) -> UnpackError {
+fn from_sink(error: io::Error) -> UnpackError {
     error.downcast().unwrap_or_else(UnpackError::Sink)
 }

@@ -1,4 +1,4 @@
-//! Limits on the content of an archive.
+//! The limits that `unpack` puts on an archive, against decompression bombs and deep trees.
 
 /// Limits on the content of an archive.
 #[derive(Clone, Copy, Debug)]
@@ -10,7 +10,7 @@ pub struct UnpackLimits {
     /// The ratio of unpacked size to archive size.
     pub ratio: u64,
     /// The unpacked size up to which `ratio` does not apply.
-    pub free_bytes: u64,
+    pub ratio_exempt_bytes: u64,
     /// The number of components in a path.
     pub depth: usize,
     /// The length of a path.
@@ -27,7 +27,7 @@ impl UnpackLimits {
             entries: 400_000,
             bytes,
             ratio: 200,
-            free_bytes: 64 << 20,
+            ratio_exempt_bytes: 64 << 20,
             depth: 128,
             path_bytes: 4096,
         }

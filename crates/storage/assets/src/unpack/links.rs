@@ -7,7 +7,7 @@ use std::ptr;
 
 use bbb_reapi::FileName;
 
-use super::{error::UnpackError, layout::bad_entry};
+use super::error::{UnpackError, bad_entry};
 
 /// The most symlinks that may be followed within each other, as on Linux.
 const MAX_NESTED_LINKS: usize = 40;
@@ -31,20 +31,20 @@ pub(super) trait LinkTree {
 /// # Errors
 /// If a link leaves `root`, or a limit is exceeded.
 pub(super) fn check_links(root: &impl LinkTree) -> Result<(), UnpackError> {
-    check_within(root, MAX_SEGMENTS)
+    check_with_limit(root, MAX_SEGMENTS)
 }
 
-fn check_within(root: &impl LinkTree, max_segments: u64) -> Result<(), UnpackError> {
+fn check_with_limit(root: &impl LinkTree, max_segments: u64) -> Result<(), UnpackError> {
     let mut resolver = Resolver { following: Vec::new(), segments_left: max_segments };
-    let Err((path, stop)) = resolver.check(root, &mut Vec::new()) else { return Ok(()) };
-    let what = match stop {
-        Unresolved::Leaves => "is a symbolic link that leaves the archive".to_owned(),
+    let Err((path, reason)) = resolver.check(root, &mut Vec::new()) else { return Ok(()) };
+    let what = match reason {
+        Unresolved::Escapes => "is a symbolic link that leaves the archive".to_owned(),
         Unresolved::TooNested => {
             format!("starts a chain of over {MAX_NESTED_LINKS} symbolic links")
         }
         Unresolved::Loops | Unresolved::TooLong => {
             let what = format!("{max_segments} path segments to follow in symbolic links");
-            return Err(UnpackError::TooMuch(what));
+            return Err(UnpackError::LimitExceeded(what));
         }
     };
     Err(bad_entry(path.as_bytes(), what))
@@ -52,7 +52,7 @@ fn check_within(root: &impl LinkTree, max_segments: u64) -> Result<(), UnpackErr
 
 /// Why a link resolves to no path within the root.
 enum Unresolved {
-    Leaves,
+    Escapes,
     /// The link leads nowhere, which is harmless.
     Loops,
     TooNested,
@@ -79,14 +79,14 @@ impl<'a> Resolver<'a> {
     ) -> Result<(), (String, Unresolved)> {
         position.push(Some(directory));
         for name in directory.names() {
-            if let Some(below) = directory.directory(name) {
-                let checked = self.check(below, position);
-                checked.map_err(|(path, stop)| (format!("{}/{path}", name.as_str()), stop))?;
+            if let Some(child) = directory.directory(name) {
+                let checked = self.check(child, position);
+                checked.map_err(|(path, reason)| (format!("{}/{path}", name.as_str()), reason))?;
             } else if let Some(target) = directory.target(name) {
                 self.following.clear();
                 match self.follow(target, &mut position.clone()) {
                     Ok(()) | Err(Unresolved::Loops) => {}
-                    Err(stop) => return Err((name.as_str().to_owned(), stop)),
+                    Err(reason) => return Err((name.as_str().to_owned(), reason)),
                 }
             }
         }
@@ -108,14 +108,14 @@ impl<'a> Resolver<'a> {
             return Err(Unresolved::TooNested);
         }
         if target.starts_with('/') {
-            return Err(Unresolved::Leaves);
+            return Err(Unresolved::Escapes);
         }
         self.following.push(target);
         for segment in target.split('/') {
             self.segments_left = self.segments_left.checked_sub(1).ok_or(Unresolved::TooLong)?;
             match segment {
                 "" | "." => {}
-                ".." if position.len() == 1 => return Err(Unresolved::Leaves),
+                ".." if position.len() == 1 => return Err(Unresolved::Escapes),
                 ".." => _ = position.pop(),
                 name => {
                     let entry = position.last().copied().flatten().zip(FileName::new(name).ok());
@@ -183,7 +183,7 @@ mod tests {
                     .map(|at| (format!("l{at}"), target(at + 1)))
                     .chain([(format!("l{len}"), ".".into())]),
             );
-            check_within(&root, 10_000).map_err(|error| error.to_string())
+            check_with_limit(&root, 10_000).map_err(|error| error.to_string())
         };
         assert_eq!(chain(39, |next| format!("l{next}")), Ok(()));
         assert!(chain(40, |next| format!("l{next}")).unwrap_err().contains("chain of over 40"));

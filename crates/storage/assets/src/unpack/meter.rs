@@ -1,4 +1,4 @@
-//! Limits the unpacked size of an archive.
+//! Counts the bytes that the tar and zip readers unpack, and fails at the size or ratio limit.
 
 use std::{
     cell::Cell,
@@ -20,7 +20,7 @@ impl Meter {
     /// The compression ratio is limited only if `archive_bytes` is known.
     pub(super) fn new(limits: &UnpackLimits, archive_bytes: Option<u64>) -> Self {
         let by_ratio = archive_bytes.map_or(u64::MAX, |archive_bytes| {
-            archive_bytes.saturating_mul(limits.ratio).max(limits.free_bytes)
+            archive_bytes.saturating_mul(limits.ratio).max(limits.ratio_exempt_bytes)
         });
         let message = if by_ratio < limits.bytes {
             "bytes when it is unpacked, which suggests a decompression bomb"
@@ -49,13 +49,13 @@ impl<R: Read> Read for Bounded<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.reader.read(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::Interrupted => error,
-            _ => UnpackError::of_reader(error).into_io(),
+            _ => UnpackError::from_reader(error).into_io(),
         })?;
         let out_bytes = self.out_bytes.get().saturating_add(count as u64);
         self.out_bytes.set(out_bytes);
         if out_bytes > self.max_bytes {
             let what = format!("{} {}", self.max_bytes, self.message);
-            return Err(UnpackError::TooMuch(what).into_io());
+            return Err(UnpackError::LimitExceeded(what).into_io());
         }
         Ok(count)
     }

@@ -1,4 +1,4 @@
-//! Paths of entries.
+//! The validated path of an archive's entry, as `Layout` passes it to a `Sink`.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The receiver of unpacked entries.
+//! The trait through which `unpack` delivers an archive's entries. `directory.rs` implements it for the CAS.
 
 use std::io::{self, Read};
 

@@ -1,4 +1,4 @@
-//! The input from which an archive is read.
+//! The input from which `unpack` reads an archive. Keeps read errors apart from damage in the archive.
 
 use std::io::{self, BufReader, Read, Seek};
 
@@ -11,9 +11,9 @@ impl<T: Read + Seek> Archive for T {}
 
 /// Marks errors of the underlying reader as `Unreadable`, so that they are not reported as archive
 /// damage.
-pub(super) struct Source<R>(pub(super) R);
+pub(super) struct ArchiveReader<R>(pub(super) R);
 
-impl<R: Read> Read for Source<R> {
+impl<R: Read> Read for ArchiveReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::Interrupted => error,

@@ -10,8 +10,8 @@ mod pax;
 use std::io::{self, Read};
 
 use super::{
-    error::UnpackError,
-    layout::{Layout, bad_entry},
+    error::{UnpackError, bad_entry},
+    layout::Layout,
 };
 use header::{Header, TypeFlag};
 
@@ -43,28 +43,28 @@ impl Extensions {
     }
 }
 
-/// Adds all entries to `layout`. Read errors are classified by [`UnpackError::of_reader`].
+/// Adds all entries to `layout`. Read errors are classified by [`UnpackError::from_reader`].
 pub(super) fn unpack(mut archive: impl Read, layout: &mut Layout<'_>) -> Result<(), UnpackError> {
     let mut extensions = Extensions::default();
-    let mut before = b"".to_vec();
+    let mut previous_path = b"".to_vec();
     loop {
-        let block = read_block(&mut archive).map_err(|error| after(error, &before))?;
+        let block = read_block(&mut archive).map_err(|error| after_entry(error, &previous_path))?;
         if is_end(&block) {
             break;
         }
         let header = Header::parse(&block).map_err(|what| {
-            if before.is_empty() {
+            if previous_path.is_empty() {
                 UnpackError::Format(what)
             } else {
-                after(UnpackError::damaged(what), &before)
+                after_entry(UnpackError::damaged(what), &previous_path)
             }
         })?;
         match header.kind {
             TypeFlag::Path => {
-                extensions.gnu_path = Some(text(read_extension(&mut archive, &header)?));
+                extensions.gnu_path = Some(until_nul(read_extension(&mut archive, &header)?));
             }
             TypeFlag::Target => {
-                extensions.gnu_target = Some(text(read_extension(&mut archive, &header)?));
+                extensions.gnu_target = Some(until_nul(read_extension(&mut archive, &header)?));
             }
             TypeFlag::Records => {
                 let records = read_extension(&mut archive, &header)?;
@@ -86,14 +86,15 @@ pub(super) fn unpack(mut archive: impl Read, layout: &mut Layout<'_>) -> Result<
                 skip(&mut Body::new(&mut archive, header.size_bytes))?;
             }
             _ => {
-                before = entry(&mut archive, header, std::mem::take(&mut extensions), layout)?;
+                previous_path =
+                    entry(&mut archive, header, std::mem::take(&mut extensions), layout)?;
             }
         }
     }
     if !extensions.is_empty() {
         return Err(UnpackError::damaged("it ends before an entry that was announced"));
     }
-    io::copy(&mut archive, &mut io::sink()).map_err(UnpackError::of_reader)?;
+    io::copy(&mut archive, &mut io::sink()).map_err(UnpackError::from_reader)?;
     Ok(())
 }
 
@@ -119,7 +120,7 @@ fn entry(
         TypeFlag::File => {
             let body = &mut Body::new(archive, size_bytes);
             let added = layout.file(&path, header.executable, body);
-            added.and_then(|()| skip(body)).map_err(|error| within(error, &path))?;
+            added.and_then(|()| skip(body)).map_err(|error| within_entry(error, &path))?;
         }
         TypeFlag::Directory => layout.directory(&path)?,
         TypeFlag::Symlink => layout.symlink(&path, &target)?,
@@ -137,34 +138,34 @@ fn entry(
 
 fn read_block(archive: &mut impl Read) -> Result<[u8; BLOCK_BYTES], UnpackError> {
     let mut block = [0; BLOCK_BYTES];
-    archive.read_exact(&mut block).map_err(UnpackError::of_reader)?;
+    archive.read_exact(&mut block).map_err(UnpackError::from_reader)?;
     Ok(block)
 }
 
 fn read_extension(archive: &mut impl Read, header: &Header) -> Result<Vec<u8>, UnpackError> {
     if header.size_bytes > MAX_EXTENSION_BYTES {
         let what = format!("{MAX_EXTENSION_BYTES} bytes in the header of one entry");
-        return Err(UnpackError::TooMuch(what));
+        return Err(UnpackError::LimitExceeded(what));
     }
     let mut bytes = Vec::new();
     let body = &mut Body::new(archive, header.size_bytes);
-    body.read_to_end(&mut bytes).map_err(UnpackError::of_reader)?;
+    body.read_to_end(&mut bytes).map_err(UnpackError::from_reader)?;
     skip(body)?;
     Ok(bytes)
 }
 
 /// Truncates at the first NUL.
-fn text(mut bytes: Vec<u8>) -> Vec<u8> {
+fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
     bytes
 }
 
 /// Skips the rest of a body and its padding.
 fn skip<R: Read>(body: &mut Body<'_, R>) -> Result<(), UnpackError> {
-    io::copy(body, &mut io::sink()).map_err(UnpackError::of_reader)?;
+    io::copy(body, &mut io::sink()).map_err(UnpackError::from_reader)?;
     let mut padding = [0; BLOCK_BYTES];
     let padding = &mut padding[..body.padding_bytes];
-    body.archive.read_exact(padding).map_err(UnpackError::of_reader)
+    body.archive.read_exact(padding).map_err(UnpackError::from_reader)
 }
 
 /// Reads an entry's content. A premature end of the archive is an error.
@@ -176,8 +177,8 @@ struct Body<'a, R> {
 
 impl<'a, R: Read> Body<'a, R> {
     fn new(archive: &'a mut R, size_bytes: u64) -> Self {
-        let over = (size_bytes % BLOCK_BYTES as u64) as usize;
-        let padding_bytes = if over == 0 { 0 } else { BLOCK_BYTES - over };
+        let remainder = (size_bytes % BLOCK_BYTES as u64) as usize;
+        let padding_bytes = if remainder == 0 { 0 } else { BLOCK_BYTES - remainder };
         Self { archive, left_bytes: size_bytes, padding_bytes }
     }
 }
@@ -198,17 +199,17 @@ impl<R: Read> Read for Body<'_, R> {
 }
 
 /// Adds the previous entry's name to a `Damaged` error.
-fn after(error: UnpackError, before: &[u8]) -> UnpackError {
+fn after_entry(error: UnpackError, previous_path: &[u8]) -> UnpackError {
     match error {
-        UnpackError::Damaged(what) if !before.is_empty() => {
-            let before = String::from_utf8_lossy(before);
-            UnpackError::Damaged(format!("after the entry {before:?}: {what}"))
+        UnpackError::Damaged(what) if !previous_path.is_empty() => {
+            let previous_path = String::from_utf8_lossy(previous_path);
+            UnpackError::Damaged(format!("after the entry {previous_path:?}: {what}"))
         }
         error => error,
     }
 }
 
-fn within(error: UnpackError, name: &[u8]) -> UnpackError {
+fn within_entry(error: UnpackError, name: &[u8]) -> UnpackError {
     match error {
         UnpackError::Damaged(what) => {
             let name = String::from_utf8_lossy(name);

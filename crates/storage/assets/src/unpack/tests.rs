@@ -1,9 +1,9 @@
-//! Shared helpers and format-independent tests.
+//! Tests of `unpack` that hold for every format, and the helpers of the tar and zip tests.
 
-mod evil_tar;
-mod evil_zip;
 mod make;
-mod real;
+mod real_tools;
+mod tar_archives;
+mod zip_archives;
 
 use std::io::{self, Cursor, Read, Seek};
 

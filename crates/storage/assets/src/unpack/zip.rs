@@ -11,10 +11,10 @@ use std::io::{self, BufReader, Read};
 use flate2::{Crc, bufread::DeflateDecoder};
 
 use super::{
-    error::UnpackError,
-    layout::{Layout, MAX_TARGET_BYTES, bad_entry},
+    error::{UnpackError, bad_entry},
+    layout::{Layout, MAX_TARGET_BYTES},
     meter::{Bounded, Meter},
-    source::{Archive, Source, seek},
+    source::{Archive, ArchiveReader, seek},
 };
 use directory::{EntryKind, Method, ZipEntry};
 
@@ -43,17 +43,19 @@ fn unpack_entry<A: Archive>(
     layout: &mut Layout<'_>,
 ) -> Result<(), UnpackError> {
     let name = &entry.name;
-    seek(archive, entry.data_at)?;
-    let packed = Source(archive).take(entry.packed_bytes);
+    seek(archive, entry.data_offset)?;
+    let compressed = ArchiveReader(archive).take(entry.compressed_bytes);
     let content: &mut dyn Read = match entry.method {
-        Method::Stored => &mut { packed },
-        Method::Deflated => &mut DeflateDecoder::new(BufReader::with_capacity(READ_BYTES, packed)),
+        Method::Stored => &mut { compressed },
+        Method::Deflated => {
+            &mut DeflateDecoder::new(BufReader::with_capacity(READ_BYTES, compressed))
+        }
     };
-    let mut content = Checked {
+    let mut content = CheckedEntry {
         content: meter.bound(content),
         left_bytes: entry.size_bytes,
-        sum: Crc::new(),
-        expected: entry.sum,
+        crc: Crc::new(),
+        expected_crc: entry.crc,
     };
     let added = match entry.kind {
         EntryKind::Directory => layout.directory(name),
@@ -61,7 +63,7 @@ fn unpack_entry<A: Archive>(
         EntryKind::Symlink => {
             let mut target = Vec::new();
             let read = (&mut content).take(MAX_TARGET_BYTES as u64 + 1).read_to_end(&mut target);
-            read.map_err(UnpackError::of_reader).and_then(|_| layout.symlink(name, &target))
+            read.map_err(UnpackError::from_reader).and_then(|_| layout.symlink(name, &target))
         }
     };
     added.map_err(|error| match error {
@@ -71,14 +73,14 @@ fn unpack_entry<A: Archive>(
 }
 
 /// Verifies an entry's length and CRC-32. Never yields more than the declared length.
-struct Checked<R> {
+struct CheckedEntry<R> {
     content: Bounded<R>,
     left_bytes: u64,
-    sum: Crc,
-    expected: u32,
+    crc: Crc,
+    expected_crc: u32,
 }
 
-impl<R: Read> Read for Checked<R> {
+impl<R: Read> Read for CheckedEntry<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() {
             return Ok(0);
@@ -88,11 +90,11 @@ impl<R: Read> Read for Checked<R> {
         let damaged = |what: &str| Err(UnpackError::damaged(what).into_io());
         let Some(left_bytes) = left_bytes else { return damaged("it is longer than declared") };
         self.left_bytes = left_bytes;
-        self.sum.update(&buffer[..count]);
+        self.crc.update(&buffer[..count]);
         if count == 0 && left_bytes > 0 {
             return damaged("it is shorter than declared");
         }
-        if count == 0 && self.sum.sum() != self.expected {
+        if count == 0 && self.crc.sum() != self.expected_crc {
             return damaged("its checksum is wrong");
         }
         Ok(count)

@@ -88,12 +88,12 @@ pub(super) struct Zipped {
     pub(super) local_name: Vec<u8>,
     pub(super) method: u16,
     pub(super) flags: u16,
-    pub(super) packed: Vec<u8>,
+    pub(super) compressed: Vec<u8>,
     pub(super) size_bytes: u32,
     pub(super) sum: u32,
     pub(super) mode: u32,
     /// The index of an earlier entry whose data this one reuses.
-    pub(super) at_of: Option<usize>,
+    pub(super) same_data_as: Option<usize>,
     pub(super) extra: Vec<u8>,
 }
 
@@ -105,11 +105,11 @@ pub(super) fn stored(name: &str, content: &[u8]) -> Zipped {
         local_name: name.into(),
         method: 0,
         flags: 0,
-        packed: content.into(),
+        compressed: content.into(),
         size_bytes: content.len() as u32,
         sum: sum.sum(),
         mode: 0o100_644,
-        at_of: None,
+        same_data_as: None,
         extra: Vec::new(),
     }
 }
@@ -117,7 +117,7 @@ pub(super) fn stored(name: &str, content: &[u8]) -> Zipped {
 pub(super) fn deflated(name: &str, content: &[u8]) -> Zipped {
     let mut encoder = write::DeflateEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(content).unwrap();
-    Zipped { method: 8, packed: encoder.finish().unwrap(), ..stored(name, content) }
+    Zipped { method: 8, compressed: encoder.finish().unwrap(), ..stored(name, content) }
 }
 
 pub(super) fn zip(files: &[Zipped]) -> Vec<u8> {
@@ -127,18 +127,19 @@ pub(super) fn zip(files: &[Zipped]) -> Vec<u8> {
     let u16 = |value: usize| (value as u16).to_le_bytes();
     let u32 = |value: usize| (value as u32).to_le_bytes();
     for file in files {
-        let sizes = [file.sum.to_le_bytes(), u32(file.packed.len()), file.size_bytes.to_le_bytes()]
-            .concat();
+        let sizes =
+            [file.sum.to_le_bytes(), u32(file.compressed.len()), file.size_bytes.to_le_bytes()]
+                .concat();
         let common = [file.flags.to_le_bytes(), file.method.to_le_bytes(), [0; 2], [0; 2]].concat();
-        let at = file.at_of.map_or(archive.len(), |of| starts[of]);
+        let at = file.same_data_as.map_or(archive.len(), |of| starts[of]);
         starts.push(at);
-        if file.at_of.is_none() {
+        if file.same_data_as.is_none() {
             archive.extend_from_slice(b"PK\x03\x04\x14\0");
             archive.extend_from_slice(&common);
             archive.extend_from_slice(&sizes);
             archive.extend_from_slice(&[u16(file.local_name.len()), u16(0)].concat());
             archive.extend_from_slice(&file.local_name);
-            archive.extend_from_slice(&file.packed);
+            archive.extend_from_slice(&file.compressed);
         }
         central.extend_from_slice(b"PK\x01\x02\x14\x03\x14\0");
         central.extend_from_slice(&common);

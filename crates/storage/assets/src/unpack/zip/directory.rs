@@ -3,9 +3,9 @@
 use std::io::{BufReader, Read};
 
 use crate::unpack::{
-    error::UnpackError,
-    layout::{Layout, bad_entry},
-    source::{Archive, Source, seek},
+    error::{UnpackError, bad_entry},
+    layout::Layout,
+    source::{Archive, ArchiveReader, seek},
 };
 
 /// Size limit of the central directory, whose names are kept in memory.
@@ -36,11 +36,11 @@ pub(super) struct ZipEntry {
     pub(super) kind: EntryKind,
     pub(super) method: Method,
     /// Offset and length of the compressed data.
-    pub(super) data_at: u64,
-    pub(super) packed_bytes: u64,
+    pub(super) data_offset: u64,
+    pub(super) compressed_bytes: u64,
     /// Length and CRC-32 of the uncompressed data.
     pub(super) size_bytes: u64,
-    pub(super) sum: u32,
+    pub(super) crc: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,15 +58,15 @@ pub(super) enum Method {
 }
 
 /// A central directory entry, not yet checked against its local header.
-struct Central {
+struct CentralHeader {
     entry: ZipEntry,
     method: u16,
-    header_at: u64,
+    header_offset: u64,
 }
 
 /// The central directory's offset, size and entry count.
 #[derive(Debug)]
-struct End {
+struct DirectoryLocation {
     at: u64,
     bytes: u64,
     entries: u64,
@@ -80,33 +80,33 @@ pub(super) fn read<A: Archive>(
 ) -> Result<Vec<ZipEntry>, UnpackError> {
     let end = find_end(archive, archive_bytes)?;
     if end.entries > layout.max_entries() as u64 {
-        return Err(UnpackError::TooMuch(format!("{} entries", layout.max_entries())));
+        return Err(UnpackError::LimitExceeded(format!("{} entries", layout.max_entries())));
     }
     if end.bytes > MAX_DIRECTORY_BYTES {
-        return Err(UnpackError::TooMuch(format!(
+        return Err(UnpackError::LimitExceeded(format!(
             "{MAX_DIRECTORY_BYTES} bytes of central directory"
         )));
     }
     seek(archive, end.at)?;
-    let mut directory = Source(&mut *archive).take(end.bytes);
+    let mut directory = ArchiveReader(&mut *archive).take(end.bytes);
     let mut entries = Vec::new();
     for _ in 0..end.entries {
-        entries.push(Central::read(&mut directory, layout)?);
+        entries.push(CentralHeader::read(&mut directory, layout)?);
     }
     if directory.limit() > 0 {
         return Err(UnpackError::damaged("its central directory has data after the last entry"));
     }
-    entries.sort_by_key(|central| central.header_at);
+    entries.sort_by_key(|central| central.header_offset);
     let mut from = 0;
-    for Central { entry, method, header_at } in &mut entries {
-        if *header_at < from {
+    for CentralHeader { entry, method, header_offset } in &mut entries {
+        if *header_offset < from {
             return Err(bad_entry(&entry.name, "overlaps another one"));
         }
-        if *header_at >= end.at {
+        if *header_offset >= end.at {
             return Err(bad_entry(&entry.name, "has an offset outside the archive's data"));
         }
-        entry.data_at = check_header(archive, *header_at, *method, &entry.name)?;
-        from = entry.data_at.saturating_add(entry.packed_bytes);
+        entry.data_offset = check_header(archive, *header_offset, *method, &entry.name)?;
+        from = entry.data_offset.saturating_add(entry.compressed_bytes);
         if from > end.at {
             return Err(bad_entry(&entry.name, "extends into the central directory"));
         }
@@ -118,12 +118,12 @@ pub(super) fn read<A: Archive>(
 fn find_end<A: Archive>(
     archive: &mut BufReader<A>,
     archive_bytes: u64,
-) -> Result<End, UnpackError> {
+) -> Result<DirectoryLocation, UnpackError> {
     let tail_bytes = archive_bytes.min((END_BYTES + MAX_COMMENT_BYTES + LOCATOR_BYTES) as u64);
     let tail_at = archive_bytes - tail_bytes;
     seek(archive, tail_at)?;
     let mut tail = vec![0; tail_bytes as usize];
-    Source(&mut *archive).read_exact(&mut tail).map_err(UnpackError::of_reader)?;
+    ArchiveReader(&mut *archive).read_exact(&mut tail).map_err(UnpackError::from_reader)?;
     let ends_archive = |at: &usize| {
         let end = Fields(&tail[*at..]);
         end.starts_with(b"PK\x05\x06")
@@ -156,14 +156,14 @@ fn read_end_64<A: Archive>(
     archive: &mut BufReader<A>,
     at: u64,
     locator_at: u64,
-) -> Result<Option<End>, UnpackError> {
+) -> Result<Option<DirectoryLocation>, UnpackError> {
     let broken = || UnpackError::damaged("its zip64 end record is invalid");
     if at.checked_add(END_64_BYTES as u64).is_none_or(|after| after > locator_at) {
         return Err(broken());
     }
     seek(archive, at)?;
     let mut end = [0; END_64_BYTES];
-    Source(archive).read_exact(&mut end).map_err(UnpackError::of_reader)?;
+    ArchiveReader(archive).read_exact(&mut end).map_err(UnpackError::from_reader)?;
     let end = Fields(&end);
     if !end.starts_with(b"PK\x06\x06") {
         return Err(broken());
@@ -171,10 +171,10 @@ fn read_end_64<A: Archive>(
     Ok(end.end_64())
 }
 
-impl Central {
+impl CentralHeader {
     fn read(directory: &mut impl Read, layout: &Layout<'_>) -> Result<Self, UnpackError> {
         let mut fixed = [0; CENTRAL_BYTES];
-        directory.read_exact(&mut fixed).map_err(UnpackError::of_reader)?;
+        directory.read_exact(&mut fixed).map_err(UnpackError::from_reader)?;
         let fixed = Fields(&fixed);
         let broken = || UnpackError::damaged("its central directory is invalid");
         if !fixed.starts_with(b"PK\x01\x02") {
@@ -185,7 +185,7 @@ impl Central {
         let extra_bytes = len(30)?;
         let comment_bytes = len(32)?;
         let mut rest = vec![0; name_bytes + extra_bytes + comment_bytes];
-        directory.read_exact(&mut rest).map_err(UnpackError::of_reader)?;
+        directory.read_exact(&mut rest).map_err(UnpackError::from_reader)?;
         let name = rest[..name_bytes].to_vec();
         if name_bytes > layout.path_bytes() {
             let what = format!("has a path of more than {} bytes", layout.path_bytes());
@@ -200,13 +200,13 @@ impl Central {
         let read = (|| {
             let flags = fixed.u16(8)?;
             let method = fixed.u16(10)?;
-            let sum = fixed.u32(16)?;
+            let crc = fixed.u32(16)?;
             let size_bytes = zip64.or(fixed.u32(24)?)?;
-            let packed_bytes = zip64.or(fixed.u32(20)?)?;
-            let header_at = zip64.or(fixed.u32(42)?)?;
-            Some((flags, method, sum, size_bytes, packed_bytes, header_at))
+            let compressed_bytes = zip64.or(fixed.u32(20)?)?;
+            let header_offset = zip64.or(fixed.u32(42)?)?;
+            Some((flags, method, crc, size_bytes, compressed_bytes, header_offset))
         })();
-        let Some((flags, method, sum, size_bytes, packed_bytes, header_at)) = read else {
+        let Some((flags, method, crc, size_bytes, compressed_bytes, header_offset)) = read else {
             return Ok(None);
         };
         if flags & REFUSED_FLAGS != 0 {
@@ -216,7 +216,7 @@ impl Central {
             return Err(bad_entry(&name, "has a backslash in its name, which APPNOTE.TXT forbids"));
         }
         let known = match method {
-            0 if size_bytes == packed_bytes => Method::Stored,
+            0 if size_bytes == compressed_bytes => Method::Stored,
             0 => return Err(bad_entry(&name, "is uncompressed, but its two sizes differ")),
             8 => Method::Deflated,
             _ => {
@@ -230,9 +230,16 @@ impl Central {
         if kind == EntryKind::Directory && size_bytes > 0 {
             return Err(bad_entry(&name, "is a directory, but has content"));
         }
-        let entry =
-            ZipEntry { name, kind, method: known, data_at: 0, packed_bytes, size_bytes, sum };
-        Ok(Some(Self { entry, method, header_at }))
+        let entry = ZipEntry {
+            name,
+            kind,
+            method: known,
+            data_offset: 0,
+            compressed_bytes,
+            size_bytes,
+            crc,
+        };
+        Ok(Some(Self { entry, method, header_offset }))
     }
 }
 
@@ -258,15 +265,15 @@ fn check_header<A: Archive>(
     name: &[u8],
 ) -> Result<u64, UnpackError> {
     seek(archive, at)?;
-    let mut source = Source(archive);
+    let mut source = ArchiveReader(archive);
     let mut fixed = [0; LOCAL_BYTES];
-    source.read_exact(&mut fixed).map_err(UnpackError::of_reader)?;
+    source.read_exact(&mut fixed).map_err(UnpackError::from_reader)?;
     let fixed = Fields(&fixed);
     let name_bytes = fixed.u16(26).unwrap_or(0);
     let extra_bytes = fixed.u16(28).unwrap_or(0);
-    let mut own_name = vec![0; usize::from(name_bytes)];
-    source.read_exact(&mut own_name).map_err(UnpackError::of_reader)?;
-    if !fixed.starts_with(b"PK\x03\x04") || own_name != name || fixed.u16(8) != Some(method) {
+    let mut local_name = vec![0; usize::from(name_bytes)];
+    source.read_exact(&mut local_name).map_err(UnpackError::from_reader)?;
+    if !fixed.starts_with(b"PK\x03\x04") || local_name != name || fixed.u16(8) != Some(method) {
         return Err(bad_entry(name, "has a local header that differs from the central directory"));
     }
     if fixed.u16(6).is_none_or(|flags| flags & REFUSED_FLAGS != 0) {
@@ -331,24 +338,28 @@ impl Fields<'_> {
     }
 
     /// Parses an end record. `None` for a split archive.
-    fn end(&self) -> Option<End> {
+    fn end(&self) -> Option<DirectoryLocation> {
         let disk = self.u16(4)?;
         let start_disk = self.u16(6)?;
-        let here = self.u16(8)?;
+        let entries_on_disk = self.u16(8)?;
         let entries = self.u16(10)?;
-        let is_whole = disk == 0 && start_disk == 0 && here == entries;
+        let is_single_disk = disk == 0 && start_disk == 0 && entries_on_disk == entries;
         let bytes = self.u32(12)?.into();
         let at = self.u32(16)?.into();
-        is_whole.then_some(End { at, bytes, entries: entries.into() })
+        is_single_disk.then_some(DirectoryLocation { at, bytes, entries: entries.into() })
     }
 
     /// Parses a zip64 end record. `None` for a split archive.
-    fn end_64(&self) -> Option<End> {
+    fn end_64(&self) -> Option<DirectoryLocation> {
         let disk = self.u32(16)?;
         let start_disk = self.u32(20)?;
-        let here = self.u64(24)?;
+        let entries_on_disk = self.u64(24)?;
         let entries = self.u64(32)?;
-        let is_whole = disk == 0 && start_disk == 0 && here == entries;
-        is_whole.then_some(End { at: self.u64(48)?, bytes: self.u64(40)?, entries })
+        let is_single_disk = disk == 0 && start_disk == 0 && entries_on_disk == entries;
+        is_single_disk.then_some(DirectoryLocation {
+            at: self.u64(48)?,
+            bytes: self.u64(40)?,
+            entries,
+        })
     }
 }

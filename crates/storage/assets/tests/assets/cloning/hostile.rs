@@ -3,11 +3,16 @@
 use bbb_assets::Failed;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
+use super::{
+    failure, fetch,
+    repository::{
+        Repository, body, git, git_with_input, serve_git, serve_git_with_body, smart_server,
+    },
+    tree, wait_for_cleanup,
+};
 use crate::{
-    LOOPBACK, failure, fetch,
-    repository::{Repository, answer, answer_to, body, git, git_reading, smart},
+    LOOPBACK,
     rig::{ReceivedRequest, Rig, Server, redirect, send, with_headers},
-    settled, tree,
 };
 
 const BRANCH: [(&str, &str); 1] = [("vcs.branch", "main")];
@@ -21,18 +26,18 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let root = repository.root();
-    Server::new(move |mut stream: TcpStream, asked: ReceivedRequest| {
+    Server::new(move |mut stream: TcpStream, request: ReceivedRequest| {
         let root = root.clone();
         let serve = serve.clone();
         async move {
-            if asked.path.contains("info/refs") {
-                return answer(root, stream, asked).await;
+            if request.path.contains("info/refs") {
+                return serve_git(root, stream, request).await;
             }
-            let said = body(&mut stream, &asked).await;
-            if said.windows(13).any(|window| window == b"command=fetch") {
+            let request_body = body(&mut stream, &request).await;
+            if request_body.windows(13).any(|window| window == b"command=fetch") {
                 serve(stream).await;
             } else {
-                answer_to(root, stream, asked, said).await;
+                serve_git_with_body(root, stream, request, request_body).await;
             }
         }
     })
@@ -51,7 +56,7 @@ async fn git_does_not_follow_redirects() {
     .await;
     let (failed, what) = failure(&Rig::new(LOOPBACK), &server.url("/it.git"), &BRANCH).await;
     assert_eq!(failed, Failed::Aborted, "{what}");
-    assert_eq!(elsewhere.asked().len(), 0);
+    assert_eq!(elsewhere.requests().len(), 0);
 }
 
 #[tokio::test]
@@ -60,10 +65,10 @@ async fn dumb_http_alternates_are_not_followed() {
     let elsewhere = Server::always("").await;
     let root = repository.root();
     let there = elsewhere.url("/it.git/objects\n");
-    let server = Server::new(move |mut stream, asked| {
-        let path = asked.path.split('?').next().unwrap_or_default();
+    let server = Server::new(move |mut stream, request| {
+        let path = request.path.split('?').next().unwrap_or_default();
         let closed = [("connection", "close")];
-        let answer = match path {
+        let response = match path {
             "/it.git/objects/info/http-alternates" | "/it.git/objects/info/alternates" => {
                 with_headers("200 OK", &closed, there.as_bytes())
             }
@@ -72,21 +77,21 @@ async fn dumb_http_alternates_are_not_followed() {
             }
             _ => with_headers("404 Not Found", &closed, b"none"),
         };
-        async move { send(&mut stream, &answer).await }
+        async move { send(&mut stream, &response).await }
     })
     .await;
     let (failed, what) = failure(&Rig::new(LOOPBACK), &server.url("/it.git"), &BRANCH).await;
     assert_eq!(failed, Failed::Aborted, "{what}");
-    assert_eq!(elsewhere.asked().len(), 0);
+    assert_eq!(elsewhere.requests().len(), 0);
 }
 
 /// Encodes a side-band pkt-line (gitprotocol-common, gitprotocol-pack).
-fn on_band(band: u8, bytes: &[u8]) -> Vec<u8> {
+fn side_band(band: u8, bytes: &[u8]) -> Vec<u8> {
     [format!("{:04x}", bytes.len() + 5).as_bytes(), &[band], bytes].concat()
 }
 
 /// Sends `first`, then repeats `next` until the client disconnects.
-async fn for_ever(mut stream: TcpStream, first: Vec<u8>, next: Vec<u8>) {
+async fn send_forever(mut stream: TcpStream, first: Vec<u8>, next: Vec<u8>) {
     let head = b"HTTP/1.1 200 OK\r\ncontent-type: application/x-git-upload-pack-result\r\n\
         connection: close\r\n\r\n000dpackfile\n";
     send(&mut stream, &[head, &*first].concat()).await;
@@ -99,18 +104,18 @@ async fn endless_responses_hit_the_size_limit() {
     // Either one object of 2^60 bytes, or endless progress messages.
     let pack = [b"PACK", &[0, 0, 0, 2, 0, 0, 0, 1][..], &[0xb0], &[0x80; 7], &[0x01, 0x78, 0x01]];
     let block = [&[0, 0, 0x80, 0xff, 0x7f][..], &[7; 0x8000]].concat();
-    let talk = b"nothing to say \x1b[31m but much of it\n".repeat(1000);
+    let progress = b"nothing to say \x1b[31m but much of it\n".repeat(1000);
     for (first, next) in [
-        (on_band(1, &pack.concat()), on_band(1, &block)),
-        (on_band(2, b"well\n"), on_band(2, &talk)),
+        (side_band(1, &pack.concat()), side_band(1, &block)),
+        (side_band(2, b"well\n"), side_band(2, &progress)),
     ] {
-        let serve = move |stream| for_ever(stream, first.clone(), next.clone());
+        let serve = move |stream| send_forever(stream, first.clone(), next.clone());
         let server = with_fetch_handler(&repository, serve).await;
         let rig = Rig::new(LOOPBACK);
         let (failed, what) = failure(&rig, &server.url("/it.git"), &BRANCH).await;
         assert_eq!(failed, Failed::Exhausted, "{what}");
         assert!(what.contains("more than the 4194304 bytes"), "{what}");
-        settled(&rig).await;
+        wait_for_cleanup(&rig).await;
     }
 }
 
@@ -133,7 +138,7 @@ async fn repository_hooks_filters_and_submodules_are_not_run() {
     let hook = bare.join("hooks/post-checkout");
     std::fs::create_dir_all(hook.parent().unwrap()).unwrap();
     std::fs::write(&hook, format!("#!/bin/sh\n{command}\n")).unwrap();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let found = fetch(&rig, &server.url("/it.git"), &BRANCH).await.unwrap();
     let lines = tree(&rig, found.content).await;
@@ -146,7 +151,7 @@ async fn repository_hooks_filters_and_submodules_are_not_run() {
 async fn rejects_trees_with_path_traversal() {
     let repository = Repository::new();
     let bare = repository.root().join("it.git");
-    let entry = |entry: &str| git_reading(&format!("{entry}\n"), &bare, &["mktree"]);
+    let entry = |entry: &str| git_with_input(&format!("{entry}\n"), &bare, &["mktree"]);
     let blob = git(&bare, &["rev-parse", "main:run"]);
     let tree = entry(&format!("100644 blob {blob}\tpasswd"));
     for evil in [
@@ -156,10 +161,10 @@ async fn rejects_trees_with_path_traversal() {
     ] {
         let commit = git(&bare, &["commit-tree", "-m", "evil", &entry(&evil)]);
         git(&bare, &["update-ref", "refs/heads/evil", &commit]);
-        let server = smart(repository.root()).await;
+        let server = smart_server(repository.root()).await;
         let rig = Rig::new(LOOPBACK);
         let (failed, what) = failure(&rig, &server.url("/it.git"), &[("vcs.branch", "evil")]).await;
         assert_eq!(failed, Failed::Aborted, "{evil:?}: {what}");
-        assert_eq!(rig.holds().1, 0);
+        assert_eq!(rig.counts().1, 0);
     }
 }

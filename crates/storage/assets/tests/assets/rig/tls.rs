@@ -53,9 +53,9 @@ impl Authority {
         format!("-----BEGIN CERTIFICATE-----\n{base64}\n-----END CERTIFICATE-----\n")
     }
 
-    /// Starts a server that always sends `answer`, with a certificate for `name`.
-    pub(crate) async fn serve(&self, name: &str, answer: Vec<u8>) -> TlsServer {
-        self.serve_in(2000..=2100, name, answer).await
+    /// Starts a server that always sends `response`, with a certificate for `name`.
+    pub(crate) async fn serve(&self, name: &str, response: Vec<u8>) -> TlsServer {
+        self.serve_in(2000..=2100, name, response).await
     }
 
     /// Like `serve`, with a certificate that is valid during `years`.
@@ -63,7 +63,7 @@ impl Authority {
         &self,
         years: RangeInclusive<i32>,
         name: &str,
-        answer: Vec<u8>,
+        response: Vec<u8>,
     ) -> TlsServer {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         params.not_before = rcgen::date_time_ymd(*years.start(), 1, 1);
@@ -82,7 +82,7 @@ impl Authority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let tasks = TaskGroup::new("https");
-        let answer = Arc::new(answer);
+        let response = Arc::new(response);
         let connections: Arc<AtomicUsize> = Arc::default();
         let group = tasks.clone();
         let count = Arc::clone(&connections);
@@ -90,12 +90,12 @@ impl Authority {
             while let Ok((stream, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::Relaxed);
                 let acceptor = acceptor.clone();
-                let answer = Arc::clone(&answer);
+                let response = Arc::clone(&response);
                 group.spawn("answer", async move {
                     let Ok(mut stream) = acceptor.accept(stream).await else { return };
                     if read_head(&mut stream).await.is_some() {
                         // The client may have disconnected.
-                        let _ = stream.write_all(&answer).await;
+                        let _ = stream.write_all(&response).await;
                         let _ = stream.shutdown().await;
                     }
                 });

@@ -9,7 +9,7 @@ use bbb_assets::{Failed, FetchError};
 
 use crate::{
     LOOPBACK,
-    rig::{Rig, Server, ok, send, sri, wanted, with_headers},
+    rig::{Rig, Server, fetch_request, ok, send, sri, with_headers},
 };
 
 #[tokio::test]
@@ -42,11 +42,11 @@ async fn falls_back_to_the_next_url() {
     let pairs = &[("checksum.sri", &*sri(b"hello"))];
     let found = rig.fetch(&urls, pairs).await.unwrap();
     assert_eq!((found.uri, rig.bytes(&found).await), (2, "hello".into()));
-    assert_eq!([&bad, &page, &good].map(|server| server.asked().len()), [1, 4, 1]);
-    assert_eq!(rig.holds(), (1, 1, 0));
+    assert_eq!([&bad, &page, &good].map(|server| server.requests().len()), [1, 4, 1]);
+    assert_eq!(rig.counts(), (1, 1, 0));
     // The successful URL's record is found even though that URL is not first.
     assert_eq!(rig.fetch(&urls, pairs).await.unwrap(), found);
-    assert_eq!([&bad, &page, &good].map(|server| server.asked().len()), [1, 4, 1]);
+    assert_eq!([&bad, &page, &good].map(|server| server.requests().len()), [1, 4, 1]);
 }
 
 /// A server that answers the first `times` requests with `status` and `Retry-After`, then succeeds.
@@ -54,12 +54,12 @@ async fn busy(times: usize, status: &'static str, after: &str) -> Server {
     let count = AtomicUsize::new(0);
     let after = after.to_owned();
     Server::new(move |mut stream, _| {
-        let answer = if count.fetch_add(1, Ordering::Relaxed) < times {
+        let response = if count.fetch_add(1, Ordering::Relaxed) < times {
             with_headers(status, &[("Retry-After", &after)], b"later")
         } else {
             ok(b"hello")
         };
-        async move { send(&mut stream, &answer).await }
+        async move { send(&mut stream, &response).await }
     })
     .await
 }
@@ -70,7 +70,7 @@ async fn one_url_is_tried_four_times() {
     for (times, is_fetched) in [(3, true), (4, false)] {
         let server = busy(times, "502 Bad Gateway", "whenever").await;
         assert_eq!(rig.fetch(&[&server.url("/")], &[]).await.is_ok(), is_fetched, "{times}");
-        assert_eq!(server.asked().len(), 4);
+        assert_eq!(server.requests().len(), 4);
     }
     // Connections that are refused, or break without an answer.
     let (failed, message) = rig.failure(&["http://127.0.0.1:1/"], &[]).await;
@@ -78,7 +78,7 @@ async fn one_url_is_tried_four_times() {
     assert!(message.contains("cannot connect to 127.0.0.1: "), "{message}");
     let server = Server::new(|_stream, _| async {}).await;
     assert_eq!(rig.failure(&[&server.url("/")], &[]).await.0, Failed::Aborted);
-    assert_eq!(server.asked().len(), 4);
+    assert_eq!(server.requests().len(), 4);
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn honours_retry_after() {
         async move {
             let start = Instant::now();
             assert!(rig.fetch(&[&server.url("/")], &[]).await.is_ok());
-            assert_eq!(server.asked().len(), 2);
+            assert_eq!(server.requests().len(), 2);
             start.elapsed()
         }
     };
@@ -107,15 +107,15 @@ async fn fails_at_once_if_retry_after_is_too_long() {
     let start = Instant::now();
     for (pause, timeout_secs) in [("3600", 600), ("18446744073709551615", 3600), ("30", 20)] {
         let server = busy(1, "503 Service Unavailable", pause).await;
-        let mut wanted = wanted(&[&server.url("/")], &[]);
-        wanted.timeout = Some(Duration::from_secs(timeout_secs));
-        let failed = rig.find_or_fetch(wanted).await.unwrap_err();
+        let mut request = fetch_request(&[&server.url("/")], &[]);
+        request.timeout = Some(Duration::from_secs(timeout_secs));
+        let failed = rig.find_or_fetch(request).await.unwrap_err();
         let FetchError::Outside { failed, what, .. } = failed else { panic!("{failed}") };
-        assert_eq!((failed, server.asked().len()), (Failed::Aborted, 1), "{what}");
+        assert_eq!((failed, server.requests().len()), (Failed::Aborted, 1), "{what}");
         assert!(what.contains("503"), "{what}");
     }
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
@@ -127,8 +127,8 @@ async fn silent_url_leaves_time_for_the_next() {
     .await;
     let good = Server::files(&[("/x", b"hello")]).await;
     let rig = Rig::new(LOOPBACK);
-    let mut wanted = wanted(&[&silent.url("/"), "urn:x", &good.url("/x")], &[]);
-    wanted.timeout = Some(Duration::from_secs(2));
-    let found = rig.find_or_fetch(wanted).await.unwrap();
+    let mut request = fetch_request(&[&silent.url("/"), "urn:x", &good.url("/x")], &[]);
+    request.timeout = Some(Duration::from_secs(2));
+    let found = rig.find_or_fetch(request).await.unwrap();
     assert_eq!((found.uri, rig.bytes(&found).await), (2, "hello".into()));
 }

@@ -1,12 +1,8 @@
 //! Tests of fetching directories from git repositories on a loopback server.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
+mod environment;
 mod hostile;
 mod repository;
-#[path = "../rig/mod.rs"]
-mod rig;
-mod surroundings;
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -17,13 +13,15 @@ use bbb_assets::{Failed, FetchError, Found, Kind};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
-use repository::{Repository, answer, files, smart};
-use rig::{Rig, Server, send, with_headers};
 
-const LOOPBACK: &[&str] = &["127.0.0.1"];
+use crate::{
+    LOOPBACK,
+    rig::{self, Rig, Server, send, with_headers},
+};
+use repository::{Repository, dumb_server, serve_git, smart_server};
 
 async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
-    rig.assets.fetch(rig::wanted_as(Kind::Directory, &[url], pairs), SystemTime::now()).await
+    rig.assets.fetch(rig::fetch_request_of(Kind::Directory, &[url], pairs), SystemTime::now()).await
 }
 
 async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (Failed, String) {
@@ -70,7 +68,7 @@ const SECOND: [&str; 6] = [
 #[tokio::test]
 async fn a_revision_becomes_the_tree_that_was_committed() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let url = server.url("/it.git");
     for (pairs, expected) in [
@@ -82,20 +80,20 @@ async fn a_revision_becomes_the_tree_that_was_committed() {
     ] {
         let found = fetch(&rig, &url, &[pairs]).await.unwrap();
         assert_eq!(tree(&rig, found.content).await, expected, "{pairs:?}");
-        let asked = server.asked().len();
+        let request_count = server.requests().len();
         assert_eq!(fetch(&rig, &url, &[pairs]).await.unwrap(), found);
-        assert_eq!(server.asked().len(), asked, "it is not remembered");
+        assert_eq!(server.requests().len(), request_count, "the record is not used");
     }
     let pairs = [("vcs.commit", repository.first.as_str()), ("directory", "src")];
     let found = fetch(&rig, &url, &pairs).await.unwrap();
     assert_eq!(tree(&rig, found.content).await, [r#"a = "first\n""#]);
-    assert_eq!(rig.holds().2, 0);
+    assert_eq!(rig.counts().2, 0);
 }
 
 #[tokio::test]
 async fn fetches_over_dumb_http() {
     let repository = Repository::new();
-    let server = files(repository.root()).await;
+    let server = dumb_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     for (pairs, expected) in
         [(("vcs.commit", repository.first.as_str()), &FIRST[..]), (("vcs.branch", "main"), &SECOND)]
@@ -112,7 +110,7 @@ async fn fetches_over_dumb_http() {
 #[tokio::test]
 async fn redirects_are_resolved_before_git_runs() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let commit = [("vcs.commit", repository.first.as_str())];
     let found = fetch(&rig, &server.url("/moved/it.git"), &commit).await.unwrap();
@@ -122,7 +120,7 @@ async fn redirects_are_resolved_before_git_runs() {
 #[tokio::test]
 async fn missing_repository_revision_or_directory_is_not_found() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let page = Server::always(with_headers("200 OK", &[], b"<html>Welcome!</html>")).await;
     let url = server.url("/it.git");
@@ -141,7 +139,7 @@ async fn missing_repository_revision_or_directory_is_not_found() {
         assert_eq!(failed, Failed::NotFound, "{what}");
         assert!(what.contains(message), "{what}");
     }
-    assert_eq!((rig.holds().1, rig.holds().2), (0, 0));
+    assert_eq!((rig.counts().1, rig.counts().2), (0, 0));
 }
 
 #[tokio::test]
@@ -150,7 +148,7 @@ async fn commit_must_be_on_the_named_branch() {
     let first = &*repository.first;
     let second = &*repository.second;
     let rig = Rig::new(LOOPBACK);
-    for server in [smart(repository.root()).await, files(repository.root()).await] {
+    for server in [smart_server(repository.root()).await, dumb_server(repository.root()).await] {
         for (commit, branch, expected) in [
             (second, "main", Some(&SECOND[..])),
             (first, "main", Some(&FIRST[..])),
@@ -171,7 +169,7 @@ async fn commit_must_be_on_the_named_branch() {
             }
         }
     }
-    assert_eq!(rig.holds().2, 0);
+    assert_eq!(rig.counts().2, 0);
 }
 
 #[tokio::test]
@@ -187,40 +185,40 @@ async fn invalid_revision_is_rejected_without_a_request() {
         let failed = fetch(&rig, &server.url("/it.git"), pairs).await;
         assert!(matches!(failed, Err(FetchError::Invalid(_))), "{failed:?}");
     }
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
 }
 
 #[tokio::test]
 async fn commit_is_refetched_only_if_the_record_is_too_old() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
-    let mut wanted = rig::wanted_as(
+    let mut request = rig::fetch_request_of(
         Kind::Directory,
         &[&server.url("/it.git")],
         &[("vcs.commit", &repository.first)],
     );
-    let found = rig.find_or_fetch(wanted.clone()).await.unwrap();
-    let asked = server.asked().len();
-    wanted.oldest = Some(SystemTime::now() - Duration::from_secs(60));
-    assert_eq!(rig.find_or_fetch(wanted.clone()).await.unwrap(), found);
-    assert_eq!(server.asked().len(), asked);
-    wanted.oldest = Some(SystemTime::now() + Duration::from_secs(60));
-    assert_eq!(rig.find_or_fetch(wanted).await.unwrap(), found);
-    assert!(server.asked().len() > asked);
+    let found = rig.find_or_fetch(request.clone()).await.unwrap();
+    let request_count = server.requests().len();
+    request.oldest = Some(SystemTime::now() - Duration::from_secs(60));
+    assert_eq!(rig.find_or_fetch(request.clone()).await.unwrap(), found);
+    assert_eq!(server.requests().len(), request_count);
+    request.oldest = Some(SystemTime::now() + Duration::from_secs(60));
+    assert_eq!(rig.find_or_fetch(request).await.unwrap(), found);
+    assert!(server.requests().len() > request_count);
 }
 
 #[tokio::test]
 async fn git_connects_only_to_permitted_addresses() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let branch = [("vcs.branch", "main")];
     let (failed, what) = failure(&Rig::new(&[]), &server.url("/it.git"), &branch).await;
     assert_eq!(failed, Failed::Denied, "{what}");
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
     // Only the test's resolver knows this name, so git must have been given the address.
-    let everywhere = rig::everything_at([127, 0, 0, 1].into());
-    let rig = Rig::looking_up(&["repositories.test"], everywhere);
+    let everywhere = rig::resolve_all_to([127, 0, 0, 1].into());
+    let rig = Rig::with_resolver(&["repositories.test"], everywhere);
     for host in ["repositories.test", "Repositories.Test."] {
         let url = format!("http://{host}:{}/it.git", server.address.port());
         let found = fetch(&rig, &url, &branch).await.unwrap();
@@ -231,13 +229,15 @@ async fn git_connects_only_to_permitted_addresses() {
 #[tokio::test]
 async fn client_headers_are_forwarded() {
     let repository = Repository::new();
-    let server = smart(repository.root()).await;
+    let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
     let pairs = [("vcs.branch", "main"), ("http_header:authorization", "Bearer secret")];
     fetch(&rig, &server.url("/it.git"), &pairs).await.unwrap();
-    let asked = server.asked();
-    assert!(asked.len() >= 3);
-    assert!(asked.iter().all(|asked| asked.header("authorization") == Some("bearer secret")));
+    let requests = server.requests();
+    assert!(requests.len() >= 3);
+    assert!(
+        requests.iter().all(|request| request.header("authorization") == Some("bearer secret"))
+    );
 }
 
 #[tokio::test]
@@ -245,14 +245,14 @@ async fn git_fetch_retries_and_leaves_time_for_other_urls() {
     let repository = Repository::new();
     let root = repository.root();
     let count = AtomicUsize::new(0);
-    let busy = Server::new(move |mut stream, asked| {
+    let busy = Server::new(move |mut stream, request| {
         let root = root.clone();
         let is_first = count.fetch_add(1, Ordering::Relaxed) == 0;
         async move {
             if is_first {
                 send(&mut stream, &with_headers("502 Bad Gateway", &[], b"later")).await;
             } else {
-                answer(root, stream, asked).await;
+                serve_git(root, stream, request).await;
             }
         }
     })
@@ -265,9 +265,9 @@ async fn git_fetch_retries_and_leaves_time_for_other_urls() {
     let rig = Rig::new(LOOPBACK);
     let urls = [silent.url("/it.git"), busy.url("/it.git")];
     let urls = urls.each_ref().map(String::as_str);
-    let mut wanted = rig::wanted_as(Kind::Directory, &urls, &[("vcs.branch", "main")]);
-    wanted.timeout = Some(Duration::from_secs(4));
-    let found = rig.find_or_fetch(wanted).await.unwrap();
+    let mut request = rig::fetch_request_of(Kind::Directory, &urls, &[("vcs.branch", "main")]);
+    request.timeout = Some(Duration::from_secs(4));
+    let found = rig.find_or_fetch(request).await.unwrap();
     assert_eq!((found.uri, tree(&rig, found.content).await), (1, SECOND.map(str::to_owned).into()));
 }
 
@@ -284,11 +284,11 @@ async fn git_is_killed_on_timeout() {
     let repository = Repository::new();
     let root = repository.root();
     // The server answers ref discovery and then stalls.
-    let server = Server::new(move |stream, asked| {
+    let server = Server::new(move |stream, request| {
         let root = root.clone();
         async move {
-            if asked.path.contains("info/refs") {
-                answer(root, stream, asked).await;
+            if request.path.contains("info/refs") {
+                serve_git(root, stream, request).await;
             } else {
                 let _stream = stream;
                 std::future::pending::<()>().await;
@@ -297,8 +297,11 @@ async fn git_is_killed_on_timeout() {
     })
     .await;
     let rig = Rig::new(LOOPBACK);
-    let mut fetch =
-        rig::wanted_as(Kind::Directory, &[&server.url("/it.git")], &[("vcs.branch", "main")]);
+    let mut fetch = rig::fetch_request_of(
+        Kind::Directory,
+        &[&server.url("/it.git")],
+        &[("vcs.branch", "main")],
+    );
     fetch.timeout = Some(Duration::from_secs(2));
     let began = Instant::now();
     let folder = rig.scratch();
@@ -312,15 +315,15 @@ async fn git_is_killed_on_timeout() {
     let error = ended.unwrap_err();
     assert!(matches!(error, FetchError::Outside { failed: Failed::TooLate, .. }), "{error:?}");
     assert!(began.elapsed() < Duration::from_secs(20));
-    settled(&rig).await;
+    wait_for_cleanup(&rig).await;
 }
 
 /// Waits until git is killed, and its folder gone.
-async fn settled(rig: &Rig) {
+async fn wait_for_cleanup(rig: &Rig) {
     let began = Instant::now();
     let folder = rig.scratch();
-    while rig.holds().2 > 0 || is_running(folder.to_str().unwrap()) {
-        assert!(began.elapsed() < Duration::from_secs(20), "it goes on");
+    while rig.counts().2 > 0 || is_running(folder.to_str().unwrap()) {
+        assert!(began.elapsed() < Duration::from_secs(20), "git or its folder remains");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -7,8 +7,9 @@ use std::sync::{
 
 use bbb_assets::Failed;
 
+use super::big;
 use crate::{
-    LOOPBACK, big,
+    LOOPBACK,
     rig::{ReceivedRequest, Rig, Server, redirect, send, sri, with_headers},
 };
 
@@ -17,19 +18,19 @@ async fn resumes_only_with_a_strong_etag() {
     let big = Arc::new(big());
     for (etag, resumes) in [("\"v1\"", true), ("W/\"v1\"", false)] {
         let bytes = Arc::clone(&big);
-        let server = Server::new(move |mut stream, asked| {
+        let server = Server::new(move |mut stream, request| {
             let bytes = Arc::clone(&bytes);
             async move {
-                let start = asked.header("range").map_or(0, |range| {
+                let start = request.header("range").map_or(0, |range| {
                     range.strip_prefix("bytes=").unwrap().trim_end_matches('-').parse().unwrap()
                 });
                 let status = if start > 0 { "206 Partial Content" } else { "200 OK" };
                 let range = format!("bytes {start}-{}/{}", bytes.len() - 1, bytes.len());
                 let headers = [("ETag", etag), ("Content-Range", &*range)];
-                let answer = with_headers(status, &headers, &bytes[start..]);
-                let is_first = asked.header("range").is_none() && asked.path == "/cut";
-                let sent = if is_first { answer.len() / 2 } else { answer.len() };
-                send(&mut stream, &answer[..sent]).await;
+                let response = with_headers(status, &headers, &bytes[start..]);
+                let is_first = request.header("range").is_none() && request.path == "/cut";
+                let sent = if is_first { response.len() / 2 } else { response.len() };
+                send(&mut stream, &response[..sent]).await;
             }
         })
         .await;
@@ -38,9 +39,9 @@ async fn resumes_only_with_a_strong_etag() {
         if resumes {
             let found = rig.fetch(&[&url], &[("checksum.sri", &sri(&big))]).await.unwrap();
             assert_eq!(rig.bytes(&found).await, **big);
-            let asked = server.asked();
-            assert_eq!(asked.len(), 2);
-            assert_eq!(asked[1].header("if-range"), Some(etag));
+            let requests = server.requests();
+            assert_eq!(requests.len(), 2);
+            assert_eq!(requests[1].header("if-range"), Some(etag));
         } else {
             let (failed, message) = rig.failure(&[&url], &[]).await;
             assert_eq!(failed, Failed::Aborted, "{message}");
@@ -48,8 +49,8 @@ async fn resumes_only_with_a_strong_etag() {
                 message.contains("after ") && message.contains(" bytes: reading: "),
                 "{message}"
             );
-            assert!(server.asked().iter().all(|asked| asked.header("range").is_none()));
-            rig.holds_nothing().await;
+            assert!(server.requests().iter().all(|request| request.header("range").is_none()));
+            rig.assert_store_empties().await;
         }
     }
 }
@@ -62,8 +63,8 @@ async fn restarts_if_the_content_changed() {
         async move {
             let (etag, body) =
                 if is_first { ("\"1\"", [b'a'; 5000]) } else { ("\"2\"", [b'b'; 5000]) };
-            let answer = with_headers("200 OK", &[("ETag", etag)], &body);
-            send(&mut stream, &answer[..answer.len() - if is_first { 100 } else { 0 }]).await;
+            let response = with_headers("200 OK", &[("ETag", etag)], &body);
+            send(&mut stream, &response[..response.len() - if is_first { 100 } else { 0 }]).await;
         }
     })
     .await;
@@ -72,24 +73,24 @@ async fn restarts_if_the_content_changed() {
     assert_eq!(rig.bytes(&found).await, vec![b'b'; 5000]);
 }
 
-/// A server whose first response stops after `START`, with ETag `"1"`. `go_on` answers range
+/// A server whose first response stops after `START`, with ETag `"1"`. `on_range` answers range
 /// requests, and later full requests get `OTHER`.
 async fn interrupting_server(
-    go_on: impl Fn(&ReceivedRequest) -> Option<Vec<u8>> + Send + Sync + 'static,
+    on_range: impl Fn(&ReceivedRequest) -> Option<Vec<u8>> + Send + Sync + 'static,
 ) -> Server {
     let count = AtomicUsize::new(0);
-    let go_on = Arc::new(go_on);
-    Server::new(move |mut stream, asked| {
+    let on_range = Arc::new(on_range);
+    Server::new(move |mut stream, request| {
         let is_first = count.fetch_add(1, Ordering::Relaxed) == 0;
-        let go_on = Arc::clone(&go_on);
+        let on_range = Arc::clone(&on_range);
         async move {
             let whole = with_headers("200 OK", &[("ETag", "\"1\"")], &[START, REST].concat());
-            let answer = match asked.header("range") {
+            let response = match request.header("range") {
                 None if is_first => whole[..whole.len() - REST.len()].to_vec(),
                 None => with_headers("200 OK", &[("ETag", "\"2\"")], OTHER),
-                Some(_) => go_on(&asked).unwrap_or(whole),
+                Some(_) => on_range(&request).unwrap_or(whole),
             };
-            send(&mut stream, &answer).await;
+            send(&mut stream, &response).await;
         }
     })
     .await
@@ -107,13 +108,13 @@ async fn appends_only_the_exact_remainder_of_the_same_content() {
     };
     let right = "bytes 5000-7999/8000";
     let whole = [START, REST].concat();
-    for (what, answer, expected) in [
+    for (what, response, expected) in [
         ("the rest", part("\"1\"", right, REST), &*whole),
-        ("the whole, for it knows no ranges", None, &whole),
-        ("the whole, for it has changed", Some(with_headers("200 OK", &[], OTHER)), OTHER),
+        ("the whole, without range support", None, &whole),
+        ("the whole, changed", Some(with_headers("200 OK", &[], OTHER)), OTHER),
         ("the rest of something else", part("\"2\"", right, REST), OTHER),
-        ("the rest of who knows what", part("", right, REST), OTHER),
-        ("it only looks the same", part("W/\"1\"", right, REST), OTHER),
+        ("the rest, without an ETag", part("", right, REST), OTHER),
+        ("the rest, with a weak ETag", part("W/\"1\"", right, REST), OTHER),
         ("another part", part("\"1\"", "bytes 4000-7999/8000", REST), OTHER),
         ("less than the rest", part("\"1\"", "bytes 5000-5999/8000", &[b'b'; 1000]), OTHER),
         ("of unknown length", part("\"1\"", "bytes 5000-7999/*", REST), OTHER),
@@ -123,13 +124,13 @@ async fn appends_only_the_exact_remainder_of_the_same_content() {
         ("nothing", Some(with_headers("416 Range Not Satisfiable", &[], b"")), OTHER),
         ("a page", Some(with_headers("503 Busy", &[("Retry-After", "0")], b"sorry")), OTHER),
     ] {
-        let server = interrupting_server(move |_| answer.clone()).await;
+        let server = interrupting_server(move |_| response.clone()).await;
         let rig = Rig::new(LOOPBACK);
         let found = rig.fetch(&[&server.url("/")], &[]).await.unwrap();
         assert!(rig.bytes(&found).await == expected, "{what}");
-        assert_eq!(server.asked()[1].header("range"), Some("bytes=5000-"), "{what}");
-        assert_eq!(server.asked()[1].header("if-range"), Some("\"1\""), "{what}");
-        assert_eq!(rig.holds(), (1, 1, 0), "{what}");
+        assert_eq!(server.requests()[1].header("range"), Some("bytes=5000-"), "{what}");
+        assert_eq!(server.requests()[1].header("if-range"), Some("\"1\""), "{what}");
+        assert_eq!(rig.counts(), (1, 1, 0), "{what}");
     }
 }
 
@@ -148,16 +149,16 @@ async fn does_not_resume_from_a_different_url() {
     let one = one.await;
     let other = other.await;
     let count = AtomicUsize::new(0);
-    let places = [one.url("/?signature=1"), other.url("/"), one.url("/?signature=2")];
+    let locations = [one.url("/?signature=1"), other.url("/"), one.url("/?signature=2")];
     let server = Server::new(move |mut stream, _| {
-        let place = places[count.fetch_add(1, Ordering::Relaxed).min(2)].clone();
-        async move { send(&mut stream, &redirect(&place)).await }
+        let location = locations[count.fetch_add(1, Ordering::Relaxed).min(2)].clone();
+        async move { send(&mut stream, &redirect(&location)).await }
     })
     .await;
     let rig = Rig::new(LOOPBACK);
     let found = rig.fetch(&[&server.url("/")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, OTHER);
-    assert_eq!((one.asked().len(), other.asked().len()), (2, 1));
+    assert_eq!((one.requests().len(), other.requests().len()), (2, 1));
 }
 
 #[tokio::test]
@@ -168,7 +169,7 @@ async fn only_a_checksum_detects_truncation_without_framing() {
     let (failed, _) =
         rig.failure(&[&server.url("/")], &[("checksum.sri", &sri(b"hello, world"))]).await;
     assert_eq!(failed, Failed::Aborted);
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
     let found = rig.fetch(&[&server.url("/")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "hello, wor");
 }

@@ -60,10 +60,10 @@ impl Repository {
 }
 
 pub(super) fn git(folder: &Path, arguments: &[&str]) -> String {
-    git_reading("", folder, arguments)
+    git_with_input("", folder, arguments)
 }
 
-pub(super) fn git_reading(input: &str, folder: &Path, arguments: &[&str]) -> String {
+pub(super) fn git_with_input(input: &str, folder: &Path, arguments: &[&str]) -> String {
     let mut git = Command::new("git");
     git.args(["-c", "user.name=a", "-c", "user.email=a@b", "-c", "core.safecrlf=false"]);
     git.args(arguments).current_dir(folder).env("GIT_CONFIG_GLOBAL", "/dev/null");
@@ -75,50 +75,50 @@ pub(super) fn git_reading(input: &str, folder: &Path, arguments: &[&str]) -> Str
 }
 
 /// Serves the repositories in `root` with `git http-backend`.
-pub(super) async fn smart(root: PathBuf) -> Server {
-    Server::new(move |stream, asked| answer(root.clone(), stream, asked)).await
+pub(super) async fn smart_server(root: PathBuf) -> Server {
+    Server::new(move |stream, request| serve_git(root.clone(), stream, request)).await
 }
 
 /// Serves `root` as static files (git's dumb protocol).
-pub(super) async fn files(root: PathBuf) -> Server {
-    Server::new(move |mut stream, asked| {
-        let path = asked.path.split('?').next().unwrap_or_default();
-        let answer = match std::fs::read(root.join(&path[1..])) {
+pub(super) async fn dumb_server(root: PathBuf) -> Server {
+    Server::new(move |mut stream, request| {
+        let path = request.path.split('?').next().unwrap_or_default();
+        let response = match std::fs::read(root.join(&path[1..])) {
             Ok(bytes) => with_headers("200 OK", &[("connection", "close")], &bytes),
             Err(_) => with_headers("404 Not Found", &[("connection", "close")], b"none"),
         };
-        async move { send(&mut stream, &answer).await }
+        async move { send(&mut stream, &response).await }
     })
     .await
 }
 
-pub(super) async fn answer(root: PathBuf, mut stream: TcpStream, asked: ReceivedRequest) {
-    if let Some(path) = asked.path.strip_prefix("/moved") {
+pub(super) async fn serve_git(root: PathBuf, mut stream: TcpStream, request: ReceivedRequest) {
+    if let Some(path) = request.path.strip_prefix("/moved") {
         return send(&mut stream, &redirect(path)).await;
     }
-    let body = body(&mut stream, &asked).await;
-    answer_to(root, stream, asked, body).await;
+    let body = body(&mut stream, &request).await;
+    serve_git_with_body(root, stream, request, body).await;
 }
 
-pub(super) async fn body(stream: &mut TcpStream, asked: &ReceivedRequest) -> Vec<u8> {
-    let length = asked.header("content-length").map_or(0, |length| length.parse().unwrap());
+pub(super) async fn body(stream: &mut TcpStream, request: &ReceivedRequest) -> Vec<u8> {
+    let length = request.header("content-length").map_or(0, |length| length.parse().unwrap());
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.unwrap();
     body
 }
 
-pub(super) async fn answer_to(
+pub(super) async fn serve_git_with_body(
     root: PathBuf,
     mut stream: TcpStream,
-    asked: ReceivedRequest,
+    request: ReceivedRequest,
     body: Vec<u8>,
 ) {
-    let answer = task::spawn_blocking(move || backend(&root, &asked, &body)).await.unwrap();
-    send(&mut stream, &answer).await;
+    let response = task::spawn_blocking(move || backend(&root, &request, &body)).await.unwrap();
+    send(&mut stream, &response).await;
 }
 
-fn backend(root: &Path, asked: &ReceivedRequest, body: &[u8]) -> Vec<u8> {
-    let (path, query) = asked.path.split_once('?').unwrap_or((&asked.path, ""));
+fn backend(root: &Path, request: &ReceivedRequest, body: &[u8]) -> Vec<u8> {
+    let (path, query) = request.path.split_once('?').unwrap_or((&request.path, ""));
     let mut backend = Command::new("git");
     backend.arg("http-backend").env("GIT_PROJECT_ROOT", root).env("GIT_HTTP_EXPORT_ALL", "1");
     backend.env("PATH_INFO", path).env("QUERY_STRING", query).env("REMOTE_ADDR", "127.0.0.1");
@@ -129,16 +129,16 @@ fn backend(root: &Path, asked: &ReceivedRequest, body: &[u8]) -> Vec<u8> {
         ("content-encoding", "HTTP_CONTENT_ENCODING"),
         ("git-protocol", "GIT_PROTOCOL"),
     ] {
-        backend.env(variable, asked.header(name).unwrap_or_default());
+        backend.env(variable, request.header(name).unwrap_or_default());
     }
     let mut child =
         backend.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let _ = child.stdin.take().unwrap().write_all(body);
-    let said = child.wait_with_output().unwrap().stdout;
-    let end = said.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
-    let head = String::from_utf8(said[..end].to_vec()).unwrap();
+    let output = child.wait_with_output().unwrap().stdout;
+    let end = output.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+    let head = String::from_utf8(output[..end].to_vec()).unwrap();
     let headers: Vec<(&str, &str)> =
         head.lines().filter_map(|line| line.split_once(": ")).collect();
     let status = headers.iter().find(|(name, _)| *name == "Status").map_or("200 OK", |(_, s)| s);
-    with_headers(status, &[&headers[..], &[("connection", "close")]].concat(), &said[end + 4..])
+    with_headers(status, &[&headers[..], &[("connection", "close")]].concat(), &output[end + 4..])
 }

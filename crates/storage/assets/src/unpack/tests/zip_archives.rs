@@ -1,3 +1,5 @@
+//! Tests of `unpack` with valid, damaged and malicious zip archives, which `make.rs` builds.
+
 use proptest::prelude::*;
 
 use super::{
@@ -46,7 +48,7 @@ fn unpacks_files_links_and_directories() {
 }
 
 #[test]
-fn evil_names_and_links_are_refused() {
+fn unsafe_names_and_links_are_refused() {
     for (name, what) in [
         ("/x", "absolute"),
         ("../x", "with '..'"),
@@ -80,9 +82,9 @@ fn rejects_encryption_and_unknown_methods() {
 fn central_directory_must_match_local_headers_and_content() {
     let hidden = Zipped { local_name: b"b".into(), ..stored("a", b"x") };
     assert_refused(&[hidden], "a", "local header that differs");
-    let both = Zipped { at_of: Some(0), ..stored("a", b"x") };
+    let both = Zipped { same_data_as: Some(0), ..stored("a", b"x") };
     assert_refused(&[stored("a", b"x"), both], "a", "overlaps");
-    let shorter = Zipped { packed: b"xy".into(), size_bytes: 2, ..stored("a", b"x") };
+    let shorter = Zipped { compressed: b"xy".into(), size_bytes: 2, ..stored("a", b"x") };
     assert_refused(&[shorter], "a", "checksum");
     assert_refused(&[Zipped { size_bytes: 1, ..deflated("a", b"xy") }], "a", "longer");
     assert_refused(&[Zipped { size_bytes: 3, ..deflated("a", b"xy") }], "a", "shorter");
@@ -108,15 +110,15 @@ fn files_within_files_are_refused() {
 fn enforces_limits() {
     let archive = zip(&[deflated("a", &vec![0; 2 << 20]), deflated("b", &vec![0; 2 << 20])]);
     assert!(unpacked(&archive).is_ok());
-    let limits = UnpackLimits { free_bytes: 3 << 20, ..LIMITS };
+    let limits = UnpackLimits { ratio_exempt_bytes: 3 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
     assert!(
-        matches!(&error, UnpackError::TooMuch(what) if what.contains("decompression bomb")),
+        matches!(&error, UnpackError::LimitExceeded(what) if what.contains("decompression bomb")),
         "{error:?}"
     );
     let limits = UnpackLimits { entries: 1, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(matches!(error, UnpackError::TooMuch(_)), "{error:?}");
+    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
     // The end record claims entries that are absent.
     let mut archive = zip(&[stored("a", b"x")]);
     let end = archive.len() - 22;

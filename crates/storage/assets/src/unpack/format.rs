@@ -1,4 +1,4 @@
-//! Format detection and decompression.
+//! Detects an archive's format from its first bytes for `unpack`, and decompresses tar archives.
 
 use std::io::{self, BufRead, BufReader, Read, SeekFrom};
 
@@ -7,7 +7,7 @@ use lzma_rust2::XzReader;
 
 use super::{
     error::UnpackError,
-    source::{Archive, Source},
+    source::{Archive, ArchiveReader},
     tar,
 };
 
@@ -56,14 +56,14 @@ impl Format {
         self,
         archive: impl Archive + 'a,
     ) -> Result<Box<dyn Read + 'a>, UnpackError> {
-        let source = BufReader::with_capacity(READ_BYTES, Source(archive));
+        let source = BufReader::with_capacity(READ_BYTES, ArchiveReader(archive));
         Ok(match self {
             Self::Tar | Self::Zip => Box::new(source),
-            Self::Gzip => Box::new(BufReader::new(Members::new(source))),
+            Self::Gzip => Box::new(BufReader::new(GzipMembers::new(source))),
             Self::Zstd => {
                 let mut decoder =
-                    zstd::Decoder::with_buffer(source).map_err(UnpackError::of_reader)?;
-                decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(UnpackError::of_reader)?;
+                    zstd::Decoder::with_buffer(source).map_err(UnpackError::from_reader)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(UnpackError::from_reader)?;
                 Box::new(BufReader::new(decoder))
             }
             Self::Xz => {
@@ -75,49 +75,49 @@ impl Format {
 
 /// Reads the concatenated members of a gzip file (RFC 1952, section 2.2). Like gzip, it skips zero
 /// padding.
-struct Members<R> {
-    state: State<R>,
+struct GzipMembers<R> {
+    state: GzipState<R>,
 }
 
-enum State<R> {
+enum GzipState<R> {
     Within(GzDecoder<R>),
     Between(R),
     /// Finished or failed.
     Done,
 }
 
-impl<R: BufRead> Members<R> {
+impl<R: BufRead> GzipMembers<R> {
     fn new(source: R) -> Self {
-        Self { state: State::Within(GzDecoder::new(source)) }
+        Self { state: GzipState::Within(GzDecoder::new(source)) }
     }
 }
 
-impl<R: BufRead> Read for Members<R> {
+impl<R: BufRead> Read for GzipMembers<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() {
             return Ok(0);
         }
         loop {
             // An error leaves the state at `Done`.
-            match std::mem::replace(&mut self.state, State::Done) {
-                State::Done => return Ok(0),
-                State::Within(mut member) => match member.read(buffer)? {
-                    0 => self.state = State::Between(member.into_inner()),
+            match std::mem::replace(&mut self.state, GzipState::Done) {
+                GzipState::Done => return Ok(0),
+                GzipState::Within(mut member) => match member.read(buffer)? {
+                    0 => self.state = GzipState::Between(member.into_inner()),
                     count => {
-                        self.state = State::Within(member);
+                        self.state = GzipState::Within(member);
                         return Ok(count);
                     }
                 },
-                State::Between(mut source) => match source.fill_buf()? {
+                GzipState::Between(mut source) => match source.fill_buf()? {
                     [] => return Ok(0),
-                    [0x1f, ..] => self.state = State::Within(GzDecoder::new(source)),
+                    [0x1f, ..] => self.state = GzipState::Within(GzDecoder::new(source)),
                     padded => {
                         let zeros = padded.iter().take_while(|byte| **byte == 0).count();
                         if zeros == 0 {
                             return Err(UnpackError::damaged("it has trailing data").into_io());
                         }
                         source.consume(zeros);
-                        self.state = State::Between(source);
+                        self.state = GzipState::Between(source);
                     }
                 },
             }

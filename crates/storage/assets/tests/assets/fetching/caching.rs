@@ -13,9 +13,10 @@ use bbb_digest::{Digest, Function};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
+use super::big;
 use crate::{
-    LOOPBACK, big,
-    rig::{Rig, Server, ok, send, sri, wanted, with_headers},
+    LOOPBACK,
+    rig::{Rig, Server, fetch_request, ok, send, sri, with_headers},
 };
 
 #[tokio::test]
@@ -27,15 +28,15 @@ async fn file_is_fetched_once_and_cached() {
         let found = rig.fetch(&[&url], &[]).await.unwrap();
         assert_eq!((found.uri, rig.bytes(&found).await), (0, "hello".into()));
     }
-    let asked = server.asked();
-    assert_eq!(asked.len(), 1);
+    let requests = server.requests();
+    assert_eq!(requests.len(), 1);
     let address = server.address.to_string();
-    assert_eq!(asked[0].header("host"), Some(address.as_str()));
-    assert_eq!(asked[0].header("accept-encoding"), Some("identity"));
+    assert_eq!(requests[0].header("host"), Some(address.as_str()));
+    assert_eq!(requests[0].header("accept-encoding"), Some("identity"));
     // With a checksum it is another asset.
     rig.fetch(&[&url], &[("checksum.sri", &sri(b"hello"))]).await.unwrap();
-    assert_eq!(server.asked().len(), 2);
-    assert_eq!(rig.holds(), (1, 2, 0));
+    assert_eq!(server.requests().len(), 2);
+    assert_eq!(rig.counts(), (1, 2, 0));
 }
 
 #[tokio::test]
@@ -60,57 +61,61 @@ async fn concurrent_requests_share_one_download() {
     let url = server.url("/");
     let fetches = join_all((0..100).map(|_| async { rig.fetch(&[&url], &[]).await })).await;
     assert!(fetches.iter().all(Result::is_ok));
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn revalidates_stale_records() {
-    let server = Server::new(|mut stream, asked| async move {
+    let server = Server::new(|mut stream, request| async move {
         let headers = [("ETag", "\"v1\""), ("Cache-Control", "no-cache")];
-        let answer = match asked.header("if-none-match") {
+        let response = match request.header("if-none-match") {
             Some("\"v1\"") => with_headers("304 Not Modified", &headers, b""),
             _ => with_headers("200 OK", &headers, b"hello"),
         };
-        send(&mut stream, &answer).await;
+        send(&mut stream, &response).await;
     })
     .await;
     let rig = Rig::new(LOOPBACK);
     let url = server.url("/");
     let first = rig.fetch(&[&url], &[]).await.unwrap();
     assert_eq!(rig.fetch(&[&url], &[]).await.unwrap(), first);
-    let asked = server.asked();
-    assert_eq!(asked.len(), 2);
-    assert_eq!(asked[1].header("if-none-match"), Some("\"v1\""));
+    let requests = server.requests();
+    assert_eq!(requests.len(), 2);
+    assert_eq!(requests[1].header("if-none-match"), Some("\"v1\""));
     // A checksum skips revalidation, unless the client demands newer content, here with a future
     // time.
     let pairs = &[("checksum.sri", &*sri(b"hello"))];
     rig.fetch(&[&url], pairs).await.unwrap();
     rig.fetch(&[&url], pairs).await.unwrap();
-    assert_eq!(server.asked().len(), 3);
-    let mut newest = wanted(&[&url], pairs);
+    assert_eq!(server.requests().len(), 3);
+    let mut newest = fetch_request(&[&url], pairs);
     newest.oldest = Some(SystemTime::now() + Duration::from_secs(3600));
     assert_eq!(rig.find_or_fetch(newest).await.unwrap(), first);
-    assert_eq!(server.asked().len(), 4);
+    assert_eq!(server.requests().len(), 4);
 }
 
 #[tokio::test]
 async fn not_modified_response_keeps_omitted_metadata() {
-    let server = Server::new(|mut stream, asked| async move {
-        let answer = match asked.header("if-none-match") {
+    let server = Server::new(|mut stream, request| async move {
+        let response = match request.header("if-none-match") {
             Some(_) => with_headers("304 Not Modified", &[], b""),
             None => {
                 let headers = [("ETag", "\"v1\""), ("Cache-Control", "max-age=0")];
                 with_headers("200 OK", &headers, b"hello")
             }
         };
-        send(&mut stream, &answer).await;
+        send(&mut stream, &response).await;
     })
     .await;
     let rig = Rig::new(LOOPBACK);
     let url = server.url("/");
-    for asked in 1..=3 {
+    for request_count in 1..=3 {
         rig.fetch(&[&url], &[]).await.unwrap();
-        assert_eq!(server.asked().len(), asked, "it has become fresh for ever");
+        assert_eq!(
+            server.requests().len(),
+            request_count,
+            "a 304 has made the record fresh forever"
+        );
     }
 }
 
@@ -121,32 +126,32 @@ async fn error_lists_unsupported_qualifiers() {
     let failed = rig.fetch(&[&server.url("/")], &[("a.b", "c"), ("vcs.branch", "d")]).await;
     let Err(FetchError::Unsupported(names)) = failed else { panic!("{failed:?}") };
     assert_eq!(names.iter().map(|name| &**name).collect::<Vec<_>>(), ["a.b", "vcs.branch"]);
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
     assert_eq!(rig.failure(&["urn:a:b"], &[]).await.0, Failed::NotFound);
 }
 
 #[tokio::test]
 async fn rejects_unsolicited_not_modified() {
     let count = AtomicUsize::new(0);
-    let server = Server::new(move |mut stream, asked| {
-        let answer = match count.fetch_add(1, Ordering::Relaxed) {
+    let server = Server::new(move |mut stream, request| {
+        let response = match count.fetch_add(1, Ordering::Relaxed) {
             0 => {
                 let headers = [("ETag", "\"1\""), ("Cache-Control", "no-cache")];
                 with_headers("200 OK", &headers, b"first")
             }
             1 => {
-                assert_eq!(asked.header("if-none-match"), Some("\"1\""));
-                let mut answer = with_headers("200 OK", &[("ETag", "\"2\"")], b"second");
-                answer.truncate(answer.len() - 1);
-                answer
+                assert_eq!(request.header("if-none-match"), Some("\"1\""));
+                let mut response = with_headers("200 OK", &[("ETag", "\"2\"")], b"second");
+                response.truncate(response.len() - 1);
+                response
             }
             _ => {
-                assert_eq!(asked.header("if-none-match"), None);
-                assert_eq!(asked.header("if-range"), Some("\"2\""));
+                assert_eq!(request.header("if-none-match"), None);
+                assert_eq!(request.header("if-range"), Some("\"2\""));
                 with_headers("304 Not Modified", &[("ETag", "\"2\"")], b"")
             }
         };
-        async move { send(&mut stream, &answer).await }
+        async move { send(&mut stream, &response).await }
     })
     .await;
     let rig = Rig::new(LOOPBACK);
@@ -154,7 +159,7 @@ async fn rejects_unsolicited_not_modified() {
     assert!(rig.fetch(&[&url], &[]).await.is_ok());
     let (failed, message) = rig.failure(&[&url], &[]).await;
     assert!(failed == Failed::Aborted && message.contains("304"), "{failed:?} {message}");
-    assert_eq!((server.asked().len(), rig.holds()), (3, (1, 1, 0)));
+    assert_eq!((server.requests().len(), rig.counts()), (3, (1, 1, 0)));
 }
 
 #[tokio::test]
@@ -167,13 +172,13 @@ async fn joined_request_keeps_its_own_timeout() {
     let rig = Rig::new(LOOPBACK);
     let url = server.url("/");
     let fetch = |timeout_ms| {
-        let mut wanted = wanted(&[&url], &[]);
-        wanted.timeout = Some(Duration::from_millis(timeout_ms));
-        rig.find_or_fetch(wanted)
+        let mut request = fetch_request(&[&url], &[]);
+        request.timeout = Some(Duration::from_millis(timeout_ms));
+        rig.find_or_fetch(request)
     };
     let long = async {
         let asking = async {
-            while server.asked().is_empty() {
+            while server.requests().is_empty() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -185,7 +190,7 @@ async fn joined_request_keeps_its_own_timeout() {
         panic!("{short:?}")
     };
     assert!(long.is_ok(), "{long:?}");
-    assert_eq!(server.asked().len(), 2);
+    assert_eq!(server.requests().len(), 2);
 }
 
 #[tokio::test]
@@ -195,7 +200,7 @@ async fn fetch_does_not_overwrite_a_concurrent_push() {
     let server = Server::new(move |mut stream, _| {
         let gate = Arc::clone(&gate);
         async move {
-            let _turn = gate.acquire().await;
+            let _permit = gate.acquire().await;
             send(&mut stream, &ok(b"fetched")).await;
         }
     })
@@ -204,11 +209,11 @@ async fn fetch_does_not_overwrite_a_concurrent_push() {
     let url = server.url("/");
     let pushed = Digest::of(Function::Sha256, b"pushed");
     let push = async {
-        while server.asked().is_empty() {
+        while server.requests().is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         rig.stores.cas.put(pushed, b"pushed".to_vec().into()).await.unwrap();
-        let Fetch { instance, uris, qualifiers, kind, .. } = wanted(&[&url], &[]);
+        let Fetch { instance, uris, qualifiers, kind, .. } = fetch_request(&[&url], &[]);
         let blobs = Vec::new();
         let directories = Vec::new();
         let content = pushed;
@@ -221,5 +226,5 @@ async fn fetch_does_not_overwrite_a_concurrent_push() {
     let (fetched, ()) = tokio::join!(fetch, push);
     assert_eq!(rig.bytes(&fetched.unwrap()).await, "fetched");
     assert_eq!(rig.fetch(&[&url], &[]).await.unwrap().content, pushed);
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.requests().len(), 1);
 }

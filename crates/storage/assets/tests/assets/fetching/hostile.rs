@@ -17,8 +17,8 @@ async fn checksum_mismatch_stores_nothing() {
         rig.failure(&[&server.url("/a")], &[("checksum.sri", &sri(b"other"))]).await;
     assert_eq!(failed, Failed::Aborted);
     assert!(message.contains(&sri(b"hello")), "{message}");
-    assert_eq!(server.asked().len(), 1, "the same bytes would come again");
-    rig.holds_nothing().await;
+    assert_eq!(server.requests().len(), 1, "a mismatch is not retried");
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
@@ -52,13 +52,18 @@ async fn error_pages_are_not_stored() {
             let page = with_headers(status, &headers, b"<html>sorry</html>");
             let server = Server::always(page).await;
             let (failed, message) = rig.failure(&[&server.url("/a?token=secret")], &[]).await;
-            assert_eq!((failed, server.asked().len()), (expected, attempts), "{status}: {message}");
-            let told = format!("{}: the origin answers {}", server.url("/a"), &status[..3]);
-            assert!(message.starts_with(&told), "{message}");
+            assert_eq!(
+                (failed, server.requests().len()),
+                (expected, attempts),
+                "{status}: {message}"
+            );
+            let expected_text =
+                format!("{}: the origin answers {}", server.url("/a"), &status[..3]);
+            assert!(message.starts_with(&expected_text), "{message}");
         }
     });
     join_all(failures).await;
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 /// Malformed responses, each with a label.
@@ -67,23 +72,23 @@ const MALFORMED_RESPONSES: &[(&str, &[u8])] = &[
     ("garbage", b"hello\r\n\r\n"),
     ("another protocol", b"SSH-2.0-OpenSSH_9.6\r\n"),
     ("another version", b"HTTP/3.0 200 OK\r\n\r\nhello"),
-    ("before there were versions", b"<html>hello</html>"),
+    ("HTTP/0.9", b"<html>hello</html>"),
     ("no status", b"HTTP/1.1 OK\r\n\r\nhello"),
     ("half a head", b"HTTP/1.1 200 OK\r\ncontent-le"),
     ("no name", b"HTTP/1.1 200 OK\r\n: 5\r\n\r\nhello"),
     ("a zero", b"HTTP/1.1 200 OK\r\nx: a\0b\r\ncontent-length: 5\r\n\r\nhello"),
     ("less than announced", b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nhello"),
     ("two lengths", b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\ncontent-length: 6\r\n\r\nhello!"),
-    ("two in one", b"HTTP/1.1 200 OK\r\ncontent-length: 5, 6\r\n\r\nhello!"),
+    ("two lengths in one header", b"HTTP/1.1 200 OK\r\ncontent-length: 5, 6\r\n\r\nhello!"),
     ("no number", b"HTTP/1.1 200 OK\r\ncontent-length: many\r\n\r\nhello!"),
-    ("less than nothing", b"HTTP/1.1 200 OK\r\ncontent-length: -5\r\n\r\nhello"),
+    ("a negative length", b"HTTP/1.1 200 OK\r\ncontent-length: -5\r\n\r\nhello"),
     ("a sign", b"HTTP/1.1 200 OK\r\ncontent-length: +5\r\n\r\nhello"),
     ("too large a number", b"HTTP/1.1 200 OK\r\ncontent-length: 18446744073709551617\r\n\r\nh"),
     ("no last chunk", b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n"),
     ("half a chunk", b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n50\r\nhello"),
     ("no chunk", b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nhello"),
     (
-        "a chunk too long for words",
+        "a chunk size that overflows",
         b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n\
         fffffffffffffffff\r\nhello\r\n0\r\n\r\n",
     ),
@@ -97,12 +102,16 @@ const MALFORMED_RESPONSES: &[(&str, &[u8])] = &[
 #[tokio::test]
 async fn malformed_responses_are_not_stored() {
     let rig = Rig::new(LOOPBACK);
-    let failures = MALFORMED_RESPONSES.iter().map(|(what, answer)| {
+    let failures = MALFORMED_RESPONSES.iter().map(|(what, response)| {
         let rig = &rig;
         async move {
-            let server = Server::always(*answer).await;
+            let server = Server::always(*response).await;
             let (failed, message) = rig.failure(&[&server.url("/a?token=secret")], &[]).await;
-            assert_eq!((failed, server.asked().len()), (Failed::Aborted, 4), "{what}: {message}");
+            assert_eq!(
+                (failed, server.requests().len()),
+                (Failed::Aborted, 4),
+                "{what}: {message}"
+            );
             assert!(message.starts_with(&format!("{}: ", server.url("/a"))), "{what}: {message}");
             assert!(
                 ["asking: ", "reading: "].iter().any(|at| message.contains(at)),
@@ -111,7 +120,7 @@ async fn malformed_responses_are_not_stored() {
         }
     });
     join_all(failures).await;
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
@@ -160,16 +169,16 @@ async fn rejects_oversized_responses() {
         ("chunks", endless(chunked, b"5\r\nhello\r\n").await),
     ] {
         let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-        assert_eq!((failed, server.asked().len()), (Failed::Exhausted, 1), "{what}: {message}");
+        assert_eq!((failed, server.requests().len()), (Failed::Exhausted, 1), "{what}: {message}");
         assert!(message.contains(&LIMIT_BYTES.to_string()), "{what}: {message}");
-        rig.holds_nothing().await;
+        rig.assert_store_empties().await;
     }
     for (what, server) in [
         ("headers", endless(head, b"x-more: and more\r\n").await),
         ("one header", endless(b"HTTP/1.1 200 OK\r\nx: ", b"x").await),
         ("a status", endless(b"HTTP/1.1 200 ", b"x").await),
         (
-            "what is said of a chunk",
+            "a chunk extension",
             endless(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5;", b"x").await,
         ),
         (
@@ -182,8 +191,8 @@ async fn rejects_oversized_responses() {
         ),
     ] {
         let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-        assert_eq!((failed, server.asked().len()), (Failed::Aborted, 4), "{what}: {message}");
-        rig.holds_nothing().await;
+        assert_eq!((failed, server.requests().len()), (Failed::Aborted, 4), "{what}: {message}");
+        rig.assert_store_empties().await;
     }
     let many = "x: y\r\n".repeat(201);
     let server = Server::always(format!("HTTP/1.1 200 OK\r\n{many}\r\n")).await;
@@ -197,16 +206,20 @@ async fn endless_framing_without_data_times_out() {
         ("an answer", endless(b"", b"HTTP/1.1 100 Continue\r\n\r\n").await),
         ("a chunk", endless(chunked, b"0").await),
     ];
-    let rig = Rig::impatient();
+    let rig = Rig::with_short_timeouts();
     let failures = servers.iter().map(|(what, server)| {
         let rig = &rig;
         async move {
             let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-            assert_eq!((failed, server.asked().len()), (Failed::TooLate, 4), "{what}: {message}");
+            assert_eq!(
+                (failed, server.requests().len()),
+                (Failed::TooLate, 4),
+                "{what}: {message}"
+            );
         }
     });
     join_all(failures).await;
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
@@ -233,9 +246,9 @@ async fn encoded_response_requires_a_checksum() {
             assert!(rig.fetch(&[&url], &[]).await.is_ok(), "{headers}");
         } else {
             let (failed, message) = rig.failure(&[&url], &[]).await;
-            assert_eq!((failed, server.asked().len()), (Failed::Aborted, 1), "{headers}");
+            assert_eq!((failed, server.requests().len()), (Failed::Aborted, 1), "{headers}");
             assert!(message.contains("unrequested Content-Encoding"), "{message}");
-            rig.holds_nothing().await;
+            rig.assert_store_empties().await;
         }
         // The checksum applies to the undecoded bytes.
         let found = rig.fetch(&[&url], &[("checksum.sri", &sri(b"zipped"))]).await.unwrap();

@@ -9,12 +9,12 @@ use crate::{
 
 #[tokio::test]
 async fn authenticated_content_is_shared_only_with_a_checksum() {
-    let server = Server::new(|mut stream, asked| async move {
-        let answer = match asked.header("authorization") {
+    let server = Server::new(|mut stream, request| async move {
+        let response = match request.header("authorization") {
             Some("basic bwu6chc=") => ok(b"mine"),
             _ => with_headers("401 Unauthorized", &[], b"no"),
         };
-        send(&mut stream, &answer).await;
+        send(&mut stream, &response).await;
     })
     .await;
     let rig = Rig::new(LOOPBACK);
@@ -24,12 +24,12 @@ async fn authenticated_content_is_shared_only_with_a_checksum() {
     assert_eq!(rig.bytes(&found).await, "mine");
     assert_eq!(rig.failure(&[&open], &[]).await.0, Failed::Denied);
     rig.fetch(&[&open], &[("http_header:Authorization", "Basic bWU6cHc=")]).await.unwrap();
-    assert_eq!((server.asked().len(), rig.holds().1), (3, 0));
+    assert_eq!((server.requests().len(), rig.counts().1), (3, 0));
     // Knowing the checksum grants access to the content.
     let sri = sri(b"mine");
     rig.fetch(&[&closed], &[("checksum.sri", &sri)]).await.unwrap();
     rig.fetch(&[&open], &[("checksum.sri", &sri)]).await.unwrap();
-    assert_eq!((server.asked().len(), rig.holds().1), (4, 1));
+    assert_eq!((server.requests().len(), rig.counts().1), (4, 1));
 }
 
 #[tokio::test]
@@ -40,6 +40,6 @@ async fn credentials_are_not_sent_to_redirect_targets() {
     let rig = Rig::new(LOOPBACK);
     let json = format!("{{\"{}\": {{\"X-Token\": \"secret\"}}}}", server.url("/"));
     rig.fetch(&[&server.url("/")], &[("bazel.auth_headers", &json)]).await.unwrap();
-    assert_eq!(server.asked()[0].header("x-token"), Some("secret"));
-    assert_eq!(other.asked()[0].header("x-token"), None);
+    assert_eq!(server.requests()[0].header("x-token"), Some("secret"));
+    assert_eq!(other.requests()[0].header("x-token"), None);
 }

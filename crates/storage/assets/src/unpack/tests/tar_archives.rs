@@ -1,3 +1,5 @@
+//! Tests of `unpack` with valid, damaged and malicious tar archives, which `make.rs` builds.
+
 use std::io;
 
 use proptest::prelude::*;
@@ -254,23 +256,23 @@ fn enforces_limits() {
 
     let zeros = vec![0; 3 << 20];
     let archive = tar(&[file("a", &zeros)]);
-    let limits = UnpackLimits { free_bytes: 1 << 20, ..LIMITS };
+    let limits = UnpackLimits { ratio_exempt_bytes: 1 << 20, ..LIMITS };
     assert!(unpacked_within(&archive, &limits).is_ok());
-    for packed in [gzip(&archive), zstd(&archive)] {
-        assert!(unpacked(&packed).is_ok());
-        let error = unpacked_within(&packed, &limits).unwrap_err();
+    for compressed in [gzip(&archive), zstd(&archive)] {
+        assert!(unpacked(&compressed).is_ok());
+        let error = unpacked_within(&compressed, &limits).unwrap_err();
         assert!(
-            matches!(&error, UnpackError::TooMuch(what) if what.contains("decompression bomb")),
+            matches!(&error, UnpackError::LimitExceeded(what) if what.contains("decompression bomb")),
             "{error:?}"
         );
     }
     let limits = UnpackLimits { bytes: 1 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(matches!(error, UnpackError::TooMuch(_)), "{error:?}");
+    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
 
     // The headers claim data that is absent.
     let error = unpacked(&header(b'L', b"", b"", 1 << 32)).unwrap_err();
-    assert!(matches!(error, UnpackError::TooMuch(_)), "{error:?}");
+    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
     let error = unpacked(&header(b'0', b"a", b"", 1 << 32)).unwrap_err();
     assert!(matches!(error, UnpackError::Damaged(_)), "{error:?}");
 }
@@ -293,7 +295,7 @@ fn unpacks_a_stream() {
     let limits = UnpackLimits::of_bytes(100);
     let error =
         unpack_tar(io::repeat(0).take(1000), &limits, &mut Recorder::default()).unwrap_err();
-    assert!(matches!(error, UnpackError::TooMuch(_)), "{error:?}");
+    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
 }
 
 proptest! {

@@ -13,11 +13,11 @@ use crate::{
 /// A password-protected proxy. It tunnels CONNECT requests to loopback `port` and answers plain
 /// HTTP requests itself.
 async fn proxy(port: u16) -> Server {
-    Server::new(move |mut stream, asked| async move {
-        if asked.header("proxy-authorization") != Some("basic bwu6chc=") {
+    Server::new(move |mut stream, request| async move {
+        if request.header("proxy-authorization") != Some("basic bwu6chc=") {
             return send(&mut stream, &with_headers("407 Login", &[], b"")).await;
         }
-        if asked.path.starts_with("http://") {
+        if request.path.starts_with("http://") {
             return send(&mut stream, &ok(b"by proxy")).await;
         }
         let mut origin = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -28,9 +28,9 @@ async fn proxy(port: u16) -> Server {
 }
 
 /// A rig that reads its proxy settings from `variables`.
-fn through(allow: &[&str], authority: &Authority, variables: &[(&str, &str)]) -> Rig {
+fn rig_with_variables(allow: &[&str], authority: &Authority, variables: &[(&str, &str)]) -> Rig {
     Rig::trusting(allow, system_lookup(), authority.roots(), |origins| {
-        origins.through(|name| {
+        origins.with_proxies(|name| {
             let found = variables.iter().find(|(own, _)| *own == name);
             found.map(|(_, value)| (*value).to_owned())
         })
@@ -45,7 +45,7 @@ async fn uses_the_configured_proxy() {
     let origin = Server::always(ok(b"direct")).await;
     let address = format!("http://me:pw@{}", proxy.address);
     let variables = [("ALL_PROXY", &*address), ("NO_PROXY", "127.0.0.1")];
-    let rig = through(LOOPBACK, &authority, &variables);
+    let rig = rig_with_variables(LOOPBACK, &authority, &variables);
     let headers = [("http_header:X-Token", "mine")];
     let plain = rig.fetch(&["http://other.example/a?b#c"], &headers).await.unwrap();
     assert_eq!(rig.bytes(&plain).await, "by proxy");
@@ -54,9 +54,10 @@ async fn uses_the_configured_proxy() {
     let direct = rig.fetch(&[&origin.url("/")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&direct).await, "direct");
     // The proxy does not see tunnelled headers, and the origin does not see proxy credentials.
-    let asked = proxy.asked();
-    let seen =
-        asked.iter().map(|asked| (&*asked.path, asked.header("host"), asked.header("x-token")));
+    let requests = proxy.requests();
+    let seen = requests
+        .iter()
+        .map(|request| (&*request.path, request.header("host"), request.header("x-token")));
     assert_eq!(
         seen.collect::<Vec<_>>(),
         [
@@ -64,16 +65,16 @@ async fn uses_the_configured_proxy() {
             ("good.example:443", Some("good.example:443"), None)
         ]
     );
-    assert_eq!(origin.asked()[0].header("proxy-authorization"), None);
+    assert_eq!(origin.requests()[0].header("proxy-authorization"), None);
 }
 
 #[tokio::test]
 async fn tunnel_carries_a_large_body_and_checks_the_certificate() {
     let authority = Authority::new("known");
-    let content = crate::big();
+    let content = super::big();
     let port = authority.serve("good.example", ok(&content)).await.port;
     let address = format!("http://me:pw@{}", proxy(port).await.address);
-    let rig = through(&[], &authority, &[("HTTPS_PROXY", &address)]);
+    let rig = rig_with_variables(&[], &authority, &[("HTTPS_PROXY", &address)]);
     let found = rig.fetch(&["https://good.example/"], &[]).await.unwrap();
     assert!(rig.bytes(&found).await == content);
     let (failed, message) = rig.failure(&["https://bad.example/?a=secret"], &[]).await;
@@ -86,11 +87,11 @@ async fn tunnel_carries_a_large_body_and_checks_the_certificate() {
 async fn proxy_does_not_bypass_the_address_policy() {
     let proxy = Server::always(ok(b"by proxy")).await;
     let address = proxy.address.to_string();
-    let rig = through(&[], &Authority::new("known"), &[("all_proxy", &address)]);
+    let rig = rig_with_variables(&[], &Authority::new("known"), &[("all_proxy", &address)]);
     for url in ["http://127.0.0.1/", "http://localhost/", "https://[::1]/", "http://10.1.2.3:81/"] {
         assert_eq!(rig.failure(&[url], &[]).await.0, Failed::Denied, "{url}");
     }
-    assert_eq!(proxy.asked().len(), 0);
+    assert_eq!(proxy.requests().len(), 0);
 }
 
 #[tokio::test]
@@ -99,30 +100,30 @@ async fn proxy_errors_name_the_proxy() {
     let closed = Server::always(with_headers("403 Forbidden", &[], b"no")).await;
     let busy = Server::always(with_headers("503 Busy", &[], b"later")).await;
     let login = proxy(1).await;
-    let mute = Server::new(|_stream, _| async {}).await;
+    let disconnecting = Server::new(|_stream, _| async {}).await;
     let garbage = banner_server(b"what do you want?\r\n\r\n").await;
-    let nobody: SocketAddr = "127.0.0.1:1".parse().unwrap();
-    for (address, expected, told) in [
+    let no_listener: SocketAddr = "127.0.0.1:1".parse().unwrap();
+    for (address, expected, expected_text) in [
         (closed.address, Failed::Denied, "the proxy answers 403"),
         (login.address, Failed::Denied, "the proxy answers 407"),
         (busy.address, Failed::Aborted, "the proxy answers 503"),
-        (mute.address, Failed::Aborted, "sending the request to the proxy"),
+        (disconnecting.address, Failed::Aborted, "sending the request to the proxy"),
         (garbage, Failed::Aborted, "sending the request to the proxy"),
-        (nobody, Failed::Aborted, "cannot connect to the proxy 127.0.0.1:1"),
+        (no_listener, Failed::Aborted, "cannot connect to the proxy 127.0.0.1:1"),
     ] {
         let address = format!("http://me:other@{address}");
-        let rig = through(&[], &authority, &[("HTTPS_PROXY", &address)]);
+        let rig = rig_with_variables(&[], &authority, &[("HTTPS_PROXY", &address)]);
         let (failed, message) = rig.failure(&["https://good.example/x?a=secret"], &[]).await;
         assert_eq!(failed, expected, "{message}");
-        assert!(message.contains(told), "{message}");
+        assert!(message.contains(expected_text), "{message}");
         assert!(!message.contains("secret") && !message.contains("other"), "{message}");
-        rig.holds_nothing().await;
+        rig.assert_store_empties().await;
     }
-    let attempts = [&closed, &login, &busy, &mute].map(|proxy| proxy.asked().len());
+    let attempts = [&closed, &login, &busy, &disconnecting].map(|proxy| proxy.requests().len());
     assert_eq!(attempts, [1, 1, 4, 4]);
     // The same applies to plain HTTP requests.
     let address = login.address.to_string();
-    let rig = through(&[], &authority, &[("http_proxy", &address)]);
+    let rig = rig_with_variables(&[], &authority, &[("http_proxy", &address)]);
     let (failed, message) = rig.failure(&["http://good.example/"], &[]).await;
     assert!(failed == Failed::Denied && message.contains("the proxy answers 407"), "{message}");
 }
@@ -130,7 +131,7 @@ async fn proxy_errors_name_the_proxy() {
 #[tokio::test]
 async fn unusable_proxy_is_not_bypassed() {
     let origin = Server::always(ok(b"direct")).await;
-    for (value, told) in [
+    for (value, expected_text) in [
         (
             "socks5://me:secret@127.0.0.1:1080",
             "ALL_PROXY has the scheme socks5, but only http:// proxies",
@@ -138,25 +139,27 @@ async fn unusable_proxy_is_not_bypassed() {
         ("https://127.0.0.1:1", "ALL_PROXY has the scheme https, but only http:// proxies"),
         ("http://me:sec#ret@proxy", "ALL_PROXY is not a URL"),
     ] {
-        let rig = through(LOOPBACK, &Authority::new("known"), &[("ALL_PROXY", value)]);
+        let rig = rig_with_variables(LOOPBACK, &Authority::new("known"), &[("ALL_PROXY", value)]);
         let (failed, message) = rig.failure(&[&origin.url("/")], &[]).await;
         assert_eq!(failed, Failed::Aborted, "{message}");
-        assert!(message.contains(told) && !message.contains("sec"), "{message}");
+        assert!(message.contains(expected_text) && !message.contains("sec"), "{message}");
     }
-    assert_eq!(origin.asked().len(), 0);
+    assert_eq!(origin.requests().len(), 0);
 }
 
 #[tokio::test]
 async fn silent_proxy_times_out() {
     let silent = banner_server(b"").await;
-    let blink = std::time::Duration::from_millis(100);
+    let short = std::time::Duration::from_millis(100);
     let rig = Rig::trusting(&[], system_lookup(), rustls::RootCertStore::empty(), |origins| {
-        let bounds =
-            bbb_assets::Bounds { handshake: blink, first_pause: blink, ..Default::default() };
-        origins.within(bounds).through(|name| (name == "ALL_PROXY").then(|| silent.to_string()))
+        let timeouts =
+            bbb_assets::Timeouts { handshake: short, first_backoff: short, ..Default::default() };
+        origins
+            .with_timeouts(timeouts)
+            .with_proxies(|name| (name == "ALL_PROXY").then(|| silent.to_string()))
     });
-    let mut wanted = crate::rig::wanted(&["https://good.example/"], &[]);
-    wanted.timeout = Some(5 * blink);
-    let failed = rig.find_or_fetch(wanted).await.unwrap_err().to_string();
+    let mut request = crate::rig::fetch_request(&["https://good.example/"], &[]);
+    request.timeout = Some(5 * short);
+    let failed = rig.find_or_fetch(request).await.unwrap_err().to_string();
     assert!(failed.contains("the tunnel through the proxy takes longer than 100ms"), "{failed}");
 }

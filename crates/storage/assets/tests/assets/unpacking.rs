@@ -1,18 +1,16 @@
 //! Tests of fetching archives and unpacking them into the CAS.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
-
-mod rig;
-
 use std::{fmt::Write as _, time::SystemTime};
 
 use bbb_assets::{Failed, FetchError, Found, Kind};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
-use rig::{Rig, Server, sri, wanted_as};
 
-const LOOPBACK: &[&str] = &["127.0.0.1"];
+use crate::{
+    LOOPBACK,
+    rig::{Rig, Server, fetch_request_of, sri},
+};
 
 /// Encodes a tar entry: a link if `target` is set, a directory if `name` ends with a slash,
 /// otherwise a file.
@@ -61,7 +59,7 @@ fn big() -> Vec<u8> {
 }
 
 async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
-    rig.assets.fetch(wanted_as(Kind::Directory, &[url], pairs), SystemTime::now()).await
+    rig.assets.fetch(fetch_request_of(Kind::Directory, &[url], pairs), SystemTime::now()).await
 }
 
 async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (Failed, String) {
@@ -113,8 +111,8 @@ async fn an_archive_becomes_a_tree() {
     // The record is cached and the archive is not stored. The six blobs are three distinct
     // non-empty files and three non-empty directories.
     let again = fetch(&rig, &url, &[("checksum.sri", &sri(&archive))]).await.unwrap();
-    assert_eq!((again, server.asked().len()), (found, 1));
-    assert_eq!(rig.holds(), (6, 1, 0));
+    assert_eq!((again, server.requests().len()), (found, 1));
+    assert_eq!(rig.counts(), (6, 1, 0));
 }
 
 #[tokio::test]
@@ -180,7 +178,7 @@ async fn bad_archives_fail_and_leave_no_record() {
         let (failed, what) = failure(&rig, &server.url(path), &[]).await;
         assert_eq!(failed, expected, "{what}");
         assert!(what.contains(message), "{what}");
-        let (_, records, scratch) = rig.holds();
+        let (_, records, scratch) = rig.counts();
         assert_eq!((records, scratch), (0, 0));
     }
 }

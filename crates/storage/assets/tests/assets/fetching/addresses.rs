@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Bounds, Failed, LookUp};
+use bbb_assets::{Failed, Resolver, Timeouts};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::{
     LOOPBACK,
-    rig::{Rig, Server, ok, redirect, tls::Authority, wanted},
+    rig::{Rig, Server, fetch_request, ok, redirect, tls::Authority},
 };
 
 /// A resolver that maps every name to 127.0.0.N for each N of `hosts`.
-fn resolving_to(hosts: &'static [u8]) -> LookUp {
+fn resolving_to(hosts: &'static [u8]) -> Resolver {
     Arc::new(move |_, port| {
         let addresses = hosts.iter().map(|host| SocketAddr::from(([127, 0, 0, *host], port)));
         let addresses = addresses.collect();
@@ -38,14 +38,14 @@ async fn refusing_and_silent_addresses_are_skipped() {
     // Linux drops the SYN packets for a listener whose queue is full.
     let silent = bound(3, port).listen(0).unwrap();
     let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
-    let bounds = Bounds { connect: Duration::from_secs(1), ..Bounds::default() };
+    let timeouts = Timeouts { connect: Duration::from_secs(1), ..Timeouts::default() };
     let resolver = resolving_to(&[2, 3, 1]);
     let rig = Rig::trusting(&["good.example"], resolver, authority.roots(), |origins| {
-        origins.within(bounds)
+        origins.with_timeouts(timeouts)
     });
-    let mut fetch = wanted(&[&format!("https://good.example:{port}/")], &[]);
+    let mut fetch = fetch_request(&[&format!("https://good.example:{port}/")], &[]);
     // The silent address must use up the timeout for connecting, not that of the handshake.
-    fetch.timeout = Some(bounds.handshake / 2);
+    fetch.timeout = Some(timeouts.handshake / 2);
     let found = rig.find_or_fetch(fetch).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "hello");
 }
@@ -56,7 +56,7 @@ async fn redirect_reaches_only_permitted_addresses() {
     let port = target.address.port();
     let forbidden = std::net::TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), port)).unwrap();
     forbidden.set_nonblocking(true).unwrap();
-    let rig = Rig::looking_up(LOOPBACK, resolving_to(&[2, 1]));
+    let rig = Rig::with_resolver(LOOPBACK, resolving_to(&[2, 1]));
     let by_name = Server::always(redirect(&format!("http://both.example:{port}/"))).await;
     let found = rig.fetch(&[&by_name.url("/")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "hello");

@@ -8,17 +8,17 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{Bounds, Failed, FetchError, Origins};
+use bbb_assets::{Failed, FetchError, Origins, Timeouts};
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::{
     LOOPBACK,
-    rig::{Rig, Server, send, sri, wanted},
+    rig::{Rig, Server, fetch_request, send, sri},
 };
 
 /// A server that sends `start`, then `more` every 10 ms.
-async fn dribbling(start: &'static [u8], more: &'static [u8]) -> Server {
+async fn trickling(start: &'static [u8], more: &'static [u8]) -> Server {
     Server::new(move |mut stream, _| async move {
         send(&mut stream, start).await;
         while stream.write_all(more).await.is_ok() {
@@ -52,31 +52,31 @@ async fn slow_origin_times_out_after_four_attempts() {
             "after 5 bytes: receiving more of the body takes longer than 300ms",
         ),
         (silent_after(chunked).await, "after 0 bytes: receiving more of the body takes longer"),
-        (dribbling(b"HTTP/1.1 200 OK\r\nx: ", b"x").await, "waiting for the response takes longer"),
-        (dribbling(length, b"x").await, "receiving more of the body takes longer"),
+        (trickling(b"HTTP/1.1 200 OK\r\nx: ", b"x").await, "waiting for the response takes longer"),
+        (trickling(length, b"x").await, "receiving more of the body takes longer"),
         (
-            dribbling(b"HTTP/1.1 200 OK\r\n\r\n", b"x").await,
+            trickling(b"HTTP/1.1 200 OK\r\n\r\n", b"x").await,
             "receiving more of the body takes longer",
         ),
-        (dribbling(chunked, b"1\r\nx\r\n").await, "receiving more of the body takes longer"),
+        (trickling(chunked, b"1\r\nx\r\n").await, "receiving more of the body takes longer"),
     ];
-    let rig = Rig::impatient();
-    let failures = servers.iter().map(|(server, told)| {
+    let rig = Rig::with_short_timeouts();
+    let failures = servers.iter().map(|(server, expected_text)| {
         let rig = &rig;
         async move {
             let (failed, message) = rig.failure(&[&server.url("/")], &[]).await;
-            assert_eq!((failed, server.asked().len()), (Failed::TooLate, 4), "{message}");
-            assert!(message.contains(told), "{told}: {message}");
+            assert_eq!((failed, server.requests().len()), (Failed::TooLate, 4), "{message}");
+            assert!(message.contains(expected_text), "{expected_text}: {message}");
         }
     });
     join_all(failures).await;
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
 async fn resumes_a_stalled_download() {
     let count = Arc::new(AtomicUsize::new(0));
-    let server = Server::new(move |mut stream, asked| {
+    let server = Server::new(move |mut stream, request| {
         let is_first = count.fetch_add(1, Ordering::Relaxed) == 0;
         async move {
             let etag = "etag: \"1\"\r\n";
@@ -85,14 +85,14 @@ async fn resumes_a_stalled_download() {
                 send(&mut stream, start.as_bytes()).await;
                 return std::future::pending().await;
             }
-            assert_eq!(asked.header("range"), Some("bytes=7-"));
+            assert_eq!(request.header("range"), Some("bytes=7-"));
             let range = "content-range: bytes 7-11/12\r\n";
             let rest = format!("HTTP/1.1 206 Partial Content\r\n{etag}{range}\r\nworld");
             send(&mut stream, rest.as_bytes()).await;
         }
     })
     .await;
-    let rig = Rig::impatient();
+    let rig = Rig::with_short_timeouts();
     let pairs = &[("checksum.sri", &*sri(b"hello, world"))];
     assert!(rig.fetch(&[&server.url("/")], pairs).await.is_ok());
 }
@@ -104,8 +104,12 @@ async fn stalled_dns_lookup_times_out() {
         Arc::new(|_, _| Box::pin(std::future::pending())),
         rustls::RootCertStore::empty(),
         |origins: Origins| {
-            let blink = Duration::from_millis(50);
-            origins.within(Bounds { look_up: blink, first_pause: blink, ..Bounds::default() })
+            let short = Duration::from_millis(50);
+            origins.with_timeouts(Timeouts {
+                dns: short,
+                first_backoff: short,
+                ..Timeouts::default()
+            })
         },
     );
     let (failed, message) = rig.failure(&["http://good.example/"], &[]).await;
@@ -115,29 +119,29 @@ async fn stalled_dns_lookup_times_out() {
 
 #[tokio::test]
 async fn fetch_ends_at_its_timeout() {
-    let server = dribbling(b"HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\n", b"x").await;
+    let server = trickling(b"HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\n", b"x").await;
     let rig = Rig::new(LOOPBACK);
-    let mut wanted = wanted(&[&server.url("/"), "http://127.0.0.1:1/"], &[]);
-    wanted.timeout = Some(Duration::from_millis(200));
-    let failed = rig.find_or_fetch(wanted).await.unwrap_err();
+    let mut request = fetch_request(&[&server.url("/"), "http://127.0.0.1:1/"], &[]);
+    request.timeout = Some(Duration::from_millis(200));
+    let failed = rig.find_or_fetch(request).await.unwrap_err();
     let FetchError::Outside { failed, uri, what } = failed else { panic!("{failed}") };
     assert_eq!((failed, uri), (Failed::TooLate, 0), "{what}");
-    rig.holds_nothing().await;
+    rig.assert_store_empties().await;
 }
 
 #[tokio::test]
 async fn slow_url_leaves_time_for_the_next() {
     let length = b"HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\nhello";
-    let bad = [dribbling(length, b"x").await, silent_after(length).await];
+    let bad = [trickling(length, b"x").await, silent_after(length).await];
     let good = Server::files(&[("/x", b"hello")]).await;
     let rig = Rig::new(LOOPBACK);
     let fetches = bad.iter().map(|bad| {
         let rig = &rig;
         let urls = [bad.url("/"), good.url("/x")];
         async move {
-            let mut wanted = wanted(&urls.each_ref().map(String::as_str), &[]);
-            wanted.timeout = Some(Duration::from_millis(2500));
-            let found = rig.find_or_fetch(wanted).await.unwrap();
+            let mut request = fetch_request(&urls.each_ref().map(String::as_str), &[]);
+            request.timeout = Some(Duration::from_millis(2500));
+            let found = rig.find_or_fetch(request).await.unwrap();
             assert_eq!((found.uri, rig.bytes(&found).await), (1, "hello".into()));
         }
     });

@@ -8,17 +8,17 @@ use std::{
     },
 };
 
-use bbb_assets::{Failed, LookUp};
+use bbb_assets::{Failed, Resolver};
 
 use crate::{
     LOOPBACK,
-    rig::{Rig, Server, everything_at, ok, redirect, send, with_headers},
+    rig::{Rig, Server, ok, redirect, resolve_all_to, send, with_headers},
 };
 
 /// A server with assorted redirects. `/N` reaches the content after N hops.
 async fn redirect_server() -> Server {
-    Server::new(|mut stream, asked| async move {
-        let answer = match &*asked.path {
+    Server::new(|mut stream, request| async move {
+        let response = match &*request.path {
             "/a" => redirect("b?x=1#part"),
             "/b?x=1" => redirect("//me:pw@127.0.0.1:PORT/c"),
             "/c" | "/0" => ok(b"hello"),
@@ -43,8 +43,8 @@ async fn redirect_server() -> Server {
             }
         };
         let port = stream.local_addr().unwrap().port();
-        let answer = String::from_utf8(answer).unwrap().replace("PORT", &port.to_string());
-        send(&mut stream, answer.as_bytes()).await;
+        let response = String::from_utf8(response).unwrap().replace("PORT", &port.to_string());
+        send(&mut stream, response.as_bytes()).await;
     })
     .await
 }
@@ -55,9 +55,9 @@ async fn follows_up_to_ten_redirects() {
     let rig = Rig::new(LOOPBACK);
     let found = rig.fetch(&[&server.url("/a")], &[]).await.unwrap();
     assert_eq!(rig.bytes(&found).await, "hello");
-    let asked = server.asked();
-    assert_eq!(asked.len(), 3);
-    assert!(asked.iter().all(|asked| asked.header("authorization").is_none()));
+    let requests = server.requests();
+    assert_eq!(requests.len(), 3);
+    assert!(requests.iter().all(|request| request.header("authorization").is_none()));
     assert!(rig.fetch(&[&server.url("/10")], &[]).await.is_ok());
     assert!(rig.failure(&[&server.url("/11")], &[]).await.1.contains("more than 10 times"));
     for (status, is_followed) in [
@@ -94,7 +94,7 @@ async fn rejects_invalid_redirects() {
 
 #[tokio::test]
 async fn rejects_redirects_to_forbidden_addresses() {
-    let look_up: LookUp = Arc::new(|host: String, port| {
+    let resolver: Resolver = Arc::new(|host: String, port| {
         Box::pin(async move {
             assert_eq!(host, "inside.example");
             Ok(vec![
@@ -103,7 +103,7 @@ async fn rejects_redirects_to_forbidden_addresses() {
             ])
         })
     });
-    let rig = Rig::looking_up(LOOPBACK, look_up);
+    let rig = Rig::with_resolver(LOOPBACK, resolver);
     let cases = [
         (
             "/private",
@@ -128,15 +128,15 @@ async fn rejects_redirects_to_forbidden_addresses() {
 /// Fetches each path of `redirect_server`, and expects that status and part of the message.
 async fn assert_redirects_fail(rig: &Rig, cases: &[(&str, Failed, &str)]) {
     let server = redirect_server().await;
-    for &(path, expected, told) in cases {
+    for &(path, expected, expected_text) in cases {
         let (failed, message) = rig.failure(&[&server.url(path)], &[]).await;
         assert_eq!(failed, expected, "{path}: {message}");
         assert!(
-            message.starts_with(&server.url(path)) && message.contains(told),
+            message.starts_with(&server.url(path)) && message.contains(expected_text),
             "{path}: {message}"
         );
         assert!(!message.contains("secret"), "{path}: {message}");
-        rig.holds_nothing().await;
+        rig.assert_store_empties().await;
     }
 }
 
@@ -144,7 +144,7 @@ async fn assert_redirects_fail(rig: &Rig, cases: &[(&str, Failed, &str)]) {
 async fn loopback_is_refused_by_number_name_and_look_up() {
     let server = Server::files(&[("/", b"secret")]).await;
     let port = server.address.port();
-    let rig = Rig::looking_up(&[], everything_at(Ipv4Addr::LOCALHOST));
+    let rig = Rig::with_resolver(&[], resolve_all_to(Ipv4Addr::LOCALHOST));
     for host in
         ["127.0.0.1", "localhost", "evil.example", "[::1]", "[::ffff:127.0.0.1]", "0x7f.1", "0"]
     {
@@ -152,10 +152,10 @@ async fn loopback_is_refused_by_number_name_and_look_up() {
         assert_eq!(failed, Failed::Denied, "{host}: {message}");
         assert!(message.contains("not public"), "{host}: {message}");
     }
-    assert_eq!(server.asked().len(), 0);
+    assert_eq!(server.requests().len(), 0);
     // An allowed name may resolve to any address, but only its listed port is allowed.
     let rig =
-        Rig::looking_up(&[&format!("good.example:{port}")], everything_at(Ipv4Addr::LOCALHOST));
+        Rig::with_resolver(&[&format!("good.example:{port}")], resolve_all_to(Ipv4Addr::LOCALHOST));
     assert!(rig.fetch(&[&format!("http://good.example:{port}/")], &[]).await.is_ok());
     let (failed, _) = rig.failure(&[&format!("http://good.example:{}/", port ^ 1)], &[]).await;
     assert_eq!(failed, Failed::Denied);
@@ -170,7 +170,7 @@ async fn connects_only_to_checked_addresses() {
     inside.set_nonblocking(true).unwrap();
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
-    let look_up: LookUp = Arc::new(move |_, port| {
+    let resolver: Resolver = Arc::new(move |_, port| {
         let is_first = counted.fetch_add(1, Ordering::Relaxed) == 0;
         let addresses = if is_first {
             vec![[127, 0, 0, 2], [127, 0, 0, 1], [10, 0, 0, 1]]
@@ -182,12 +182,12 @@ async fn connects_only_to_checked_addresses() {
         let addresses = addresses.collect();
         Box::pin(async move { Ok(addresses) })
     });
-    let rig = Rig::looking_up(LOOPBACK, look_up);
+    let rig = Rig::with_resolver(LOOPBACK, resolver);
     let url = format!("http://evil.example:{port}/");
     assert!(rig.fetch(&[&url], &[]).await.is_ok());
-    assert_eq!(count.load(Ordering::Relaxed), 1, "one look-up, which is judged and connected to");
+    assert_eq!(count.load(Ordering::Relaxed), 1, "the name is resolved once");
     let (failed, message) = rig.failure(&[&format!("{url}other")], &[]).await;
     assert!(failed == Failed::Denied && message.contains("not public"), "{message}");
-    assert_eq!((count.load(Ordering::Relaxed), server.asked().len()), (2, 1));
-    assert!(inside.accept().is_err(), "somebody has connected");
+    assert_eq!((count.load(Ordering::Relaxed), server.requests().len()), (2, 1));
+    assert!(inside.accept().is_err(), "the forbidden address has a connection");
 }

@@ -1,6 +1,4 @@
-//! Test fixtures: a scriptable HTTP server and an `Assets` on a temporary disk cache.
-
-#![allow(dead_code, reason = "shared by tests of which none uses all of it")]
+//! Test fixtures: `Server`, a scriptable HTTP server, and `Rig`, an `Assets` on a temporary disk store.
 
 pub(crate) mod tls;
 
@@ -15,8 +13,8 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_assets::{
-    AssetUri, Assets, Bounds, Failed, Fetch, FetchError, FetchPolicy, Found, Kind, LookUp, Origins,
-    Qualifiers,
+    AssetUri, Assets, Failed, Fetch, FetchError, FetchPolicy, Found, Kind, Origins, Qualifiers,
+    Resolver, Timeouts,
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
@@ -50,7 +48,7 @@ type Serve = Arc<dyn Fn(TcpStream, ReceivedRequest) -> Served + Send + Sync>;
 /// A server on loopback.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    asked: Arc<Mutex<Vec<ReceivedRequest>>>,
+    requests: Arc<Mutex<Vec<ReceivedRequest>>>,
 }
 
 impl Server {
@@ -63,23 +61,23 @@ impl Server {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let serve: Serve = Arc::new(move |stream, asked| Box::pin(serve(stream, asked)));
-        let asked: Arc<Mutex<Vec<ReceivedRequest>>> = Arc::default();
+        let serve: Serve = Arc::new(move |stream, request| Box::pin(serve(stream, request)));
+        let requests: Arc<Mutex<Vec<ReceivedRequest>>> = Arc::default();
         let tasks = TaskGroup::new("server");
-        let log = Arc::clone(&asked);
+        let log = Arc::clone(&requests);
         let group = tasks.clone();
         tasks.spawn("accept", async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let serve = Arc::clone(&serve);
                 let log = Arc::clone(&log);
                 group.spawn("answer", async move {
-                    let Some(asked) = read_head(&mut stream).await else { return };
-                    log.lock().unwrap().push(asked.clone());
-                    serve(stream, asked).await;
+                    let Some(request) = read_head(&mut stream).await else { return };
+                    log.lock().unwrap().push(request.clone());
+                    serve(stream, request).await;
                 });
             }
         });
-        Self { address, asked }
+        Self { address, requests }
     }
 
     /// Starts a server that always sends the same raw response.
@@ -96,12 +94,12 @@ impl Server {
     pub(crate) async fn files(files: &[(&str, &[u8])]) -> Self {
         let files: HashMap<String, Vec<u8>> =
             files.iter().map(|(path, bytes)| ((*path).to_owned(), bytes.to_vec())).collect();
-        Self::new(move |mut stream, asked| {
-            let answer = match files.get(&asked.path) {
+        Self::new(move |mut stream, request| {
+            let response = match files.get(&request.path) {
                 Some(bytes) => ok(bytes),
                 None => b"HTTP/1.1 404 Not Found\r\ncontent-length: 4\r\n\r\nnone".to_vec(),
             };
-            async move { send(&mut stream, &answer).await }
+            async move { send(&mut stream, &response).await }
         })
         .await
     }
@@ -110,20 +108,20 @@ impl Server {
         format!("http://{}{path}", self.address)
     }
 
-    pub(crate) fn asked(&self) -> Vec<ReceivedRequest> {
-        self.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
-/// Starts a server that sends `greeting` on connect and never reads.
-pub(crate) async fn banner_server(greeting: &'static [u8]) -> SocketAddr {
+/// Starts a server that sends `banner` on connect and never reads.
+pub(crate) async fn banner_server(banner: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    TaskGroup::new("greeter").spawn("greet", async move {
-        let mut kept = Vec::new();
+    TaskGroup::new("banner").spawn("accept", async move {
+        let mut open_streams = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            send(&mut stream, greeting).await;
-            kept.push(stream);
+            send(&mut stream, banner).await;
+            open_streams.push(stream);
         }
     });
     address
@@ -171,18 +169,18 @@ pub(crate) struct Rig {
 impl Rig {
     /// A rig that may also fetch from the non-public destinations in `allow`.
     pub(crate) fn new(allow: &[&str]) -> Self {
-        Self::looking_up(allow, bbb_assets::system_lookup())
+        Self::with_resolver(allow, bbb_assets::system_lookup())
     }
 
-    pub(crate) fn looking_up(allow: &[&str], look_up: LookUp) -> Self {
-        Self::trusting(allow, look_up, rustls::RootCertStore::empty(), |origins| origins)
+    pub(crate) fn with_resolver(allow: &[&str], resolver: Resolver) -> Self {
+        Self::trusting(allow, resolver, rustls::RootCertStore::empty(), |origins| origins)
     }
 
     pub(crate) fn trusting(
         allow: &[&str],
-        look_up: LookUp,
+        resolver: Resolver,
         roots: rustls::RootCertStore,
-        with: impl FnOnce(Origins) -> Origins,
+        configure: impl FnOnce(Origins) -> Origins,
     ) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
@@ -190,21 +188,26 @@ impl Rig {
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let origins = Origins::with(reach(allow), look_up, Arc::new(tls));
-        Self::over(with(origins.within(short_backoff())))
+        let origins = Origins::with(policy(allow), resolver, Arc::new(tls));
+        Self::with_origins(configure(origins.with_timeouts(short_backoff())))
     }
 
     /// A rig that allows loopback and has short timeouts.
-    pub(crate) fn impatient() -> Self {
-        let blink = Duration::from_millis(300);
-        let bounds = Bounds { head: blink, pace: blink, handshake: blink, ..short_backoff() };
-        let look_up = bbb_assets::system_lookup();
+    pub(crate) fn with_short_timeouts() -> Self {
+        let short = Duration::from_millis(300);
+        let timeouts = Timeouts {
+            response_headers: short,
+            body_step: short,
+            handshake: short,
+            ..short_backoff()
+        };
+        let resolver = bbb_assets::system_lookup();
         let roots = rustls::RootCertStore::empty();
-        let within = |origins: Origins| origins.within(Bounds { look_up: blink, ..bounds });
-        Self::trusting(&["127.0.0.1"], look_up, roots, within)
+        let shorten = |origins: Origins| origins.with_timeouts(Timeouts { dns: short, ..timeouts });
+        Self::trusting(&["127.0.0.1"], resolver, roots, shorten)
     }
 
-    pub(crate) fn over(origins: Origins) -> Self {
+    pub(crate) fn with_origins(origins: Origins) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("assets");
         let disk =
@@ -234,14 +237,14 @@ impl Rig {
         uris: &[&str],
         pairs: &[(&str, &str)],
     ) -> Result<Found, FetchError> {
-        self.find_or_fetch(wanted(uris, pairs)).await
+        self.find_or_fetch(fetch_request(uris, pairs)).await
     }
 
-    pub(crate) async fn find_or_fetch(&self, wanted: Fetch) -> Result<Found, FetchError> {
+    pub(crate) async fn find_or_fetch(&self, request: Fetch) -> Result<Found, FetchError> {
         let now = SystemTime::now();
-        match self.assets.find(&wanted, now).await? {
+        match self.assets.find(&request, now).await? {
             Some(found) => Ok(found),
-            None => self.assets.fetch(wanted, now).await,
+            None => self.assets.fetch(request, now).await,
         }
     }
 
@@ -265,19 +268,19 @@ impl Rig {
 
     /// Waits until the store is empty. An interrupted fetch cleans up only when its blocking work
     /// ends.
-    pub(crate) async fn holds_nothing(&self) {
-        let is_empty = || self.holds() == (0, 0, 0) && self.disk.stats().taken_bytes == 0;
+    pub(crate) async fn assert_store_empties(&self) {
+        let is_empty = || self.counts() == (0, 0, 0) && self.disk.stats().taken_bytes == 0;
         let emptied = async {
             while !is_empty() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         let emptied = tokio::time::timeout(Duration::from_secs(20), emptied).await;
-        assert!(emptied.is_ok(), "{:?} {:?}", self.holds(), self.disk.stats());
+        assert!(emptied.is_ok(), "{:?} {:?}", self.counts(), self.disk.stats());
     }
 
     /// The numbers of blobs, records and scratch files.
-    pub(crate) fn holds(&self) -> (u64, u64, usize) {
+    pub(crate) fn counts(&self) -> (u64, u64, usize) {
         let stats = self.disk.stats();
         let scratch = std::fs::read_dir(self.disk.scratch()).unwrap().count();
         (stats.blobs, stats.results, scratch)
@@ -285,21 +288,21 @@ impl Rig {
 }
 
 /// The public internet, and `allow`.
-pub(crate) fn reach(allow: &[&str]) -> FetchPolicy {
-    let allow = allow.iter().map(|place| place.parse().unwrap()).collect();
+pub(crate) fn policy(allow: &[&str]) -> FetchPolicy {
+    let allow = allow.iter().map(|pattern| pattern.parse().unwrap()).collect();
     FetchPolicy::new(allow, Vec::new(), Arc::new(|_: IpAddr| false))
 }
 
 /// The default timeouts with a minimal retry backoff.
-fn short_backoff() -> Bounds {
-    Bounds { first_pause: Duration::from_millis(5), ..Bounds::default() }
+fn short_backoff() -> Timeouts {
+    Timeouts { first_backoff: Duration::from_millis(5), ..Timeouts::default() }
 }
 
-pub(crate) fn wanted(uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
-    wanted_as(Kind::Blob, uris, pairs)
+pub(crate) fn fetch_request(uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
+    fetch_request_of(Kind::Blob, uris, pairs)
 }
 
-pub(crate) fn wanted_as(kind: Kind, uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
+pub(crate) fn fetch_request_of(kind: Kind, uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
     let uris: Vec<AssetUri> =
         uris.iter().map(|uri| AssetUri::parse("uris", uri).unwrap()).collect();
     let qualifiers = Qualifiers::parse(kind, &uris, pairs.iter().copied()).unwrap();
@@ -320,7 +323,7 @@ pub(crate) fn sri(bytes: &[u8]) -> String {
 }
 
 /// A resolver that maps every name to `address`.
-pub(crate) fn everything_at(address: Ipv4Addr) -> LookUp {
+pub(crate) fn resolve_all_to(address: Ipv4Addr) -> Resolver {
     Arc::new(move |_, port| {
         Box::pin(async move { Ok(vec![SocketAddr::new(address.into(), port)]) })
     })
