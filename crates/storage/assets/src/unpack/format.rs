@@ -1,0 +1,126 @@
+//! Detects an archive's format from its first bytes for `unpack`, and decompresses tar archives.
+
+use std::io::{self, BufRead, BufReader, Read, SeekFrom};
+
+use flate2::bufread::GzDecoder;
+use lzma_rust2::XzReader;
+
+use super::{
+    error::UnpackError,
+    source::{Archive, ArchiveReader},
+    tar,
+};
+
+/// How many bytes are read from an archive at a time.
+const READ_BYTES: usize = 128 << 10;
+
+/// Decoder memory limits, 128 MiB each. That is zstd's default limit; `xz -9` needs 64 MiB.
+const ZSTD_WINDOW_LOG: u32 = 27;
+const XZ_MEMORY_KIB: u32 = 128 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    Tar,
+    Gzip,
+    Zstd,
+    Xz,
+    Zip,
+}
+
+impl Format {
+    /// Detects the format from the first block and rewinds the archive.
+    pub(super) fn of(archive: &mut dyn Archive) -> Result<Self, UnpackError> {
+        let mut start = Vec::with_capacity(tar::BLOCK_BYTES);
+        archive
+            .rewind()
+            .and_then(|()| archive.take(tar::BLOCK_BYTES as u64).read_to_end(&mut start))
+            .and_then(|_| archive.seek(SeekFrom::Start(0)))
+            .map_err(UnpackError::Unreadable)?;
+        match &*start {
+            [] => Err(UnpackError::Format("it is empty")),
+            [0x1f, 0x8b, ..] => Ok(Self::Gzip),
+            // A zstd frame or a skippable frame.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Ok(Self::Zstd),
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Self::Xz),
+            [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] => Ok(Self::Zip),
+            [b'B', b'Z', b'h', ..] => Err(UnpackError::Format("bzip2 is not supported")),
+            [b'7', b'z', 0xbc, 0xaf, ..] => Err(UnpackError::Format("7z is not supported")),
+            [b'P', b'K', ..] => Err(UnpackError::Format("split zip archives are not supported")),
+            start if tar::is_first_block(start) => Ok(Self::Tar),
+            _ => Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst, tar.xz nor zip")),
+        }
+    }
+
+    /// Returns the decompressed tar stream.
+    pub(super) fn reader<'a>(
+        self,
+        archive: impl Archive + 'a,
+    ) -> Result<Box<dyn Read + 'a>, UnpackError> {
+        let source = BufReader::with_capacity(READ_BYTES, ArchiveReader(archive));
+        Ok(match self {
+            Self::Tar | Self::Zip => Box::new(source),
+            Self::Gzip => Box::new(BufReader::new(GzipMembers::new(source))),
+            Self::Zstd => {
+                let mut decoder =
+                    zstd::Decoder::with_buffer(source).map_err(UnpackError::from_reader)?;
+                decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(UnpackError::from_reader)?;
+                Box::new(BufReader::new(decoder))
+            }
+            Self::Xz => {
+                Box::new(BufReader::new(XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB)))
+            }
+        })
+    }
+}
+
+/// Reads the concatenated members of a gzip file (RFC 1952, section 2.2). Like gzip, it skips zero
+/// padding.
+struct GzipMembers<R> {
+    state: GzipState<R>,
+}
+
+enum GzipState<R> {
+    Within(GzDecoder<R>),
+    Between(R),
+    /// Finished or failed.
+    Done,
+}
+
+impl<R: BufRead> GzipMembers<R> {
+    fn new(source: R) -> Self {
+        Self { state: GzipState::Within(GzDecoder::new(source)) }
+    }
+}
+
+impl<R: BufRead> Read for GzipMembers<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if buffer.is_empty() {
+            return Ok(0);
+        }
+        loop {
+            // An error leaves the state at `Done`.
+            match std::mem::replace(&mut self.state, GzipState::Done) {
+                GzipState::Done => return Ok(0),
+                GzipState::Within(mut member) => match member.read(buffer)? {
+                    0 => self.state = GzipState::Between(member.into_inner()),
+                    count => {
+                        self.state = GzipState::Within(member);
+                        return Ok(count);
+                    }
+                },
+                GzipState::Between(mut source) => match source.fill_buf()? {
+                    [] => return Ok(0),
+                    [0x1f, ..] => self.state = GzipState::Within(GzDecoder::new(source)),
+                    padded => {
+                        let zeros = padded.iter().take_while(|byte| **byte == 0).count();
+                        if zeros == 0 {
+                            return Err(UnpackError::damaged("it has trailing data").into_io());
+                        }
+                        source.consume(zeros);
+                        self.state = GzipState::Between(source);
+                    }
+                },
+            }
+        }
+    }
+}
